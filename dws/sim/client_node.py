@@ -108,7 +108,7 @@ class ClientNode(Node):
                 continue
             deadline = self.now + send.timeout_s
             tag = operation, send.tag, endpoint
-            self.calls.call(endpoint, encode(message), tag, deadline, send.data)
+            self.calls.call(endpoint, encode(message), tag, deadline, send.data, operation)
         if operation.finished:
             finished = self.running.pop(operation, None)
             if finished is not None:

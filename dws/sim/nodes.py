@@ -113,11 +113,13 @@ class Calls:
         self._answered = answered
         self._links: dict[str, Socket] = {}
 
-    def call(self, endpoint: str, body: bytes, tag: Any, deadline: float, data: Any = None) -> None:
+    def call(
+        self, endpoint: str, body: bytes, tag: Any, deadline: float, data: Any = None, asker: object = None
+    ) -> None:
         request_id, frame = self.requester.request(body, tag, deadline)
         if not endpoint:
             return  # there is nobody to send it to: it expires
-        self._node.world.observer.request(self._node.name, endpoint, request_id, body)
+        self._node.world.observer.request(self._node.name, endpoint, request_id, body, asker)
         frames = (frame,) if data is None else (frame, bytes(data))
         if not self.link(endpoint).send(frames):
             self._node.counters["not-sent-full"] += 1

@@ -110,8 +110,8 @@ class Observer:
 
     # -- requests ------------------------------------------------------------------------
 
-    def request(self, node: str, endpoint: str, request_id: int, body: bytes) -> None:
-        """A node sends a request to an endpoint."""
+    def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
+        """A node sends a request to an endpoint. asker: which of its operations does, if it has several."""
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
         """A node sends the answer to a request that came over a connection (peer) to an endpoint of its."""

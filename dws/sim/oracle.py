@@ -294,10 +294,10 @@ class Oracle(Observer):
 
     # -- requests ------------------------------------------------------------------------
 
-    def request(self, node: str, endpoint: str, request_id: int, body: bytes) -> None:
+    def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
         self._asked.add(request_id)
         if self._repeats is not None:
-            self._repeats.request(node, endpoint, request_id, body)
+            self._repeats.request(node, endpoint, request_id, body, asker)
         self._transfers[node] = None
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:

@@ -3,7 +3,8 @@
 What lives here: the judge of that. What must not: all other invariants (oracle.py).
 
 A holder that has brought something all the time since it was asked gives no reason to ask it again: the
-answer is behind that. One that was silent for a while may be asked. Judged where lines are slow.
+answer is behind that. One that was silent for a while may be asked, and two operations of one client may
+read the same page. Judged where lines are slow.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -23,16 +24,16 @@ _ASKED_MAX: Final = 10_000
 class Repeats:
     def __init__(self, world: "World") -> None:
         self._world = world
-        self._asked: dict[tuple[str, str, bytes], tuple[int, float]] = {}
-        """(Who, whom, for what) → the last request, and when."""
+        self._asked: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
+        """(Who, in which operation, whom, for what) → the last request, and when."""
         self._answers: dict[int, tuple[Way, int]] = {}
         """Request → by which way its answer comes, and the how manieth of it that is."""
 
-    def request(self, node: str, endpoint: str, request_id: int, body: bytes) -> None:
+    def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
         """Raises BrokenInvariant."""
         if not isinstance(_decoded(body), Read | Fetch):
             return
-        key = node, endpoint, body
+        key = node, asker, endpoint, body
         before, asked_at = self._asked.get(key, (0, 0.0))
         if before in self._answers:
             way, number = self._answers[before]
