@@ -27,7 +27,7 @@ from loadgen.drill.line_faults import Line
 from loadgen.drill.links import NotPossible
 from loadgen.drill.pair_faults import PairCut
 from loadgen.drill.report import time_text
-from loadgen.drill.stage import SILENT_ROUTED_S, STALLED_PROGRESS, WITHIN_S, Stage
+from loadgen.drill.stage import SILENT_ROUTED_S, WITHIN_S, Stage
 from loadgen.drill.watch import NotObserved, server_of, state_of
 from loadgen.drill.workload import READ, WRITE, Shape, Workload
 
@@ -195,8 +195,10 @@ class Corrupt(Fault):
         stage.cluster.kill(last.name)
         stage.watch.until(lambda told: state_of(told, last.name) == DEAD, f"{last.name} is dead", WITHIN_S)
         stage.await_repaired(goal=False)
+        stage.cluster.start(last.name)
+        # Copies too many stay for garbage_s after it has joined, however long its process took to start.
         begun = stage.workload.now()
-        stage.bring_back(last.name)
+        stage.await_alive(begun)
         names = self._names(stage, "/drill/rot/")
         held = {
             name: on for name, on in self._holders(stage, names).items() if last.name in on and len(on) > 2
@@ -207,7 +209,7 @@ class Corrupt(Fault):
         stage.strike(f"{len(pages)} pages are damaged wherever they lie but on {last.name}")
         struck = self._damage_all_but(stage, last.name, {name: held[name] for name in pages})
         took_s = stage.workload.now() - begun
-        stage.round.notes.append(f"damaged {time_text(took_s)} after the start of {last.name}")
+        stage.round.notes.append(f"damaged {time_text(took_s)} after {last.name} was back")
         if took_s > stage.cluster.config.garbage_s:
             raise NotObserved("copies too many may be gone already; give more time: --set garbage_s=30")
         within_s = WITHIN_S + 2 * stage.cluster.config.garbage_s
@@ -356,7 +358,7 @@ class BalancerKilled(Fault):
             stage.cluster.kill(other)
             stage.await_routed_away(other)
         with StalledDisk(stage.data(BALANCER)):
-            stage.await_requests("while the balancer's disk stalled", STALLED_PROGRESS)
+            stage.await_stalled_requests()
             stage.await_time(_STALL_S)
             stage.cluster.kill(BALANCER)
         began = stage.workload.now()
@@ -432,7 +434,7 @@ class RandomKill(Fault):
         with ExitStack() as stack:
             if stalled:
                 stack.enter_context(StalledDisk(stage.data(name)))
-                stage.await_requests("while a disk stalled", STALLED_PROGRESS)
+                stage.await_stalled_requests()
             stage.cluster.kill(name)
         stage.bring_back(name)
         stage.await_repaired(goal=False)
@@ -447,7 +449,7 @@ class Power(Fault):
         with ExitStack() as stack:
             for name in stage.cluster.stores:
                 stack.enter_context(StalledDisk(stage.data(name)))
-            stage.await_requests("while all disks stalled", STALLED_PROGRESS)
+            stage.await_stalled_requests()
             stage.await_time(_STALL_S)
             stage.cluster.kill(*names)
         began = stage.workload.now()

@@ -22,8 +22,10 @@ WITHIN_S: Final = 60.0
 _SLOW_BYTES_S: Final = 2 * MIB
 #: Requests that must have been answered before the next fault, and after it.
 _PROGRESS: Final = 150
-#: … and while a disk stalls, when threads that write wait for it, one after the other.
-STALLED_PROGRESS: Final = 15
+#: … and while a disk stalls, when threads that write wait for it, one after the other. All may wait
+#: before so many are answered: a stall ends in any case, long before their requests would give up.
+_STALLED_PROGRESS: Final = 15
+_STALLED_MAX_S: Final = 5.0
 
 #: What a killed, and a silent, server's detection and the begin of its repair should take.
 ROUTED_S: Final = 0.25
@@ -125,11 +127,19 @@ class Stage:
     def since_strike(self, at_s: float) -> float:
         return max(0.0, at_s - self._struck)
 
-    def await_requests(self, when: str, count: int = _PROGRESS) -> None:
+    def await_requests(self, when: str) -> None:
         """The load goes on: so many requests more are answered."""
         load = self.workload
-        wanted = load.answered + count
+        wanted = load.answered + _PROGRESS
         self.watch.until(lambda _: load.answered >= wanted, f"requests answered {when}", WITHIN_S)
+
+    def await_stalled_requests(self) -> None:
+        """The load meets a disk that stalls."""
+        load = self.workload
+        wanted, until = load.answered + _STALLED_PROGRESS, load.now() + _STALLED_MAX_S
+        self.watch.until(
+            lambda _: load.answered >= wanted or load.now() >= until, "the end of a stall", WITHIN_S
+        )
 
     def await_time(self, seconds: float) -> None:
         """So long."""

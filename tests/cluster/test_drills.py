@@ -29,7 +29,8 @@ DRILL = [sys.executable, "-m", "loadgen", "drill"]
 GROUPS = {
     "a server dies": ["kill", "wipe", "random --rounds 6"],
     "a server lives and fails": ["hang", "partition --rounds 3", "full-disk"],
-    "disks and the balancer": ["corrupt", "balancer --rounds 2", "balancer-crash", "balancer-disk", "power"],
+    "disks": ["corrupt --set garbage_s=30", "power"],
+    "the balancer": ["balancer --rounds 2", "balancer-crash", "balancer-disk"],
     "one of several balancers is gone": ["leader --rounds 2", "leader-host", "split --rounds 2"],
     "any process of several balancers' cluster dies": ["random --rounds 8 --balancers 3"],
     "a host is switched off": ["hosts --rounds 3"],
