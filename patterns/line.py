@@ -56,7 +56,8 @@ _TIMES_LESS: Final = 2
 #: How long the first answer is waited for: a connection to a far host takes four round trips.
 FIRST_PATIENCE_S: Final = 2.0
 PATIENCE_MIN_S: Final = 1.0
-PATIENCE_MAX_S: Final = 4.0
+#: With those four round trips to the next holder, 300 ms away, it is under 5 s until bytes come again.
+PATIENCE_MAX_S: Final = 3.5
 #: What somebody else was asked for meanwhile is taken all the same if it comes within this time.
 LATE_S: Final = 10.0
 #: What was asked for so long before something that has come is lost, with a connection that broke.
