@@ -273,7 +273,7 @@ class BalancerNode(Node):
     def _do_connect(self, effect: Connect) -> None:
         self._unlink(effect.server)
         self.calls.link(effect.pages_endpoint)
-        push = Socket(self.host, PUSH, self.world.options.hwm)
+        push = Socket(self.host, PUSH, self.world.hwm)
         push.on_link = lambda came_up: self._linked(effect.server, came_up)
         self._links[effect.server] = _Link(push, effect.pages_endpoint, effect.jobs_endpoint)
         push.connect(effect.jobs_endpoint)

@@ -217,8 +217,11 @@ def check_rest(world: World) -> None:
 def _read_all(world: World) -> None:
     """And readers get all of it."""
     names = sorted(world.truth)
+    # A queue of a few messages is a fault too: it loses a part of each burst, at the cost of a time-out.
+    world.widen_queues()
     calls = world.workload.read_all(names)
-    world.run(_READ_S, until=lambda: not world.workload.open)
+    # Small pages are read twice.
+    world.run(_READ_S + 2 * world.slowest_read_s(), until=lambda: not world.workload.open)
     for call in calls:
         if call.outcome != "done":
             raise NoConvergence(f"at rest, {call.names} cannot be read: {call.error or 'no end'}")

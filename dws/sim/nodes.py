@@ -127,7 +127,7 @@ class Calls:
     def link(self, endpoint: str) -> Socket:
         socket = self._links.get(endpoint)
         if socket is None:
-            socket = Socket(self._node.host, DEALER, self._node.world.options.hwm)
+            socket = Socket(self._node.host, DEALER, self._node.world.hwm)
             socket.on_message = self._received
             self._links[endpoint] = socket
             socket.connect(endpoint)
@@ -174,7 +174,7 @@ class Service:
         self._node = node
         self._endpoint = endpoint
         self._answer = answer
-        self._socket = Socket(node.host, ROUTER, node.world.options.hwm)
+        self._socket = Socket(node.host, ROUTER, node.world.hwm)
         self._socket.on_message = self._received
         self._socket.bind(endpoint)
 

@@ -421,8 +421,11 @@ class Oracle(Observer):
     def check_all(self) -> None:
         world = self._world
         for call in self._open:
-            text = f"{call.kind} {call.names} of {call.client} has not ended after {_CALL_MAX_S:g} s"
-            require(world.now - call.began < _CALL_MAX_S, "deadline", text)
+            took_s = world.now - call.began
+            # A read goes on for as long as bytes come.
+            in_time = took_s < _CALL_MAX_S or took_s < _CALL_MAX_S + 2 * world.slowest_read_s()
+            text = f"{call.kind} {call.names} of {call.client} has not ended after {took_s:.0f} s"
+            require(in_time, "deadline", text)
         if len(world.truth) <= _WALKED_PAGES:
             self._walk()
 

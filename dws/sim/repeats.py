@@ -4,7 +4,8 @@ What lives here: the judge of that. What must not: all other invariants (oracle.
 
 A holder that has brought something all the time since it was asked gives no reason to ask it again: the
 answer is behind that. One that was silent for a while may be asked, and two operations of one client may
-read the same page. Judged where lines are slow.
+read the same page; so may a copy that the balancer had begin anew, by naming another source in between.
+Judged where lines are slow.
 """
 
 from typing import TYPE_CHECKING, Final

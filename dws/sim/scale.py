@@ -66,14 +66,14 @@ def run(options: Options, pages: int, kill: int, told: Callable[[Stage], None], 
         _until(world, "repair", told, _has_copies, text)
 
 
-def settle_in(world: World, pages: int, rng: Random) -> None:
+def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
     """Put pages on the disks, and into the catalog, as if they had been put long ago."""
     copies = world.options.copies
     head = world.catalog.open()
     held: list[list[Held]] = [[] for _ in world.servers]
     for number in range(1, pages + 1):
         name = f"/page-{number}"
-        data = name.encode().ljust(_PAGE_BYTES, b".")
+        data = name.encode().ljust(page_bytes, b".")
         version = make_version(head.epoch, number)
         digest = blake3(data).digest()
         record = Record(name, version, bytes(16), len(data), digest, b"", "", 0.0, RECORD_FORMAT)

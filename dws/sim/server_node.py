@@ -15,6 +15,7 @@ from dws.messages import Error, Fetch, Read, encode
 from dws.sim.disks import PageDisk
 from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, DiskWriter, Node, Service
 from dws.stores.interface import OpResult
+from dws.webserver.copying import Question
 from dws.webserver.effects import (
     WRITE_BATCH_BYTES,
     AnswerData,
@@ -92,7 +93,7 @@ class ServerNode(Node):
         identity = self.disk.identity
         realm = identity.cluster or NO_REALM
         self.service = Service(self, pages, self._page_asked, realm)
-        self._jobs = Socket(self.host, PULL, world.options.hwm)
+        self._jobs = Socket(self.host, PULL, world.hwm)
         self._jobs.on_message = self._job_came
         self._jobs.bind(jobs)
         # One PUB has all these connections in production; here a socket has one.
@@ -179,7 +180,8 @@ class ServerNode(Node):
 
     def _do_ask_peer(self, effect: AskPeer) -> None:
         deadline = self.now + effect.timeout_s
-        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline)
+        copy = effect.tag.key if isinstance(effect.tag, Question) else None
+        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=copy)
 
     def _do_write(self, effect: Write) -> None:
         if not self.writer.submit(effect.kind, effect, max(1, effect.cost_bytes)):

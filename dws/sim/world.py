@@ -33,7 +33,7 @@ from dws.sim.shared_store import SharedStoreInMemory
 from dws.sim.workload import Workload
 from dws.stores.interface import Decision, Place
 from patterns.sim.clock import Clock, Trace
-from patterns.sim.network import Network
+from patterns.sim.network import DEFAULT_HWM, Network
 
 #: Virtual time begins here: no machine may take 0 for the beginning of time.
 BEGIN_S: Final = 100.0
@@ -75,6 +75,7 @@ class World:
         self.log: deque[str] = deque(maxlen=_LOG_LINES)
         """The last of those lines."""
         self.fsync_longest_s = options.fsync_s
+        self.hwm = options.hwm
         self.quota_bytes = BIG_BYTES
         self.catalog: CatalogDisk = CatalogDisk(self.rng_disks, lambda: self.clock.now)
         """The balancer's; of several, what their log says."""
@@ -165,6 +166,20 @@ class World:
     def at(self, delay_s: float, action: Callable[..., None], *args: Any) -> None:
         """In this world's time, whatever node lives then."""
         self.clock.after(delay_s, action, *args)
+
+    def widen_queues(self) -> None:
+        """From now on no socket has a lower high-water mark than most have in production."""
+        self.hwm = max(self.hwm, DEFAULT_HWM)
+        for node in self.nodes:
+            for socket in node.host.sockets:
+                socket.hwm = max(socket.hwm, self.hwm)
+
+    def slowest_read_s(self) -> float:
+        """What the slowest line takes to bring each page, in the largest version that it has had."""
+        largest: dict[str, int] = {}
+        for (name, _), data in self.contents.items():
+            largest[name] = max(len(data), largest.get(name, 0))
+        return sum(largest.values()) / self.options.line_bytes_s
 
     def _add_server(self, name: str) -> None:
         disk = PageDisk(self.rng_disks, self.quota_bytes, self.options.log_max)

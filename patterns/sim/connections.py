@@ -185,7 +185,6 @@ class Way:
         self.target = target
         self.stalled: deque[Frames] = deque()
         self._network = source.host.network
-        self._bound = source.hwm + target.hwm
         self._away_s = source.host.away_s + target.host.away_s
         self._bytes_s = min(source.host.bytes_s, target.host.bytes_s)
         self.unread = 0
@@ -226,7 +225,7 @@ class Way:
     @property
     def is_full(self) -> bool:
         """What is sent now is refused."""
-        return self.unread >= self._bound
+        return self.unread >= self.source.hwm + self.target.hwm
 
     def is_steady(self, since: float) -> bool:
         """Whether it has brought something all the time since then, and still does."""

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections import Counter
 from math import inf
+from random import Random
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, OK, RESTLESS, play, run, set
 from dws.sim.observer import BrokenInvariant, Call, Observer
 from dws.sim.options import ETCD, FAULTS, LOSE_DISK, OLD_CATALOG, ROT, Options, drawn
 from dws.sim.oracle import Oracle
+from dws.sim.scale import settle_in
 from dws.sim.world import World
 
 TALLIED = 60
@@ -212,6 +214,17 @@ def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
     found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf))
     assert found.kind == OK, found.text
     assert any("/page-5 removed" in line for line in found.log[:-1]) and "at rest" in found.log[-1]
+
+
+@pytest.mark.parametrize("options", [Options(hwm=1), Options(line_bytes_s=64e3)], ids=["queue", "line"])
+def test_the_last_read_is_not_blamed_for_a_short_queue_or_a_slow_line(options: Options) -> None:
+    world = World(1, options)
+    settle_in(world, 6, Random(1), page_bytes=300_000)
+    world.contents = {key: held.data for disk in world.disks for key, held in disk.held.items()}
+    world.clients[0].host.bytes_s = options.line_bytes_s
+    world.start()
+    settle(world)
+    assert world.workload.ended == 7
 
 
 def test_each_verdict_has_an_exit_code_of_its_own() -> None:

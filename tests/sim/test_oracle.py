@@ -242,7 +242,7 @@ def takes_a_picture_for_what_it_is_not(t: Tampered) -> None:
 
 
 def answers_twice(t: Tampered) -> None:
-    t.oracle.request("client-1", "tcp://a:1", 77, b"")
+    t.oracle.request("client-1", "tcp://a:1", 77, b"", None)
     t.oracle.reply("a", "tcp://a:1", 3, 77)
     t.oracle.reply("a", "tcp://a:1", 3, 77)
 
