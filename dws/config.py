@@ -38,6 +38,31 @@ class Config(Struct, frozen=True, kw_only=True):
     have a token. /_dws/ closes the dashboard, status, metrics and the like. The
     balancer tells all gateways and web servers; the cluster must have keys."""
 
+    # -- places and hot pages -----------------------------------------------------------
+
+    near_s: float = 0.05
+    """How much more work may wait at the near server than at one a level farther away
+    before a reader that has a place is sent there. About the round trip between
+    regions; more keeps readers near at the price of waiting, 0 ignores their places."""
+
+    spread_bytes_s: int = 32 * MIB
+    """How fast pages that lack no copy are copied since they lie too near or are hot.
+    Less leaves more of the line between two regions to uploads."""
+
+    copies_max: int = 4
+    """Copies of a hot page. More shares its readers among more servers; 1: no page is hot."""
+
+    hot_visits: int = 3_000
+    """Visits in period_s, on all servers together, that make a page hot; half as many
+    keep it so. A download is one visit whatever its size, so large files want less."""
+
+    hot_keep_s: float = 600.0
+    """How long a page stays hot after its visits have fallen off; up to eight times as
+    long if it was hot before. Longer copies less, and keeps the room from other pages."""
+
+    hot_bytes: int = 4 * GIB
+    """What the further copies of all hot pages may take. A page that does not fit gets none."""
+
     # -- watching ---------------------------------------------------------------------
 
     beat_s: float = 0.25
@@ -209,6 +234,11 @@ class Config(Struct, frozen=True, kw_only=True):
             (1 <= self.copies <= 16, "1 <= copies <= 16"),
             (len(self.private) <= PRIVATE_MAX, f"at most {PRIVATE_MAX} prefixes that are private"),
             (self.policy in POLICIES, f"policy one of {', '.join(sorted(POLICIES))}"),
+            (0 <= self.near_s <= 3600, "0 <= near_s <= 3600"),
+            (self.spread_bytes_s >= 16 * KIB, "spread_bytes_s >= 16 KiB"),
+            (1 <= self.copies_max <= 16, "1 <= copies_max <= 16"),
+            (self.hot_visits >= 1 and self.hot_keep_s > 0, "hot_visits >= 1 and hot_keep_s > 0"),
+            (self.hot_bytes >= 0, "hot_bytes >= 0"),
             (self.beat_s > 0, "beat_s > 0"),
             (2 * self.beat_s <= self.suspect_s, "suspect_s >= 2 * beat_s"),
             (self.suspect_s < self.down_dead_s <= self.dead_s, "suspect_s < down_dead_s <= dead_s"),

@@ -68,6 +68,11 @@ REBUILD_EPOCH_STEP: Final = 1 << 20
 VISITS_MAX_PAGES: Final = 1_000
 #: Prefixes below which pages are private.
 PRIVATE_MAX: Final = 100
+#: A place as it is said, without a server's host: its characters, and its parts.
+PLACE_MAX: Final = 200
+PLACE_MAX_PARTS: Final = 6
+#: Pages that are hot at one time.
+HOT_MAX: Final = 100
 #: Recent choices that a balancer tells.
 CHOICES_MAX: Final = 20
 #: Balancers of one cluster; three are enough to lose one.

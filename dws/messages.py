@@ -23,6 +23,7 @@ from dws.limits import (
     CONTENT_TYPE_MAX,
     EPOCH_BITS,
     FETCH_MAX_PAGES,
+    HOT_MAX,
     LIST_MAX_ENTRIES,
     LOCATE_MAX_NAMES,
     MANIFEST_BUCKETS,
@@ -30,6 +31,7 @@ from dws.limits import (
     NAME_MAX_BYTES,
     PAGE_MAX_BYTES,
     PAIRS_MAX,
+    PLACE_MAX,
     PRIVATE_MAX,
     REFUSED_MAX,
     RESPONSE_BOUNDS_S,
@@ -82,6 +84,11 @@ Period = Annotated[float, Meta(ge=0.01, le=86_400)]
 Time = Annotated[float, Meta(ge=-62_135_596_800, le=253_402_300_799)]
 Count = U64
 ServerNo = Annotated[int, Meta(ge=0, le=65_535)]
+# As it was said (places.py); empty: none. With a server's host behind it, it is a whole place.
+Place = Annotated[str, Meta(max_length=PLACE_MAX)]
+WholePlace = Annotated[str, Meta(max_length=PLACE_MAX + TEXT_MAX)]
+# Pages with their true visits: a download is one, and what a gateway had in memory is none.
+Demand = Annotated[list[tuple[Name, Count]], Meta(max_length=VISITS_MAX_PAGES)]
 ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
 # Requests answered within each bound of RESPONSE_BOUNDS_S but not within the one before it, and beyond all.
 Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
@@ -131,6 +138,7 @@ class ServerRef(_Message):
     incarnation: U64
     http: Text = ""
     level: Count = 0
+    place: WholePlace = ""
 
 
 class Error(_Message, tag="error"):
@@ -160,6 +168,7 @@ class Locate(_Message, tag="locate"):
     names: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
     table: U64 = 0
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
+    place: Place = ""  # the reader's
 
 
 class Located(_Message, tag="located"):
@@ -213,6 +222,7 @@ class Reserve(_Message, tag="reserve"):
     deadline_s: Seconds
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
     direct: bool = False
+    place: Place = ""  # the writer's
 
 
 class Reserved(_Message, tag="reserved"):
@@ -301,6 +311,7 @@ class Stat(_Message, tag="stat"):
 class Holder(_Message):
     name: Text
     state: Text
+    place: WholePlace = ""
 
 
 class PageStat(_Message):
@@ -316,6 +327,7 @@ class Why(_Message, tag="why"):
     """Which server would a lookup of this page choose, and why."""
 
     name: Name
+    place: Place = ""  # the reader's
 
 
 class Choice(_Message):
@@ -332,6 +344,7 @@ class Choice(_Message):
     service_s: float
     workers: Count
     reason: Text
+    place: WholePlace = ""
 
 
 class Because(_Message, tag="because"):
@@ -375,6 +388,7 @@ class ServerStatus(_Message):
     paused_s: Seconds = 0.0  # left of a pause
     unanswered: Count = 0  # the balancer's probes of its endpoint, in a row
     disk_full: bool = False
+    place: WholePlace = ""
 
 
 class RefusedServer(_Message):
@@ -405,8 +419,8 @@ class RepairStatus(_Message):
 
 
 class RebalanceStatus(_Message):
-    """How far pages are spread. `uneven`: how far the server that differs most is from the mean of what is
-    stored, as a share of it. `text`: why it waits, or how it ended."""
+    """How far pages are spread. `uneven`: how far the server that differs most is from its fair share of
+    what is stored, as a part of it. `text`: why it waits, or how it ended."""
 
     running: bool = False
     copied: Count = 0  # pages, since it began
@@ -415,6 +429,29 @@ class RebalanceStatus(_Message):
     bytes_s: Annotated[float, Meta(ge=0)] = 0.0
     uneven: Annotated[float, Meta(ge=0)] = 0.0
     text: Text = ""
+
+
+class SeparationStatus(_Message):
+    """Pages that lack no copy, and whose copies could lie farther apart. `text`: why they wait, if so."""
+
+    too_near: Count = 0
+    too_near_bytes: Count = 0
+    copied: Count = 0  # since this start of the balancer
+    copied_bytes: Count = 0
+    bytes_s: Annotated[float, Meta(ge=0)] = 0.0
+    left_s: Annotated[float, Meta(ge=-1)] = -1.0  # -1: not known
+    text: Text = ""
+
+    def __post_init__(self) -> None:
+        self.text = self.text[:TEXT_MAX]
+
+
+class HotPage(_Message):
+    name: Name
+    visits: Count  # in the last period
+    size: Size
+    copies: Count
+    wanted: Count
 
 
 class SilentPair(_Message):
@@ -492,6 +529,8 @@ class ClusterStatus(_Message, tag="cluster"):
     log: Text = ""  # what is wrong with the log that several balancers share, if something is
     apps: Annotated[list[AppStatus], Meta(max_length=APPS_MAX)] = []
     pairs: Annotated[list[SilentPair], Meta(max_length=PAIRS_MAX)] = []
+    separation: SeparationStatus = msgspec.field(default_factory=SeparationStatus)
+    hot: Annotated[list[HotPage], Meta(max_length=HOT_MAX)] = []
 
 
 class Drain(_Message, tag="drain"):
@@ -595,6 +634,7 @@ class Hello(_Message, tag="hello"):
     bytes_stored: Count
     bytes_free: Count
     level: Count = 0
+    place: Place = ""
 
 
 class Welcome(_Message, tag="welcome"):
@@ -874,6 +914,7 @@ class NodeStatsAre(_Message, tag="node-stats-are"):
     hot: list[tuple[Name, Count, Count]]  # name, visits, bytes: this period
     hot_last: list[tuple[Name, Count, Count]]
     response: Histogram = []
+    demand: Demand = []  # of the last period_s
 
 
 class Visits(_Message, tag="visits"):
@@ -892,6 +933,7 @@ class Visits(_Message, tag="visits"):
     damaged: Annotated[list[tuple[Name, Version]], Meta(max_length=VISITS_MAX_PAGES)] = []
     # the sum of the times that `response` counts
     response_s: Annotated[float, Meta(ge=0)] = 0.0
+    demand: Demand = []  # what it served beside the server, which has not counted that itself
 
 
 class Counted(_Message, tag="counted"):

@@ -32,6 +32,7 @@ from dws.balancer.events import (
 )
 from dws.balancer.garbage import Garbage
 from dws.balancer.health import PROBE_TIMEOUT_S, Health, Probe, is_from
+from dws.balancer.hot import Demand, Hot
 from dws.balancer.jobs import Orders
 from dws.balancer.listing import Listings
 from dws.balancer.load import Loads
@@ -46,6 +47,7 @@ from dws.balancer.refusals import Refusals
 from dws.balancer.repair import Repair, SecondLook
 from dws.balancer.replication import Replication
 from dws.balancer.report import Report
+from dws.balancer.separation import Separation
 from dws.balancer.server import Server
 from dws.balancer.shortage import HotPages
 from dws.balancer.standby import Warm
@@ -137,9 +139,12 @@ class Balancer:
         self.garbage = Garbage(self.catalog, self.orders, head, config, self.placement.is_open)
         self.repair = Repair(*parts, replication, self.decisions, config, now)
         shortage = self.repair.shortage
+        self.hot = Hot(self.catalog, self.members, self.loads, self.repair, config, now)
+        self.separation = Separation(self.catalog, self.members, self.repair, now)
         self.surplus = Surplus(
-            self.catalog, self.members, self.orders, self.pairs, shortage, self.decisions, config, now
-        )
+            self.catalog, self.members, self.orders, self.pairs, shortage, self.hot, self.decisions, config,
+            now,
+        )  # fmt: skip
         self.rebalancer = Rebalancer(
             self.catalog, self.members, self.loads, self.pairs, self.repair, self.surplus, now
         )
@@ -290,7 +295,7 @@ class Balancer:
             self.health.watch(server.number, now)
         if fresh or not self.sync.has_begun(server.number):
             effects += self.sync.begin(server)
-        return effects + self._changed([server], now)
+        return effects + self.maintenance.greeted(server) + self._changed([server], now)
 
     def _renounce(self, proof: DwsError, now: float) -> Effects:
         """The catalog is an old copy. Servers that took it for the newest may hold what it does not name."""
@@ -360,6 +365,9 @@ class Balancer:
             case HotPages():
                 if isinstance(answer, NodeStatsAre):
                     self.repair.shortage.heard_hot([*answer.hot, *answer.hot_last], now)
+                return []
+            case Demand():
+                self.hot.heard(server.number, answer.demand if isinstance(answer, NodeStatsAre) else ())
                 return []
             case Proof():
                 self.surplus.verified(server.number, purpose.check, answer, now)
@@ -436,6 +444,8 @@ class Balancer:
         effects += self.repair.tick(now)
         if not self.repair.idle:
             self.surplus.disturbed(now)
+        effects += self.hot.tick(now)
+        self.separation.tick(now)
         effects += self.surplus.tick(now)
         effects += self.rebalancer.tick(now)
         self.maintenance.tick(now)

@@ -7,12 +7,14 @@ What is compared is copies that count, each with its bytes and what it costs bes
 them, so that many small pages weigh something, too.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from msgspec import Struct
 
 from dws.balancer.groups import Group, GroupKey
+from dws.balancer.spread import Spread
 from dws.limits import KIB
 
 #: What a page costs beside its bytes.
@@ -55,12 +57,12 @@ def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
 
 
 def after_drops(
-    full: Fullness, groups: Mapping[GroupKey, Group], surplus: Mapping[GroupKey, int]
+    full: Fullness, groups: Mapping[GroupKey, Group], surplus: Mapping[GroupKey, int], spread: Spread
 ) -> Fullness:
     """How full they will be when the copies too many are gone. surplus: how many each page of a group has."""
     left = dict(full)
     for key, count in surplus.items():
-        holders = [number for number in key[1] if number in left]
+        holders = spread.may_go([number for number in key[1] if number in left])
         group = groups[key]
         to_drop = float(count * weight(group.pages, group.size_bytes))
         while to_drop > 0:
@@ -71,45 +73,61 @@ def after_drops(
     return left
 
 
-def unevenness(full: Fullness) -> float:
-    """How far the server that differs most is from the mean, as a share of that."""
-    mean = sum(full.values()) / len(full) if full else 0.0
-    return max(abs(each - mean) for each in full.values()) / mean if mean else 0.0
+def fair_shares(
+    servers: Collection[int],
+    groups: Mapping[GroupKey, Group],
+    surplus: Mapping[GroupKey, int],
+    spread: Spread,
+) -> Fullness:
+    """What each of these is to hold of what they have: the mean, unless its place asks for more or less."""
+    pages: Counter[int] = Counter()
+    for key, group in groups.items():
+        copies = sum(number in servers for number in key[1]) - surplus.get(key, 0)
+        if copies > 0:
+            pages[copies] += weight(group.pages, group.size_bytes)
+    return spread.shares(list(servers), pages)
+
+
+def unevenness(full: Fullness, fair: Fullness) -> float:
+    """How far the server that differs most is from its fair share, as a part of that."""
+    return max((abs(full[number] - share) / share for number, share in fair.items() if share), default=0.0)
 
 
 def plan(
     full: Fullness,
+    fair: Fullness,
     room: Mapping[int, int],
     groups: Mapping[GroupKey, Group],
-    may_go: Callable[[GroupKey], bool],
-    reaches: Callable[[int, Sequence[int]], bool],
+    may_move: Callable[[GroupKey, int, int], bool],
 ) -> list[Transfer]:
-    """What is to be copied for each server to have the mean. room: what it may still take; reaches: whether
-    it can get anything from one of those."""
-    mean = sum(full.values()) / len(full) if full else 0.0
-    excess = {number: size_bytes - mean for number, size_bytes in full.items() if size_bytes > mean}
-    lack = {
-        number: min(mean - size_bytes, room[number])
-        for number, size_bytes in full.items()
-        if size_bytes < mean
-    }
+    """What is to be copied for each server to have its fair share. room: what it may still take; may_move:
+    whether pages of a group may go from the first server to the second."""
+    excess = {number: full[number] - share for number, share in fair.items()}
+    lack = {number: min(-over, room[number]) for number, over in excess.items() if over < 0}
     transfers: list[Transfer] = []
     for key in sorted(groups, key=lambda key: groups[key].size_bytes, reverse=True):
-        givers = [number for number in key[1] if excess.get(number, 0.0) >= PAGE_BYTES]
-        if not givers or not may_go(key):
-            continue
         left = float(weight(groups[key].pages, groups[key].size_bytes))
-        takers = [number for number in lack if number not in key[1] and reaches(number, key[1])]
-        while takers and left >= PAGE_BYTES:
-            giver = max(givers, key=lambda number: excess[number])
-            taker = max(takers, key=lambda number: lack[number])
-            size_bytes = min(excess[giver], lack[taker], left)
-            if size_bytes < PAGE_BYTES:
+        while left >= PAGE_BYTES:
+            moves = (
+                (giver, taker)
+                for giver in _most_first(key[1], excess)
+                for taker in _most_first(lack, lack)
+                if taker not in key[1] and may_move(key, giver, taker)
+            )
+            if (move := next(moves, None)) is None:
                 break
             if len(transfers) == _TRANSFERS_MAX:
                 return transfers
+            giver, taker = move
+            size_bytes = min(excess[giver], lack[taker], left)
             transfers.append(Transfer(key, taker, size_bytes))
             excess[giver] -= size_bytes
             lack[taker] -= size_bytes
             left -= size_bytes
     return transfers
+
+
+def _most_first(numbers: Iterable[int], amounts: Fullness) -> list[int]:
+    """Those whose amount is a page at least."""
+    some = [number for number in numbers if amounts.get(number, 0.0) >= PAGE_BYTES]
+    return sorted(some, key=amounts.__getitem__, reverse=True)

@@ -95,9 +95,10 @@ class Loads:
 
     def download_load_s(self, number: int, now: float) -> float:
         """The formula; inf for a server that must not be chosen."""
-        return self.servers[number].rtt_s + self._left_s(number, now)
+        return self.servers[number].rtt_s + self.backlog_s(number, now)
 
-    def _left_s(self, number: int, now: float) -> float:
+    def backlog_s(self, number: int, now: float) -> float:
+        """Until its work ends, however far away it is."""
         return max(0.0, self.download[number] - now - self.far_s[number])
 
     def fault_of(self, number: int, beat: Beat) -> str:
@@ -177,7 +178,7 @@ class Loads:
     def pages_left(self, number: int, now: float) -> tuple[float, float]:
         """Pages taken to be unserved: (of those that waited at the last beat, of those assigned since)."""
         reported = float(self.servers[number].waiting)
-        left = self._left_s(number, now) / self.per_page_s[number]
+        left = self.backlog_s(number, now) / self.per_page_s[number]
         if left == inf:
             return reported, 0.0
         waiting = min(left, reported)
@@ -200,7 +201,7 @@ class Loads:
         config = self._config
         terms = (
             (config.weight_stored, {n: self._stored(n) for n in numbers}),
-            (config.weight_visits, {n: self._visits(n) for n in numbers}),
+            (config.weight_visits, {n: self.visits(n) for n in numbers}),
             (config.weight_rtt, {n: max(_RTT_NEAR_S, self.servers[n].rtt_s) for n in numbers}),
         )
         loads = dict.fromkeys(numbers, 0.0)
@@ -216,7 +217,8 @@ class Loads:
         stored = load.beat.bytes_stored if load.beat else 0
         return float(stored + load.reserved_bytes + load.reserved_before)
 
-    def _visits(self, number: int) -> float:
+    def visits(self, number: int) -> float:
+        """In the last period_s, about."""
         beat = self.servers[number].beat
         if beat is None:
             return 0.0

@@ -26,11 +26,14 @@ from dws.config import Config
 from dws.limits import CHOICES_MAX
 from dws.messages import DEAD, Error, Later, Locate, Located, RecentChoice
 from dws.names import below
+from dws.places import nearness
 
 _RETRY_S: Final = 0.1
 #: Pages that a server may be behind another and still be chosen, for a request that goes there anyway: what
 #: a Fetch of its own costs all that take part in it.
 _GATHER_PAGES: Final = 8
+#: Readers' places whose distance from each server is remembered.
+_PLACES_MAX: Final = 256
 
 
 def _take(pages: dict[str, bytes], names: list[str]) -> Sequence[bytes | None]:
@@ -75,6 +78,8 @@ class Lookup:
         self._rng = rng
         self.choices = Choices(config.policy)
         self._live_of: dict[tuple[int, ...], tuple[int, ...]] = {}
+        self._near_s = config.near_s
+        self._detours: dict[str, dict[int, float]] = {}
 
     def locate(self, request: Locate, now: float) -> Located | Error:
         """Versions and holders of pages, best holder first, each counted as an assignment. An error where
@@ -86,6 +91,7 @@ class Lookup:
         live_of, policy, rng = self._live_of, self._policy, self._rng
         avoid = self._complaints(request.avoid, now) if request.avoid else None
         gathers, chosen = self._gathers, set[int]()
+        detours = self._detours_from(request.place) if request.place else None
         found: list[Any] = []
         later: list[Later] = []
         for packed in _take(pages, request.names):
@@ -108,6 +114,8 @@ class Lookup:
                 live = policy(live, loads, rng)
                 if gathers and chosen and live[0] not in chosen:
                     live = gather(live, chosen, loads, now, _GATHER_PAGES * per_page_s[live[0]])
+                if detours:
+                    live = self._near_first(live, detours, now)
             if live:
                 best = live[0]
                 chosen.add(best)
@@ -121,7 +129,7 @@ class Lookup:
             # A newer catalog may name it.
             return doubt
         if now >= self.choices.due and found and found[-1]:
-            self.choices.note(request.names[-1], found[-1], holders, avoid, self._loads, now)
+            self.choices.note(request.names[-1], found[-1], holders, avoid, self._loads, now, detours)
         self._counters["lookups"] += 1
         self._counters["names looked up"] += len(found)
         table = self._members.table
@@ -132,6 +140,27 @@ class Lookup:
     def states_changed(self) -> None:
         """Some server's state may have changed, or whose copies it has."""
         self._live_of.clear()
+        self._detours.clear()
+
+    def _detours_from(self, place: str) -> dict[int, float]:
+        """What each server is charged for being away from a reader: near_s for each part of the reader's
+        place that it does not share. Empty where all are equally far."""
+        detours = self._detours.get(place)
+        if detours is None:
+            if len(self._detours) >= _PLACES_MAX:
+                self._detours.clear()
+            parts, servers = nearness(place, place), self._members.by_number.values()
+            detours = {each.number: (parts - nearness(each.place, place)) * self._near_s for each in servers}
+            detours = self._detours[place] = detours if len(set(detours.values())) > 1 else {}
+        return detours
+
+    def _near_first(self, holders: list[int], detours: dict[int, float], now: float) -> list[int]:
+        """The nearest first, in the policy's order; unless it is so busy that a detour is quicker."""
+        holders = sorted(holders, key=detours.__getitem__)
+        backlog_s = self._loads.backlog_s
+        if backlog_s(holders[0], now) > self._near_s:
+            holders.sort(key=lambda number: backlog_s(number, now) + detours[number])
+        return holders
 
     def find_live(self, holders: tuple[int, ...]) -> tuple[int, ...]:
         """Live holders among these, suspects only if there is no other; remembered until a state changes."""
@@ -141,14 +170,16 @@ class Lookup:
         self._live_of[holders] = found = tuple(server.number for server in sure or live)
         return found
 
-    def preview(self, holders: tuple[int, ...]) -> list[int]:
+    def preview(self, holders: tuple[int, ...], place: str, now: float) -> list[int]:
         """Live holders in the order in which the next lookup would name them; to ask moves nothing on."""
         live = self.find_live(holders)
         if len(live) < 2:
             return list(live)
         rng = Random()
         rng.setstate(self._rng.getstate())
-        return copy(self._policy)(live, self._loads.download, rng)
+        order = copy(self._policy)(live, self._loads.download, rng)
+        detours = self._detours_from(place)
+        return self._near_first(order, detours, now) if detours else order
 
     def _later(self, index: int, holders: tuple[int, ...]) -> Later:
         last = ", ".join(self._members.by_number[number].name for number in holders)
@@ -195,6 +226,7 @@ class Choices:
         avoid: set[int] | None,
         loads: Loads,
         now: float,
+        detours: dict[int, float] | None = None,
     ) -> None:
         """One name of a lookup, just answered with `found` (an element of Located.pages), best first."""
         if found is None or not found[4]:
@@ -206,6 +238,8 @@ class Choices:
         candidates = [(best, loads.download_load_s(best, now) - loads.per_page_s[best])]
         candidates += [(number, loads.download_load_s(number, now)) for number in live[1:_CANDIDATES_MAX]]
         reason = self._reason(len(live), len(set(holders)), avoid is not None and best not in avoid)
+        if detours and len(far_s := {detours[number] for number in live}) > 1:
+            reason = "the nearest copy" if detours[best] == min(far_s) else "a nearer one is much busier"
         self._ring.append(_Sample(now, name, found[0], candidates, reason))
 
     def _reason(self, live: int, holders: int, avoiding: bool) -> str:

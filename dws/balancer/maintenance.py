@@ -29,6 +29,7 @@ from dws.stores.interface import Decision, KnownServer
 _FORGET_PAGES: Final = 5_000
 
 Request = Drain | Pause | Resume | Forget
+_Done = Callable[[int, float], Effects]
 
 
 class Maintenance:
@@ -57,6 +58,7 @@ class Maintenance:
         self._changed = changed
         self._tell_forgotten = forgotten
         self._forgotten: list[int] = []  # still in the picture
+        self._last_decision = 0
 
     def asked(self, token: int, request: Request, now: float) -> Effects:
         server = self._members.named(request.server, request.number)
@@ -66,8 +68,7 @@ class Maintenance:
         if refusal is not None:
             return [Answer(token, Error(refusal.code, str(refusal)))]
         if isinstance(request, Forget):
-            decision = _decision(None, server.number)
-            return self._decisions.hand(decision, partial(self._forget, token, server))[1]
+            return self._decide(None, server.number, partial(self._forget, token, server))
         if isinstance(request, Pause):
             server.pause(now + request.for_s)
             text = f"{server.name} may be away for {request.for_s:g} s: nothing is copied elsewhere for it"
@@ -77,9 +78,26 @@ class Maintenance:
             server.pause(0.0)
         if server.draining == draining:
             return [Answer(token, self._maintained(server, now))]
-        known = KnownServer(server.number, server.id, server.name, draining)
-        decision = _decision(known, 0)
-        return self._decisions.hand(decision, partial(self._drain, token, server, draining))[1]
+        return self._record(server, draining, partial(self._drain, token, server, draining))
+
+    def greeted(self, server: Server) -> Effects:
+        """A server said hello: the catalog keeps its place, so that a region that is gone is missed after a
+        restart, too. While a drain or forget is being written that would undo it, so the next hello does."""
+        is_known = self._members.places_in_catalog[server.number] == server.place
+        if is_known or self._last_decision > self._decisions.durable:
+            return []
+        told = Log("info", f"{server.name} is in {server.place}")
+        return self._record(server, server.draining, lambda number, now: [told])
+
+    def _record(self, server: Server, draining: bool, done: _Done) -> Effects:
+        self._members.places_in_catalog[server.number] = server.place
+        known = KnownServer(server.number, server.id, server.name, draining, server.place)
+        return self._decide(known, 0, done)
+
+    def _decide(self, server: KnownServer | None, forget: int, done: _Done) -> Effects:
+        decision = Decision(0, bytes(16), 0, [], [], 0.0, server, forget)
+        self._last_decision, effects = self._decisions.hand(decision, done)
+        return effects
 
     def _refusal(self, server: Server, request: Request) -> DwsError | None:
         if isinstance(request, Drain) and not server.draining:
@@ -149,7 +167,3 @@ class Maintenance:
         """Take what forgotten servers held out of the picture, by and by."""
         if self._forgotten and self._catalog.forget(self._forgotten[0], _FORGET_PAGES):
             self._tell_forgotten(self._forgotten.pop(0))
-
-
-def _decision(server: KnownServer | None, forget: int) -> Decision:
-    return Decision(0, bytes(16), 0, [], [], 0.0, server, forget)

@@ -10,10 +10,12 @@ from typing import Final
 
 from dws.addresses import endpoint_fault
 from dws.balancer.server import Server
+from dws.balancer.spread import Spread
 from dws.config import Config
 from dws.errors import BadRequest, BehindCatalog, DwsError, OverBound, Refused, Stale, TryAgain, WrongCluster
 from dws.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
 from dws.messages import ALIVE, DEAD, JOINING, Error, Hello, ServerRef
+from dws.places import parse_place, whole_place
 from dws.stores.interface import CatalogHead, KnownServer
 from patterns.heartbeat import Watcher
 
@@ -36,6 +38,9 @@ class Members:
         self.behind: Error | None = None
         """What everybody is told once a server has proved that this catalog is an old copy."""
         self._counters: Counter[str] = Counter()
+        self.places_in_catalog: dict[int, str] = {}
+        """By number: where the next balancer will take a server to be that does not come."""
+        self._spread: Spread | None = None
         self._last_number = head.last_number
         self._vouching = {known.server for known in head.servers}
         """Servers that can tell whether the catalog is an old copy, until the first of them joined."""
@@ -48,6 +53,13 @@ class Members:
     @property
     def counters(self) -> dict[str, int]:
         return dict(self._watcher.counters + self._counters)
+
+    @property
+    def spread(self) -> Spread:
+        """By the places that the servers have now."""
+        if self._spread is None:
+            self._spread = Spread({number: server.place for number, server in self.by_number.items()})
+        return self._spread
 
     def refs(self) -> list[ServerRef]:
         return [server.ref() for server in self.by_number.values() if server.incarnation]
@@ -84,6 +96,10 @@ class Members:
                 return BadRequest(f"{hello.name} announces an endpoint, and {fault}")
         if hello.http_endpoint and (fault := endpoint_fault(hello.http_endpoint, ("http", "https"))):
             return BadRequest(f"{hello.name} announces an endpoint, and {fault}")
+        try:
+            parse_place(hello.place)
+        except ValueError as error:
+            return BadRequest(f"{hello.name} announces a place, and {error}")
         if hello.cluster and hello.cluster != self._head.cluster:
             return WrongCluster(
                 f"server {hello.name} belongs to cluster {hello.cluster.hex()}, this catalog is of "
@@ -144,7 +160,8 @@ class Members:
         """A number for a server never seen before, to be made durable; None if it has one."""
         if hello.server in self.by_id:
             return None
-        known = KnownServer(self._last_number + 1, hello.server, hello.name)
+        place = whole_place(hello.place, hello.pages_endpoint)
+        known = KnownServer(self._last_number + 1, hello.server, hello.name, place=place)
         self._register(known)
         return known
 
@@ -185,12 +202,17 @@ class Members:
         moved = not server.is_at(hello)
         if fresh or moved or (hello.name, hello.http_endpoint) != (server.name, server.http_endpoint):
             self.table += 1
+        place = server.place
         server.join(hello, now)
+        if server.place != place:
+            self._spread = None
         self._watcher.join(server.id, hello.incarnation, now)
         return fresh or moved
 
     def _register(self, known: KnownServer) -> Server:
-        server = Server(known.number, known.server, known.name, draining=known.draining)
+        server = Server(known.number, known.server, known.name, place=known.place, draining=known.draining)
+        self.places_in_catalog[known.number] = known.place
+        self._spread = None
         self._last_number = max(self._last_number, known.number)
         self.by_number[known.number] = server
         self.by_id[known.server] = server

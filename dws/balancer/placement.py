@@ -130,6 +130,8 @@ class Placement:
             targets = self._replication.place(batch, set(request.avoid), now)
             if isinstance(targets, Error):
                 return targets
+            if request.place:
+                targets = self._replication.nearest_first(targets, request.place, request.avoid)
             batch.targets = targets
         self._open(batch)
         self._review(batch, now)

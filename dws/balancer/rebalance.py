@@ -25,22 +25,23 @@ from dws.balancer.fullness import (
     Fullness,
     Transfer,
     after_drops,
+    fair_shares,
     plan,
     stored,
     unevenness,
     weight,
 )
 from dws.balancer.groups import GroupKey
+from dws.balancer.lanes import Meter, Queue
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Pair, Pairs
-from dws.balancer.repair import Meter, Repair
-from dws.balancer.shortage import Queue
+from dws.balancer.repair import Repair
 from dws.balancer.surplus import Surplus
 from dws.effects import Answer, Effects, Log
 from dws.messages import Rebalance, RebalanceStatus, Rebalancing
 
-#: Servers that differ by no more than this share of the mean are even.
+#: Servers that differ from their fair share by no more than this part of it are even.
 EVEN: Final = 0.03
 #: A round that brought them nearer to it by less than this was the last one.
 _GAIN: Final = 0.01
@@ -81,6 +82,7 @@ class Rebalancer:
         self._loads = loads
         self._pairs = pairs
         self._repair = repair
+        self._lane = repair.uneven
         self._surplus = surplus
         self._running = False
         self._round: _Round | None = None
@@ -98,17 +100,18 @@ class Rebalancer:
             self._running = True
             self._uneven_before = None
             self._text = ""
-            self._repair.spread = Meter()
+            self._lane.meter = Meter()
             effects = [Log("info", "pages are being spread over the servers")]
         return [*effects, Answer(token, Rebalancing(self.status(now)))]
 
     def status(self, now: float) -> RebalanceStatus:
-        meter = self._repair.spread
+        meter = self._lane.meter
         pages_s, bytes_s = meter.rates(now)
+        full = self._only(self._takers(), self._stored())
+        uneven = unevenness(full, fair_shares(full, self._catalog.groups, {}, self._members.spread))
         return RebalanceStatus(
-            self._running, meter.pages, meter.size_bytes, pages_s, bytes_s,
-            unevenness(self._only(self._takers(), self._stored())), self._text,
-        )  # fmt: skip
+            self._running, meter.pages, meter.size_bytes, pages_s, bytes_s, uneven, self._text
+        )
 
     def _end(self, why: str) -> Effects:
         self._running = False
@@ -121,8 +124,8 @@ class Rebalancer:
     def tick(self, now: float) -> Effects:
         if not self._running:
             return []
-        if not self._repair.idle:
-            self._text = "pages with too few copies go first"
+        if first := self._goes_first():
+            self._text = f"{first} go first"
             self._leave_round()
             return []
         if self._round is None:
@@ -135,6 +138,17 @@ class Rebalancer:
         else:
             self._go_on(self._round, now)
         return []
+
+    def _goes_first(self) -> str:
+        if not self._repair.idle:
+            return "pages with too few copies"
+        too_near = self._repair.too_near
+        return "copies that lie too near" if too_near.jobs or (too_near.queues and not too_near.why) else ""
+
+    def _may_move(self, key: GroupKey, giver: int, taker: int) -> bool:
+        """Unless the giver's copy may go afterwards, the new one would be dropped again."""
+        holders = [*self._repair.shortage.counted(key[1]), taker]
+        return self._pairs.reaches(taker, key[1]) and giver in self._members.spread.may_go(holders)
 
     def _takers(self) -> frozenset[int]:
         """Servers that pages are spread over."""
@@ -157,37 +171,41 @@ class Rebalancer:
         """What was planned is not what is wanted now."""
         self._round = None
         self._uneven_before = None
-        self._repair.more.clear()
+        self._lane.queues.clear()
 
     def _begin_round(self, now: float) -> Effects:
         takers = self._takers()
         if any(self._loads.servers[number].beat is None for number in takers):
             self._text = "servers that have just joined have yet to tell their room"
             return []
-        groups, surplus = self._catalog.groups, self._surplus.groups()
-        full = self._only(takers, after_drops(self._stored(), groups, surplus))
+        groups, surplus, spread = self._catalog.groups, self._surplus.groups(), self._members.spread
+        full = self._only(takers, after_drops(self._stored(), groups, surplus, spread))
+        fair = fair_shares(full, groups, surplus, spread)
         if not surplus:
-            uneven = unevenness(full)
+            uneven = unevenness(full, fair)
             if uneven <= EVEN:
                 return self._end(f"they are even, within {EVEN:.0%}")
             if self._uneven_before is not None and self._uneven_before - uneven < _GAIN:
                 return self._end(f"they are as even as their pages allow, within {uneven:.0%}")
             self._uneven_before = uneven
         room = {number: max(0, self._loads.bytes_free(number)) for number in full}
-        transfers = plan(full, room, groups, lambda key: key not in surplus, self._pairs.reaches)
-        self._round = _Round(takers, self._pairs.resting, transfers, self._repair.spread.pages, now)
+        found, wanted = self._repair.shortage.found, self._repair.shortage.wanted
+        # Pages that are hot, or about to lose a copy, stay where they are.
+        settled = {key: group for key, group in groups.items() if found(key[1]) <= wanted(key[0])}
+        transfers = plan(full, fair, room, settled, self._may_move)
+        self._round = _Round(takers, self._pairs.resting, transfers, self._lane.meter.pages, now)
         self._text = ""
         return []
 
     def _go_on(self, this: _Round, now: float) -> None:
-        copied = self._repair.spread.pages
-        if copied != this.copied or self._repair.spreads:
+        copied = self._lane.meter.pages
+        if copied != this.copied or self._lane.jobs:
             this.copied, this.copied_at = copied, now
         elif now >= this.copied_at + _STALLED_S:
             this.transfers.clear()
-            self._repair.more.clear()
+            self._lane.queues.clear()
         self._hand_over(this)
-        if this.transfers or self._repair.more or self._repair.spreads or now < self._review_at:
+        if this.transfers or self._lane.queues or self._lane.jobs or now < self._review_at:
             return
         self._review_at = now + _REVIEW_S
         if not self._surplus.groups():
@@ -200,7 +218,7 @@ class Rebalancer:
 
     def _hand_over(self, this: _Round) -> None:
         """Give repair something to do for each server that waits for pages."""
-        supplied = {queue.to for queue in self._repair.more}
+        supplied = {queue.to for queue in self._lane.queues}
         look = _LOOK_MAX
         for transfer in list(this.transfers):
             if look <= 0:
@@ -213,7 +231,7 @@ class Rebalancer:
             look -= looked
             if names:
                 supplied.add(transfer.to)
-                self._repair.more.append(Queue(transfer.key, names, transfer.to))
+                self._lane.queues.append(Queue(transfer.key, names, transfer.to))
             else:
                 this.transfers.remove(transfer)
 

@@ -1,14 +1,15 @@
-"""Pages with too few copies are copied again; and where nothing is missing, others as rebalance.py wants it.
+"""Pages with too few copies are copied again; and where nothing is missing, others get one more.
 
 What lives here: from where to where, how much at once, and how far it has got.
 What must not: what is missing and what is most urgent (shortage.py), copies too
 many (surplus.py), open batches (replication.py), how a job travels (jobs.py).
 
 Bounds: repair_jobs orders of repair_job_bytes to and from each server, and
-repair_bytes_s in all. An order that ends makes room for the next at once.
+repair_bytes_s in all; spread_bytes_s for pages that are hot or lie too near. An
+order that ends makes room for the next at once.
 """
 
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
@@ -20,16 +21,18 @@ from dws.balancer.effects import Ask
 from dws.balancer.entries import Entry
 from dws.balancer.groups import GroupKey
 from dws.balancer.jobs import Orders
+from dws.balancer.lanes import Budget, Lane, Queue
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Pairs
 from dws.balancer.replication import Replication
-from dws.balancer.shortage import Queue, Shortage
+from dws.balancer.shortage import Shortage
 from dws.config import Config
 from dws.effects import Effects, Log, Purpose
 from dws.errors import IntegrityError
 from dws.limits import MIB
 from dws.messages import CopyFailed, Record, RepairStatus, Verify
+from dws.places import nearness
 
 #: Pages of one order: what a server takes in with one fsync, and begins anew if it fails.
 _JOB_PAGES: Final = 256
@@ -45,8 +48,6 @@ _PATIENCE_S: Final = 60.0
 _PATIENCE_BYTES_S: Final = MIB
 VERIFY_TIMEOUT_S: Final = 30.0
 VERIFY_BYTES_S: Final = 8 * MIB
-#: How long the bounded rate may be saved up.
-_SAVED_S: Final = 0.25
 
 
 class _Job(Struct):
@@ -56,7 +57,7 @@ class _Job(Struct):
     pages: dict[str, Entry]
     missing: dict[str, int]  # name → version, until the target reported it
     until: float
-    more: bool = False  # than are wanted: a copy of pages that lack none
+    lane: Lane
     tries: bool = False  # two servers that cannot talk, as far as is known, since there are no others
 
     @property
@@ -97,51 +98,51 @@ class Repair:
         self._replication = replication
         self._decisions = decisions
         self._config = config
-        self.shortage = Shortage(catalog, members, config, now)
-        self.more: list[Queue] = []
-        """Pages that lack no copy and are to have one more, on a certain server, while nothing is missing."""
-        self.spread = Meter()
-        """How many of these were copied."""
-        self._meter = Meter()
+        urgent = Budget(config.repair_bytes_s, config.repair_job_bytes)
+        calm = Budget(config.spread_bytes_s, config.repair_job_bytes)
+        self._budgets = urgent, calm
+        self._missing = Lane(urgent)
+        # Pages that lack no copy and are to have one more: these go in this order, while nothing is missing.
+        self.hot = Lane(calm)
+        self.too_near = Lane(calm)
+        self.uneven = Lane(urgent)
+        self.shortage = Shortage(catalog, members, self._missing, config, now)
         self._jobs: dict[int, _Job] = {}
         self._moving: dict[str, int] = {}  # page → the job that copies it
         self._serial = 0
         self._failed: dict[str, _Failure] = {}
         self._resting: dict[int, float] = {}  # server → until when it is no target
-        self._allowed_bytes = 0.0
         self._polled = now
-        self._passed = 0  # queues that the last look passed in vain
         self._settling = ""
-        self._why = ""
 
     @property
     def idle(self) -> bool:
         """Whether nothing is missing that could be copied, nothing of it on the way, and nobody awaited."""
-        missing = self.shortage.queues or self.shortage.awaited
-        return not missing and all(job.more for job in self._jobs.values())
+        return not (self._missing.queues or self._missing.jobs or self.shortage.awaited)
 
     @property
-    def spreads(self) -> bool:
-        """Whether copies that are more than are wanted are on the way."""
-        return any(job.more for job in self._jobs.values())
+    def _lanes(self) -> tuple[Lane, ...]:
+        """Those whose turn it is."""
+        return (self._missing,) if self._missing.queues else (self.hot, self.too_near, self.uneven)
 
     def status(self, now: float) -> RepairStatus:
         self.shortage.count(now)
         missing = [self._catalog.groups[key] for key in self.shortage.missing()]
         left_bytes = sum(group.size_bytes for group in missing)
-        pages_s, bytes_s = self._meter.rates(now)
+        lane = self._missing
+        pages_s, bytes_s = lane.meter.rates(now)
         settling = f"{self._settling} is still to be compared" if self._settling else ""
-        why = settling or self._why or self.shortage.awaiting(now)
+        why = settling or lane.why or self.shortage.awaiting(now)
         return RepairStatus(
             missing=sum(group.pages for group in missing),
             missing_bytes=left_bytes,
-            moving=sum(len(job.missing) for job in self._jobs.values() if not job.more),
-            copied=self._meter.pages,
-            copied_bytes=self._meter.size_bytes,
+            moving=sum(len(job.missing) for job in self._jobs.values() if job.lane is lane),
+            copied=lane.meter.pages,
+            copied_bytes=lane.meter.size_bytes,
             pages_s=pages_s,
             bytes_s=bytes_s,
             left_s=left_bytes / bytes_s if bytes_s else -1.0,
-            text=why if missing and not self._jobs else "",
+            text=why if missing and not lane.jobs else "",
         )
 
     # -- the work ------------------------------------------------------------------------------
@@ -149,46 +150,44 @@ class Repair:
     def tick(self, now: float) -> Effects:
         effects = self._end_hopeless(now)
         self.shortage.count(now)
-        # Bytes that may be ordered come at the bounded rate, and are not saved up for long.
-        rate = self._config.repair_bytes_s
-        most = max(self._config.repair_job_bytes, rate * _SAVED_S)
-        self._allowed_bytes = min(most, self._allowed_bytes + rate * (now - self._polled))
+        for budget in self._budgets:
+            budget.earn(now - self._polled)
         self._polled = now
         self._settling = self.shortage.settling(now)
         if not self._settling:
             effects += self.shortage.review(now)
-            at_work = self._jobs or self.more or self.shortage.queues
+            at_work = self._jobs or any(lane.queues for lane in self._lanes)
             if self._failed and not at_work and not any(self.shortage.missing()):
-                self._failed.clear()
+                # Lanes are empty for a moment between two looks: what failed lately stays noted.
+                long_ago = now - _RETRY_MAX_S
+                self._failed = {name: each for name, each in self._failed.items() if each.retry_at > long_ago}
             self._go_on(now)
         return effects
 
     def _go_on(self, now: float) -> None:
         """Order what may be ordered now."""
-        while (self.shortage.queues or self.more) and self._allowed_bytes > 0 and not self._settling:
-            job = self._next_job(now)
-            if job is None:
-                break
-            self._order(job)
+        for lane in () if self._settling else self._lanes:
+            while lane.queues and lane.budget.left_bytes > 0 and (job := self._next_job(lane, now)):
+                self._order(job)
 
-    def _next_job(self, now: float) -> _Job | None:
+    def _next_job(self, lane: Lane, now: float) -> _Job | None:
         """The next pages, a source and a target for them; None if no server may take more now."""
-        queues = self.shortage.queues or self.more
-        first = len(queues) - 1 - self._passed
+        queues = lane.queues
+        first = len(queues) - 1 - lane.passed
         for index in range(first, max(-1, first - _LOOK_MAX), -1):
             queue = queues[index]
             sources = self._sources(queue.key[1])
             if not sources:
                 continue
             names = self.shortage.take_in(queue)
-            job = self._fill(queue, names, sources, now)
+            job = self._fill(lane, queue, names, sources, now)
             if job is not None:
-                self._passed = 0
+                lane.passed = 0
                 return job
             if not names:
                 del queues[index]
         # The next look begins behind these, which all wait for a source or a target.
-        self._passed = self._passed + _LOOK_MAX if first >= _LOOK_MAX else 0
+        lane.passed = lane.passed + _LOOK_MAX if first >= _LOOK_MAX else 0
         return None
 
     def _sources(self, holders: tuple[int, ...]) -> list[int]:
@@ -205,18 +204,24 @@ class Repair:
         failure = self._failed.get(name)
         return failure is None or failure.retry_at <= now
 
-    def _fill(self, queue: Queue, names: list[str], sources: list[int], now: float) -> _Job | None:
+    def _fill(
+        self, lane: Lane, queue: Queue, names: list[str], sources: list[int], now: float
+    ) -> _Job | None:
         """Take pages off the end of a queue, for one target. None if it has no more, or none may take it."""
         key = queue.key
         while names and not self._is_due(names[-1], key, now):
             names.pop()
         if not names:
             return None
-        target = self._target(names[-1], queue.to, sources, now)
+        target = self._target(lane, names[-1], queue.to, sources, now)
         if target is None:
             return None
         reached = [source for source in sources if not self._pairs.apart(source, target)]
-        sources = reached or sources
+        by_number = self._members.by_number
+        there = by_number[target].place
+        sources = sorted(
+            reached or sources, key=lambda n: (not by_number[n].sure, -nearness(by_number[n].place, there))
+        )
         # Another source each time: whatever is wrong with one may not be with the next.
         failure = self._failed.get(names[-1])
         source = sources[failure.tries % len(sources) if failure else 0]
@@ -239,13 +244,14 @@ class Repair:
             names.pop()
         self._serial += 1
         missing = {name: entry.version for name, entry in pages.items()}
-        job = _Job(self._serial, source, target, pages, missing, 0.0, bool(queue.to), not reached)
+        job = _Job(self._serial, source, target, pages, missing, 0.0, lane, not reached)
         job.until = now + _PATIENCE_S + job.size_bytes / _PATIENCE_BYTES_S
         return job
 
-    def _target(self, name: str, to: int, sources: list[int], now: float) -> int | None:
-        """Who is to have one more copy: of those who may take it now `to`, or by upload load. Where none of
-        them can talk with a holder, as far as is known, a missing copy is tried all the same."""
+    def _target(self, lane: Lane, name: str, to: int, sources: list[int], now: float) -> int | None:
+        """Who is to have one more copy: of those who may take it now `to`, or the farthest from its holders,
+        by upload load. Where none of them can talk with a holder, as far as is known, a missing copy is tried
+        all the same."""
         entry = self._catalog.pages[name]
         pictures = self._catalog.pictures
         candidates = [
@@ -258,17 +264,24 @@ class Repair:
             and (name, entry.version) not in pictures[number].disowned
             and self._resting.get(number, 0.0) <= now
         ]
-        holders = self.shortage.live(entry.holders)
-        reaching = [number for number in candidates if self._pairs.reaches(number, holders)]
+        spread, shortage = self._members.spread, self.shortage
+        staying = [*shortage.counted(entry.holders), *shortage.awaited.intersection(entry.holders)]
+        if lane is self.too_near:
+            wanted = shortage.wanted(entry.copies)
+            candidates = [number for number in candidates if spread.mends(staying, wanted, number)]
         if not candidates:
-            self._why = f"no server may take a copy of {name}, {entry.size:,} bytes"
+            lane.why = f"no server may take a copy of {name}, {entry.size:,} bytes"
             return None
+        holders = shortage.live(entry.holders)
+        reaching = [number for number in candidates if self._pairs.reaches(number, holders)]
+        lane.why = "" if reaching else self._pairs.text({*holders, *candidates})
+        # A far server that is busy is waited for, or the page would have to be copied twice.
+        candidates = spread.next(staying, reaching or candidates)
         if reaching:
             # One that reaches only those who are busy waits for them.
-            candidates = [number for number in reaching if self._pairs.reaches(number, sources)]
-        elif to:
+            candidates = [number for number in candidates if self._pairs.reaches(number, sources)]
+        elif lane is not self._missing:
             return None
-        self._why = "" if reaching else self._pairs.text({*holders, *candidates})
         coming = Counter(job.target for job in self._jobs.values())
         free = [number for number in candidates if coming[number] < self._config.repair_jobs]
         return next(self._replication.by_upload_load(free), None)
@@ -276,7 +289,8 @@ class Repair:
     def _order(self, job: _Job) -> None:
         self._jobs[job.serial] = job
         self._moving |= dict.fromkeys(job.missing, job.serial)
-        self._allowed_bytes -= job.size_bytes
+        job.lane.jobs += 1
+        job.lane.budget.left_bytes -= job.size_bytes
         self._loads.reserve(job.target, job.size_bytes)
         records = [entry.record(name) for name, entry in job.pages.items()]
         source = self._members.by_number[job.source].ref()
@@ -294,7 +308,7 @@ class Repair:
                 continue
             del job.missing[record.name], self._moving[record.name]
             self._failed.pop(record.name, None)
-            (self.spread if job.more else self._meter).add(1, record.size, now)
+            job.lane.meter.add(1, record.size, now)
             if not job.missing:
                 self._end(job)
         self._go_on(now)
@@ -331,6 +345,7 @@ class Repair:
     def _end(self, job: _Job) -> None:
         """It is done, or of no use any more."""
         del self._jobs[job.serial]
+        job.lane.jobs -= 1
         for name in job.missing:
             del self._moving[name]
         self._orders.done(job.target, ("repair", job.serial))
@@ -357,40 +372,3 @@ class Repair:
         jobs = self._jobs.values()
         for ends in ([job.source for job in jobs], [job.target for job in jobs]) if jobs else ():
             assert all(count <= self._config.repair_jobs for count in Counter(ends).values())
-
-
-#: Rates are those of the last so many seconds, in steps of one.
-_WINDOW_S: Final = 5
-
-
-class Meter:
-    """How much was done in all, and how fast it has gone lately."""
-
-    def __init__(self) -> None:
-        self.pages = 0
-        self.size_bytes = 0
-        self._steps: deque[tuple[float, int, int]] = deque()  # begin of a second, pages, bytes
-
-    def add(self, pages: int, size_bytes: int, now: float) -> None:
-        self.pages += pages
-        self.size_bytes += size_bytes
-        if self._steps and now < self._steps[-1][0] + 1:
-            begin, before, before_bytes = self._steps.pop()
-            self._steps.append((begin, before + pages, before_bytes + size_bytes))
-        else:
-            self._steps.append((now, pages, size_bytes))
-        self._forget(now)
-
-    def rates(self, now: float) -> tuple[float, float]:
-        """(pages a second, bytes a second), lately; zeros if nothing was done."""
-        self._forget(now)
-        if not self._steps:
-            return 0.0, 0.0
-        # Less than a second is too short to say.
-        past_s = max(1.0, now - self._steps[0][0])
-        pages = sum(step[1] for step in self._steps)
-        return pages / past_s, sum(step[2] for step in self._steps) / past_s
-
-    def _forget(self, now: float) -> None:
-        while self._steps and self._steps[0][0] < now - _WINDOW_S:
-            self._steps.popleft()

@@ -5,7 +5,7 @@ batch, and copy orders. What must not: conditions, decisions, answers to clients
 (placement.py).
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
 from random import Random
 from typing import Final
@@ -22,6 +22,7 @@ from dws.balancer.policy import draw_targets
 from dws.balancer.server import Server
 from dws.errors import Full, TooFewServers, TryAgain
 from dws.messages import DEAD, Dropped, Error, PutPage, Record, ServerRef
+from dws.places import nearness
 
 _RETRY_S: Final = 0.1
 #: How long a backup that could not copy a batch is not asked again: its trouble may pass.
@@ -150,13 +151,12 @@ class Replication:
         backups = good[:missing]
         unreached: list[int] = []
         if len(backups) < missing:
-            spare = self.by_upload_load(self.candidates(batch.size_bytes))
-            for number in spare:
-                if number in taken or number in targets:
-                    continue
-                (backups if reaches(number, sources) else unreached).append(number)
-                if len(backups) == missing:
-                    break
+            spare = [n for n in self.candidates(batch.size_bytes) if n not in taken and n not in targets]
+            unreached = [number for number in spare if not reaches(number, sources)]
+            beside = [n for n in (*taken, *backups) if by_number[n].sure and n not in batch.failed]
+            reached = [number for number in spare if reaches(number, sources)]
+            count = missing - len(backups)
+            backups += islice(self._in_order(reached, count, beside, set()), count)
         if len(backups) < missing - slow:
             suspects = [number for number in unasked if number not in backups]
             suspects.sort(key=lambda number: not reaches(number, sources))
@@ -237,24 +237,36 @@ class Replication:
         )
 
     def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
-        """Primary and backups for an upload, or why there are none. Who is to be avoided comes last, and is
-        no primary."""
-        targets = self._pairs.choose(self._in_order(size_bytes, avoid), copies)
+        """Primary and backups for an upload, or why there are none. Who is to be avoided is no primary, and
+        a backup only where no other lies as far away."""
+        candidates = self.candidates(size_bytes)
+        targets = self._pairs.choose(self._in_order(candidates, copies, [], avoid), copies)
         if targets and targets[0] in avoid:
-            targets = list(islice(self._in_order(size_bytes, avoid), copies))
+            targets = list(islice(self._in_order(candidates, copies, [], avoid), copies))
         if len(targets) < copies or targets[0] in avoid:
             return self._no_targets(copies, size_bytes)
         self._reserve(targets, size_bytes)
         return targets
 
-    def _in_order(self, size_bytes: int, avoid: set[int]) -> Iterator[int]:
-        avoided = []
-        for number in self.by_upload_load(self.candidates(size_bytes)):
-            if number in avoid:
-                avoided.append(number)
-            else:
-                yield number
-        yield from avoided
+    def _in_order(self, numbers: list[int], count: int, beside: list[int], avoid: set[int]) -> Iterator[int]:
+        """These servers by upload load. The first `count` lie as far from `beside`, and from one another, as
+        servers do that can talk."""
+        loads, pairs, chosen = self._loads.upload(numbers), self._pairs, list(beside)
+        while loads:
+            best = list(loads)
+            if 0 < len(chosen) < len(beside) + count:
+                if pairs.resting:
+                    best = [number for number in best if not pairs.torn([*chosen, number])] or best
+                best = self._members.spread.next(chosen, best)
+            best = [number for number in best if number not in avoid] or best
+            chosen.append(next(draw_targets({number: loads[number] for number in best}, self._rng)))
+            del loads[chosen[-1]]
+            yield chosen[-1]
+
+    def nearest_first(self, targets: list[int], place: str, avoid: Collection[int]) -> list[int]:
+        """For a writer that has a place: with the near one as primary its bytes cross over only once."""
+        by_number = self._members.by_number
+        return sorted(targets, key=lambda each: (each in avoid, -nearness(by_number[each].place, place)))
 
     def hindrance(self, batch: Batch) -> str:
         """Why copies of it may be missing though servers are there, to be added to a text; empty if nobody
@@ -274,7 +286,9 @@ class Replication:
             return None
         targets = self.targets(batch.size_bytes, batch.copies, avoid)
         if not isinstance(targets, Error):
-            batch.targets = list(dict.fromkeys((*holders, *targets)))[: batch.copies]
+            others = [number for number in targets if number not in holders]
+            far = self._members.spread.next(holders, others)
+            batch.targets = list(dict.fromkeys((*holders, *far, *others)))[: batch.copies]
         elif holders:
             batch.targets = holders
         else:

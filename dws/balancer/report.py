@@ -11,6 +11,7 @@ from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
 from dws.balancer.garbage import Garbage
 from dws.balancer.health import Health
+from dws.balancer.hot import Hot
 from dws.balancer.jobs import Orders
 from dws.balancer.load import Loads
 from dws.balancer.lookup import Lookup
@@ -21,6 +22,7 @@ from dws.balancer.placement import Placement
 from dws.balancer.rebalance import Rebalancer
 from dws.balancer.refusals import Refusals
 from dws.balancer.repair import Repair
+from dws.balancer.separation import Separation
 from dws.balancer.server import Server
 from dws.balancer.surplus import Surplus
 from dws.config import Config
@@ -56,6 +58,8 @@ class Parts(Protocol):
     health: Health
     refusals: Refusals
     repair: Repair
+    hot: Hot
+    separation: Separation
     surplus: Surplus
     rebalancer: Rebalancer
     maintenance: Maintenance
@@ -81,13 +85,13 @@ class Report:
         if entry is None:
             return None
         servers = [self._parts.members.by_number[number] for number in entry.holders]
-        return PageStat(entry.record(name), [Holder(server.name, server.state) for server in servers])
+        return PageStat(entry.record(name), [Holder(each.name, each.state, each.place) for each in servers])
 
     def why(self, request: Why, now: float) -> Because:
         parts = self._parts
         entry = parts.catalog.pages.get(request.name)
         holders = entry.holders if entry else ()
-        live = parts.lookup.preview(holders)
+        live = parts.lookup.preview(holders, request.place, now)
         chosen = parts.members.by_number[live[0]].name if live else ""
         servers = list(parts.members.by_id.values())
         uploads = parts.loads.upload([server.number for server in servers if server.takes])
@@ -118,7 +122,7 @@ class Report:
             server.name, server.state, holds,
             loads.download_load_s(server.number, now) if server.live else None,
             uploads.get(server.number), load.rtt_s, waiting, assigned,
-            load.per_page_s, load.beat.workers if load.beat else 0, reason,
+            load.per_page_s, load.beat.workers if load.beat else 0, reason, server.place,
         )  # fmt: skip
 
     def status(self, now: float) -> ClusterStatus:
@@ -137,7 +141,7 @@ class Report:
             [self._server_status(server, uploads, now) for server in servers], self._counters(),
             parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
             self._repair(now), parts.rebalancer.status(now), parts.refusals.recent(now), *parts.standing(),
-            parts.apps(now), parts.pairs.status(now),
+            parts.apps(now), parts.pairs.status(now), parts.separation.status(now), parts.hot.status(),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:
@@ -202,4 +206,5 @@ class Report:
             paused_s=server.paused_s(now),
             unanswered=parts.health.unanswered_probes(server.number),
             disk_full=server.disk_full,
+            place=server.place,
         )

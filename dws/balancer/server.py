@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from dws.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello, ServerRef
+from dws.places import whole_place
 from patterns.errors import LocalError
 
 #: Its pages can be read, by clients and by servers that copy them.
@@ -64,6 +65,8 @@ class Server(Struct, eq=False):
     jobs_endpoint: str = ""
     http_endpoint: str = ""
     level: int = 0
+    place: str = ""
+    """Its whole place; empty if neither the catalog nor a hello has told it."""
     joined_at: float = 0.0
 
     # Facts.
@@ -110,6 +113,7 @@ class Server(Struct, eq=False):
         self.jobs_endpoint = hello.jobs_endpoint
         self.http_endpoint = hello.http_endpoint
         self.level = hello.level
+        self.place = whole_place(hello.place, hello.pages_endpoint)
         self.joined_at = now
         self.heard = ALIVE
         self._settle("joined")
@@ -195,5 +199,6 @@ class Server(Struct, eq=False):
     def ref(self) -> ServerRef:
         """As others are told of it."""
         return ServerRef(
-            self.number, self.name, self.pages_endpoint, self.incarnation, self.http_endpoint, self.level
-        )
+            self.number, self.name, self.pages_endpoint, self.incarnation, self.http_endpoint, self.level,
+            self.place,
+        )  # fmt: skip

@@ -16,11 +16,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from msgspec import Struct
-
 from dws.balancer.catalog import Catalog
 from dws.balancer.effects import Ask
 from dws.balancer.groups import GroupKey
+from dws.balancer.lanes import Lane, Queue
 from dws.balancer.membership import Members
 from dws.config import Config
 from dws.effects import Effects, Purpose
@@ -40,17 +39,10 @@ class HotPages(Purpose, frozen=True):
     server: int
 
 
-class Queue(Struct):
-    """Pages of one group, the next one last. None: all of the group, listed when they are wanted. to: the
-    server that is to have them; 0: whoever may."""
-
-    key: GroupKey
-    names: list[str] | None = None
-    to: int = 0
-
-
 class Shortage:
-    def __init__(self, catalog: Catalog, members: Members, config: Config, now: float) -> None:
+    """lane: where it queues what is missing."""
+
+    def __init__(self, catalog: Catalog, members: Members, lane: Lane, config: Config, now: float) -> None:
         self._catalog = catalog
         self._members = members
         self._config = config
@@ -59,8 +51,7 @@ class Shortage:
         self._gone: dict[int, float] = {}  # server that died or restarts → when its copies ceased to count
         self.awaited: frozenset[int] = frozenset()
         """Those of them whose copies may yet count again, so that no others are made."""
-        self.queues: list[Queue] = []
-        """What is missing, the most urgent last. Pages in it may have been copied since."""
+        self._lane = lane
         self._review_at = now
         self._hot: list[str] = []
         self._hot_at = now
@@ -72,6 +63,10 @@ class Shortage:
     def found(self, holders: Iterable[int]) -> int:
         """Copies that count."""
         return sum(number in self.counting for number in holders)
+
+    def counted(self, holders: Iterable[int]) -> list[int]:
+        """Whose they are."""
+        return [number for number in holders if number in self.counting]
 
     def live(self, holders: Iterable[int]) -> list[int]:
         return [number for number in holders if self._members.by_number[number].live]
@@ -155,17 +150,17 @@ class Shortage:
         self._review_at = now
 
     def review(self, now: float) -> Effects:
-        """Bring `queues` up to date, if it is time to; and ask for what is visited most."""
+        """Bring the queues up to date, if it is time to; and ask for what is visited most."""
         if now < self._review_at:
             return []
         self._review_at = now + _REVIEW_S
         missing = {key: len(self.live(key[1])) for key in self._to_copy()}
         hot = self._hot_of(missing)
-        self.queues = []
+        self._lane.queues = []
         for live in sorted(set(missing.values()), reverse=True):
             level = [key for key, count in missing.items() if count == live]
-            self.queues += [Queue(key) for key in level]
-            self.queues += [Queue(key, hot[key]) for key in level if key in hot]
+            self._lane.queues += [Queue(key) for key in level]
+            self._lane.queues += [Queue(key, hot[key]) for key in level if key in hot]
         return self._ask_for_hot(now) if missing else []
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
@@ -194,7 +189,7 @@ class Shortage:
         # The most visited last, as in a queue.
         names = [name for name, _ in reversed(visits.most_common(_HOT_PAGES))]
         self._hot = list(dict.fromkeys([*self._hot, *names]))[-_HOT_SERVERS * _HOT_PAGES :]
-        if self.queues:
+        if self._lane.queues:
             self.look_again(now)
 
     def take_in(self, queue: Queue) -> list[str]:

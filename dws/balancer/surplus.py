@@ -24,6 +24,7 @@ from dws.balancer.decisions import Decisions
 from dws.balancer.effects import Ask
 from dws.balancer.fullness import share_of_fullest, stored, weight
 from dws.balancer.groups import GroupKey
+from dws.balancer.hot import Hot
 from dws.balancer.jobs import Orders
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Pairs
@@ -77,6 +78,7 @@ class Surplus:
         orders: Orders,
         pairs: Pairs,
         shortage: Shortage,
+        hot: Hot,
         decisions: Decisions,
         config: Config,
         now: float,
@@ -86,6 +88,7 @@ class Surplus:
         self._orders = orders
         self._pairs = pairs
         self._shortage = shortage
+        self._hot = hot
         self._decisions = decisions
         self._config = config
         self._checks: dict[int, _Check] = {}
@@ -100,11 +103,13 @@ class Surplus:
         """Groups of pages with more copies than wanted, and how many more."""
         wanted, found = self._shortage.wanted, self._shortage.found
         more = ((key, found(key[1]) - wanted(key[0])) for key in self._catalog.groups)
-        return {key: count for key, count in more if count > 0}
+        groups, hot = self._catalog.groups, self._hot.kept()
+        return {key: count for key, count in more if count > 0 and groups[key].pages > hot[key]}
 
     def count(self) -> int:
         """Pages with more copies than wanted."""
-        return sum(self._catalog.groups[key].pages for key in self.groups())
+        hot = self._hot.kept()
+        return sum(self._catalog.groups[key].pages - hot[key] for key in self.groups())
 
     def is_quiet(self, now: float) -> bool:
         """Whether all has been as it is for long enough."""
@@ -130,19 +135,18 @@ class Surplus:
         for key in groups:
             if key in self._resting or key in verifying:
                 continue
-            # Of those that count the fullest server's copies go, if that leaves servers that can talk.
+            # Of those that may go the fullest server's copies go, if that leaves servers that can talk.
             counting = [number for number in key[1] if number in full]
-            whole = [number for number in counting if self._leaves_whole(counting, number)]
-            server = max(whole or counting, key=lambda number: (full[number], number))
+            may_go = self._members.spread.may_go(counting)
+            whole = [number for number in may_go if self._leaves_whole(counting, number)]
+            server = max(whole or may_go, key=lambda number: (full[number], number))
             if server in busy or not self._members.by_number[server].takes:
                 continue
             if not self._orders.has_room(server):
                 continue
             busy.add(server)
             group = self._catalog.groups[key]
-            share = share_of_fullest(
-                (full[number] for number in counting), weight(group.pages, group.size_bytes)
-            )
+            share = share_of_fullest((full[each] for each in may_go), weight(group.pages, group.size_bytes))
             effects += self._begin(key, server, share)
         return effects
 
@@ -155,6 +159,8 @@ class Surplus:
         records: dict[str, int] = {}
         size_bytes = 0
         for name in self._catalog.groups.names(key):
+            if self._hot.keeps(name, key):
+                continue
             entry = self._catalog.pages[name]
             if (records and size_bytes + entry.size > VERIFY_MAX_BYTES) or len(records) == BATCH_MAX_PAGES:
                 break

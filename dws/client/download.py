@@ -75,7 +75,7 @@ class LocatePages(Operation):
                 return self.located(self._pages(found), now)
             self._lookup = locations.begin(now)
         avoid = self.directory.avoid(now)
-        request = Locate(self._names, self.directory.table, avoid)
+        request = Locate(self._names, self.directory.table, avoid, self.directory.place)
         return [self.to_balancer(request, ("located", self._round), names=len(self._names))]
 
     def located(self, pages: list[Page], now: float) -> list[Send]:

@@ -52,9 +52,11 @@ class Directory:
     """What one client knows of the cluster: epoch, servers, and whom it complains about.
 
     max_stale_s: how old a page may be that is read; 0: what is read was visible after the read began.
+    place: where the client is, as parse_place gives it.
     """
 
-    def __init__(self, max_stale_s: float = 0.0) -> None:
+    def __init__(self, max_stale_s: float = 0.0, place: str = "") -> None:
+        self.place = place
         self.locations = Locations(max_stale_s) if max_stale_s else None
         """None: each read asks the balancer."""
         self.epoch = 0

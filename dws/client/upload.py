@@ -120,8 +120,9 @@ class PutBatch(Decided):
         # Whom we could not reach lately: a wish, which is not repeated where the balancer has nobody else.
         avoid = self._avoid if self._why else self._avoid.union(self.directory.avoid(now))
         request = Reserve(
-            self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct
-        )
+            self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
+            self.directory.place,
+        )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
 
     def resume(self, now: float) -> list[Send]:

@@ -27,7 +27,7 @@ from dws.client.operation import Call
 from dws.client.outbox import PutItem
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch, RemovePages, Stored
-from dws.errors import NotFound, OverBound
+from dws.errors import ConfigError, NotFound, OverBound
 from dws.limits import (
     BATCH_MAX_BYTES,
     BATCH_MAX_PAGES,
@@ -67,6 +67,7 @@ from dws.nodes.observed import Observer
 from dws.nodes.runner import Key, OnSilence, Runner
 from dws.nodes.sources import BytesSource, FileSource, SizedStream, StreamSource
 from dws.nodes.trees import scan_tree
+from dws.places import parse_place
 
 Source = bytes | Path | BinaryIO | SizedStream
 
@@ -132,6 +133,7 @@ def connect(
     on_silence: OnSilence = None,
     key: str | ClientKey | None = None,
     max_stale_s: float = 0.0,
+    place: str = "",
 ) -> "Client":
     """A client of the cluster behind this balancer. Connecting happens on first use.
 
@@ -144,8 +146,9 @@ def connect(
     max_stale_s: reads may give pages as they were up to so long before the call. Then a page that was read a
         moment ago is read again without asking the balancer where it is. What this client has seen or written
         itself it never sees older.
-    Raises ConfigError if `balancer` is no endpoint of the form tcp://HOST:PORT, `key` is no key, or
-    `max_stale_s` no time.
+    place: where this program runs, such as "north/room-2": it reads the nearest copy.
+    Raises ConfigError if `balancer` is no endpoint of the form tcp://HOST:PORT, `key` is no key,
+    `max_stale_s` no time, or `place` no place.
     """
     own = ClientKey.parse(key) if isinstance(key, str) else key
     return Client(
@@ -157,6 +160,7 @@ def connect(
         on_silence=on_silence,
         key=None if own is None else lambda: own,
         max_stale_s=max_stale_s,
+        place=place,
     )
 
 
@@ -177,13 +181,20 @@ class Client:
         on_silence: OnSilence = None,
         key: Key = None,
         max_stale_s: float = 0.0,
+        place: str = "",
     ) -> None:
+        try:
+            self.place = parse_place(place)
+        except ValueError as error:
+            raise ConfigError(f"place: {error}") from None
         self.balancer = balancer
         self.timeout_s = timeout_s
         self.served: Counter[str] = Counter()
         """Web server → pages (or chunks of large pages) that it delivered to this client."""
         self._rng = random.Random(seed) if seed is not None else random.Random(secrets.randbits(64))
-        self._runner = Runner(balancer, context, self._rng, observer, on_silence, key, max_stale_s)
+        self._runner = Runner(
+            balancer, context, self._rng, observer, on_silence, key, max_stale_s, self.place
+        )
         self._directory = self._runner.directory
         # No method of this object's: requests that wait would keep it alive.
         self._new_id = partial(self._rng.randbytes, 16)
@@ -586,7 +597,7 @@ class Client:
 
     def why(self, name: str) -> messages.Because:
         check_is_name(name)
-        because: messages.Because = self._call(Why(name))
+        because: messages.Because = self._call(Why(name, self.place))
         if not because.version:
             raise NotFound(f"no such page: {name}")
         return because

@@ -63,7 +63,7 @@ _held: Final[set[tuple[Any, Readiness]]] = set()
 
 class Runner:
     """balancer: its clients' endpoint; of several, with commas. rng: for request ids. observer: told of every
-    message. key: see Key. max_stale_s: as of Directory.
+    message. key: see Key. max_stale_s, place: as of Directory.
 
     One that is dropped without `close` is closed then, with a ResourceWarning, as files and sockets are.
     """
@@ -79,8 +79,9 @@ class Runner:
         on_silence: OnSilence = None,
         key: "Key" = None,
         max_stale_s: float = 0.0,
+        place: str = "",
     ) -> None:
-        self.directory = Directory(max_stale_s)
+        self.directory = Directory(max_stale_s, place)
         self._on_silence = on_silence
         self._balancer = balancer
         endpoints = endpoints_of(balancer)

@@ -203,12 +203,13 @@ class PageChecker(Protocol):
 
 
 class KnownServer(Struct, frozen=True):
-    """draining: an operator wants everything copied off it."""
+    """draining: an operator wants everything copied off it. place: its whole place; empty: not known."""
 
     number: int
     server: bytes
     name: str
     draining: bool = False
+    place: str = ""
 
 
 class Decision(Struct):

@@ -40,11 +40,12 @@ _RECORDS_MAX: Final = 2_000
 
 
 class Endpoints(Struct, frozen=True):
-    """As announced: what others can connect to."""
+    """As announced: what others can connect to, and the place that the server was given."""
 
     pages: str
     jobs: str
     http: str = ""
+    place: str = ""
 
 
 class Greeting(Purpose, frozen=True):
@@ -125,6 +126,7 @@ class Following:
             identity.server, self._name, identity.incarnation, self._endpoints.pages, self._endpoints.jobs,
             self._endpoints.http, identity.cluster, identity.start_epoch, identity.start_nonce,
             identity.decision, self._store.number, pages, bytes_stored, bytes_free, LEVEL,
+            self._endpoints.place,
         )  # fmt: skip
         return Report(hello, Greeting(self.epoch, identity.start_nonce), REPORT_TIMEOUT_S, place)
 

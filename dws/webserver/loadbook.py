@@ -6,7 +6,7 @@ the figures are used for (dws/balancer/load.py).
 
 import heapq
 from bisect import bisect_left
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
@@ -25,7 +25,7 @@ class LoadBook:
     def __init__(self, period_s: float, now: float) -> None:
         self.period_s = period_s
         self.period_began = now
-        self.pages: dict[str, list[int]] = {}  # name → [visits, bytes], this period
+        self.pages: dict[str, list[int]] = {}  # name → [visits, bytes, true visits], this period
         self.pages_last: dict[str, list[int]] = {}
         self.visits = 0
         self.visits_last = 0
@@ -43,8 +43,8 @@ class LoadBook:
         self._busy_pages = 0.0
         self._waiting = 0
 
-    def visit(self, name: str, size_bytes: int) -> None:
-        """One page (or one chunk of one) went out. On the data plane."""
+    def visit(self, name: str, size_bytes: int, is_first: bool = True) -> None:
+        """One page (or one chunk of one) went out; only a first chunk is a true visit. On the data plane."""
         self.served += 1
         self.visits += 1
         self.bytes_sent += size_bytes
@@ -52,8 +52,9 @@ class LoadBook:
         if counted is not None:
             counted[0] += 1
             counted[1] += size_bytes
+            counted[2] += is_first
         elif len(self.pages) < _PAGES_MAX:
-            self.pages[name] = [1, size_bytes]
+            self.pages[name] = [1, size_bytes, int(is_first)]
 
     def piece(self, name: str, size_bytes: int) -> None:
         """More of a chunk whose beginning was a visit."""
@@ -84,7 +85,10 @@ class LoadBook:
                 counted[0] += times
                 counted[1] += size_bytes
             elif len(self.pages) < _PAGES_MAX:
-                self.pages[name] = [times, size_bytes]
+                self.pages[name] = [times, size_bytes, 0]
+        for name, times in visits.demand:
+            if name in self.pages:
+                self.pages[name][2] += times
 
     def tallies(self) -> tuple[float, ...]:
         """What reading changes between two events, for a recording of events: see `set_tallies`."""
@@ -147,4 +151,13 @@ class LoadBook:
         """The most visited pages, with visits and bytes."""
         pages = self.pages_last if last else self.pages
         most = heapq.nlargest(top, pages.items(), key=lambda item: item[1][0])
-        return [(name, visits, size_bytes) for name, (visits, size_bytes) in most]
+        return [(name, visits, size_bytes) for name, (visits, size_bytes, _) in most]
+
+    def demand(self, top: int, now: float) -> list[tuple[str, int]]:
+        """The pages with the most true visits in the last period_s: this period, and a part of the last."""
+        periods = (self.pages, 1.0), (self.pages_last, self.left_s(now) / self.period_s)
+        visits: Counter[str] = Counter()
+        for pages, part in periods:
+            for name, counted in heapq.nlargest(top, pages.items(), key=lambda item: item[1][2]):
+                visits[name] += int(counted[2] * part)
+        return (+visits).most_common(top)

@@ -188,7 +188,7 @@ class WebServer:
         if request.offset % CHUNK_BYTES:
             self.book.piece(request.name, len(data))
         else:
-            self.book.visit(request.name, len(data))
+            self.book.visit(request.name, len(data), is_first=not request.offset)
         return ReadData(request.offset, len(data)), data
 
     # -- requests --------------------------------------------------------------------------------
@@ -257,7 +257,8 @@ class WebServer:
         counters["response s"] = book.response_s
         age_s = book.period_s - book.left_s(now)
         hot, hot_last = book.hot(request.top), book.hot(request.top, last=True)
-        return NodeStatsAre(self.name, book.period_s, age_s, counters, hot, hot_last, book.response)
+        demand = book.demand(request.top, now)
+        return NodeStatsAre(self.name, book.period_s, age_s, counters, hot, hot_last, book.response, demand)
 
     # -- jobs -----------------------------------------------------------------------------------------
 

@@ -97,6 +97,11 @@ class Figure(Struct):
     """What of it a check would find wrong."""
     hot: list[tuple[str, int, int]] = []
     """Most visited pages: name, visits, bytes."""
+    demand: dict[str, int] = {}
+    """True visits in a period."""
+    place: str = ""
+    host: str = ""
+    """Its name, unless that is said."""
     bytes_free: int = GIB
     sequence: int = 0
     no: int = 0
@@ -104,12 +109,12 @@ class Figure(Struct):
 
     def hello(self, **changed: Any) -> Hello:
         cluster, epoch, nonce, decision = self.told
-        endpoint = f"tcp://{self.name}:1"
+        endpoint = f"tcp://{self.host or self.name}:1"
         fields: dict[str, Any] = {
             "server": self.id, "name": self.name, "incarnation": self.incarnation, "pages_endpoint": endpoint,
             "jobs_endpoint": endpoint, "http_endpoint": "", "cluster": cluster, "start_epoch": epoch,
             "start_nonce": nonce, "decision": decision, "number": self.number, "pages": len(self.held),
-            "bytes_stored": self.bytes_stored, "bytes_free": self.bytes_free,
+            "bytes_stored": self.bytes_stored, "bytes_free": self.bytes_free, "place": self.place,
         }  # fmt: skip
         return Hello(**(fields | changed))
 
@@ -131,9 +136,9 @@ class Figure(Struct):
         fields: dict[str, Any] = {
             "number": self.number, "sums_digest": sums_digest(self.sums()), "served": 0, "failed": 0,
             "waiting": 0, "service_s": 0.0, "workers": 1, "bytes_stored": self.bytes_stored,
-            "bytes_free": self.bytes_free, "pages": len(self.held), "visits": 0, "visits_last": 0,
+            "bytes_free": self.bytes_free, "pages": len(self.held), "visits_last": 0,
             "period_left_s": 0.0, "cpu_share": 0.0, "bytes_sent": 0, "last_write_age_s": -1.0,
-            "last_read_age_s": -1.0,
+            "last_read_age_s": -1.0, "visits": sum(self.demand.values()),
         }  # fmt: skip
         return Beat(**(fields | changed))
 
@@ -294,7 +299,7 @@ class Desk:
             case Manifest(_, bucket):
                 return ManifestPage(bucket, figure.manifest(bucket), b"")
             case NodeStats():
-                return NodeStatsAre(figure.name, 30.0, 0.0, {}, figure.hot, [])
+                return NodeStatsAre(figure.name, 30.0, 0.0, {}, figure.hot, [], [], [*figure.demand.items()])
             case Verify(_, records):
                 held = [index for index, key in enumerate(records) if key in figure.held]
                 bad = [index for index in held if records[index] in figure.damaged]
@@ -320,6 +325,24 @@ class Desk:
         if tell:
             change = Change(figure.number, list(records), [Dropped(*key) for key in drop])
             self.report(Stored(figure.incarnation, [change]))
+
+    def carry_out(self, *but: type[Copy] | type[Drop]) -> None:
+        """Servers do what they were told, `but` such jobs, and report it."""
+        for job in self.take_jobs():
+            figure = self.figure(job.server)
+            if figure.name in self.silent or isinstance(job.message, but):
+                continue
+            if isinstance(job.message, Copy):
+                self.store_on(figure, *job.message.records)
+            else:
+                due = [(each.name, each.version) for each in job.message.records]
+                self.store_on(figure, drop=tuple(key for key in due if key in figure.held))
+
+    def work(self, seconds: float) -> None:
+        """Time passes, and servers do what they are told."""
+        for _ in range(round(seconds * 10)):
+            self.wait(0.1)
+            self.carry_out()
 
     def die(self, figure: Figure) -> None:
         """Its connection breaks, and stays so until it is dead."""
@@ -378,6 +401,11 @@ class Desk:
         """The visible one; 0: none."""
         entry = self.balancer.catalog.pages.get(name)
         return entry.version if entry else 0
+
+    def holders(self, name: str) -> list[str]:
+        """Servers that are here and have the visible version on their disks."""
+        key = name, self.version(name)
+        return [each for each in self.figures if key in self.figures[each].held and each not in self.silent]
 
     def figure(self, no: int) -> Figure:
         return next(each for each in self.figures.values() if each.no == no)

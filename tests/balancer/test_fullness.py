@@ -1,20 +1,32 @@
 """How much is to go from where to where: plans on sums alone."""
 
-from collections.abc import Sequence
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.balancer.fullness import PAGE_BYTES, after_drops, plan, share_of_fullest, stored, unevenness, weight
+from dws.balancer.fullness import (
+    PAGE_BYTES,
+    Fullness,
+    Transfer,
+    after_drops,
+    fair_shares,
+    plan,
+    share_of_fullest,
+    stored,
+    unevenness,
+    weight,
+)
 from dws.balancer.groups import Group, GroupKey
+from dws.balancer.spread import Spread
 from dws.limits import MIB
 
 ROOM = dict.fromkeys(range(10), 1 << 50)
+FLAT = Spread(dict.fromkeys(range(10), "host"))
 
 
-def everybody(number: int, holders: Sequence[int]) -> bool:
-    """All can talk with all."""
-    return True
+def planned(full: Fullness, room: dict[int, int], told: dict[GroupKey, Group]) -> list[Transfer]:
+    """Where any page may go anywhere."""
+    return plan(full, fair_shares(full, told, {}, FLAT), room, told, lambda key, giver, taker: True)
 
 
 def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, Group]:
@@ -29,20 +41,21 @@ def test_two_servers_share_with_two_that_were_added() -> None:
     told = groups(((1, 2), 100))
     full = stored(told, {1, 2, 3, 4})
     whole = weight(1_600, 100 * MIB)
-    assert full == {1: whole, 2: whole, 3: 0, 4: 0} and unevenness(full) == 1.0
-    transfers = plan(full, ROOM, told, lambda key: True, everybody)
+    assert full == {1: whole, 2: whole, 3: 0, 4: 0}
+    assert unevenness(full, fair_shares(full, told, {}, FLAT)) == 1.0
+    transfers = planned(full, ROOM, told)
     assert {transfer.to: transfer.size_bytes for transfer in transfers} == {3: whole / 2, 4: whole / 2}
 
 
 def test_who_has_little_room_gets_little() -> None:
     told = groups(((1, 2), 100))
-    transfers = plan(stored(told, {1, 2, 3}), {**ROOM, 3: MIB}, told, lambda key: True, everybody)
+    transfers = planned(stored(told, {1, 2, 3}), {**ROOM, 3: MIB}, told)
     assert [(transfer.to, transfer.size_bytes) for transfer in transfers] == [(3, MIB)]
 
 
 def test_pages_that_have_a_copy_too_many_already_are_counted_as_they_will_be() -> None:
     told = groups(((1, 2, 3), 100), ((1, 2), 100))
-    left = after_drops(stored(told, {1, 2, 3}), told, {(0, (1, 2, 3)): 1})
+    left = after_drops(stored(told, {1, 2, 3}), told, {(0, (1, 2, 3)): 1}, FLAT)
     whole = weight(1_600, 100 * MIB)
     assert left == {1: 1.5 * whole, 2: 1.5 * whole, 3: whole}
 
@@ -66,7 +79,7 @@ def test_no_plan_goes_beyond_the_mean(sizes: dict[tuple[int, ...], int]) -> None
     told = groups(*sizes.items())
     full = stored(told, set(range(6)))
     mean = sum(full.values()) / 6
-    for transfer in plan(full, ROOM, told, lambda key: True, everybody):
+    for transfer in planned(full, ROOM, told):
         assert transfer.to not in transfer.key[1]
         assert any(full[number] > mean for number in transfer.key[1])
         full[transfer.to] += transfer.size_bytes

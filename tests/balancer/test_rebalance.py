@@ -20,19 +20,6 @@ def put_pages(desk: Desk, sizes: list[int]) -> None:
     desk.take_jobs()
 
 
-def carry_out(desk: Desk, *but: type[Copy] | type[Drop]) -> None:
-    """Servers do what they were told, `but` such jobs, and report it."""
-    for job in desk.take_jobs():
-        figure = desk.figure(job.server)
-        if figure.name in desk.silent or isinstance(job.message, but):
-            continue
-        if isinstance(job.message, Copy):
-            desk.store_on(figure, *job.message.records)
-        else:
-            due = [(each.name, each.version) for each in job.message.records]
-            desk.store_on(figure, drop=tuple(key for key in due if key in figure.held))
-
-
 def copies(desk: Desk) -> Counter[str]:
     """Page → disks of servers that are here, whatever the balancer thinks."""
     here = [figure for figure in desk.figures.values() if figure.name not in desk.silent]
@@ -53,7 +40,7 @@ def go_on(desk: Desk, seconds: float, *, at_least: int = 2) -> RebalanceStatus:
     until = desk.now + seconds
     while told(desk).running and desk.now < until:
         desk.wait(0.1)
-        carry_out(desk)
+        desk.carry_out()
         assert min(copies(desk).values()) >= at_least
     return told(desk)
 
@@ -88,7 +75,7 @@ def test_nothing_is_dropped_before_the_new_copy_is_durable(desk: Desk) -> None:
     for _ in range(100):
         desk.wait(0.1)
         assert not [job for job in desk.jobs if isinstance(job.message, Drop)]
-        carry_out(desk, Copy)
+        desk.carry_out(Copy)
     assert set(copies(desk).values()) == {2}
 
 
@@ -97,12 +84,12 @@ def test_it_can_be_stopped(desk: Desk) -> None:
     desk.wait(0.3)
     stopped = desk.get(Rebalance(stop=True)).status
     assert not stopped.running and "stopped" in stopped.text
-    carry_out(desk)
+    desk.carry_out()
     copied = told(desk).copied
     for _ in range(100):
         desk.wait(0.1)
         assert not [job for job in desk.jobs if isinstance(job.message, Copy)]
-        carry_out(desk)
+        desk.carry_out()
     assert 0 < copied < PAGES
     assert set(copies(desk).values()) == {2}, "copies too many go as any others"
     assert not desk.get(Rebalance(stop=True)).status.running, "twice changes nothing"
@@ -112,7 +99,7 @@ def test_it_can_be_stopped(desk: Desk) -> None:
 def test_repair_goes_first_when_a_server_dies(desk: Desk, gone: str) -> None:
     desk.get(Rebalance())
     desk.wait(0.3)
-    carry_out(desk)
+    desk.carry_out()
     desk.die(desk.figures[gone])
     desk.take_jobs()
     lacking = {name for name, count in copies(desk).items() if count < 2}
@@ -124,7 +111,7 @@ def test_repair_goes_first_when_a_server_dies(desk: Desk, gone: str) -> None:
             each.name for job in desk.jobs if isinstance(job.message, Copy) for each in job.message.records
         }
         assert wanted <= lacking
-        carry_out(desk)
+        desk.carry_out()
     ended = go_on(desk, 60.0)
     assert not ended.running and ended.uneven <= 2 * EVEN
     assert set(copies(desk).values()) == {2}
@@ -192,7 +179,7 @@ def test_it_gives_up_what_cannot_be_copied(desk: Desk) -> None:
 def test_a_new_start_of_the_balancer_drops_what_was_too_many(desk: Desk) -> None:
     desk.get(Rebalance())
     desk.wait(0.3)
-    carry_out(desk)
+    desk.carry_out()
     assert 3 in copies(desk).values()
     again = Desk(config=HASTY, store=desk.store)
     for figure in desk.figures.values():
@@ -201,5 +188,5 @@ def test_a_new_start_of_the_balancer_drops_what_was_too_many(desk: Desk) -> None
     assert not told(again).running
     for _ in range(200):
         again.wait(0.1)
-        carry_out(again)
+        again.carry_out()
     assert set(copies(again).values()) == {2}

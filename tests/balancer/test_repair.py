@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer import repair
-from dws.balancer.repair import Meter
+from dws.balancer.lanes import Meter
 from dws.limits import MIB
 from dws.messages import Copy, CopyFailed, Drain, Forget, Status, Verify
 from tests.balancer.desk import HASTY, Desk, Job, batch_id, page, record

@@ -341,7 +341,7 @@ PLANTED = [
         module="dws/balancer/repair.py",
         old="        source = self._members.by_number[job.source].ref()",
         new="        source = self._members.by_number[job.source].ref()\n"
-        "        if job.more:\n"
+        "        if job.lane is self.uneven:\n"
         "            from dws.messages import Dropped\n"
         "            given = [Dropped(name, entry.version) for name, entry in job.pages.items()]\n"
         "            self._orders.drop(job.source, ('moved', job.serial), given, self._decisions.durable)",

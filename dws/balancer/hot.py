@@ -1,0 +1,167 @@
+"""Pages that many want have more copies, up to copies_max, for as long as they are hot.
+
+What lives here: which pages are hot, and until when. What must not: counting visits (webserver/loadbook.py),
+where the copies go (spread.py), the copying (repair.py), and their drop (surplus.py).
+
+Guarantees
+  - At most HOT_MAX pages are hot, and their further copies take at most hot_bytes.
+  - Nothing is copied to and fro. A page stays hot until it has had less than half of hot_visits for
+    hot_keep_s, and for twice as long each time it comes back. No page takes another one's room.
+All this is in memory alone. A balancer that starts again asks before garbage_s is over, so it drops no copy
+that is in demand.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.catalog import Catalog
+from dws.balancer.effects import Ask
+from dws.balancer.groups import GroupKey
+from dws.balancer.lanes import Queue
+from dws.balancer.load import Loads
+from dws.balancer.membership import Members
+from dws.balancer.repair import Repair
+from dws.config import Config
+from dws.effects import Effects, Log, Purpose
+from dws.limits import HOT_MAX
+from dws.messages import HotPage, NodeStats
+
+_ASKS_A_PERIOD: Final = 3
+_TIMEOUT_S: Final = 2.0
+_REVIEW_S: Final = 1.0
+#: Whatever servers tell, the sum must fit a message.
+_VISITS_MAX: Final = 1 << 40
+#: The share of hot_visits that keeps a page hot.
+_STAYS_HOT: Final = 0.5
+#: A page that comes back is kept for at most so many times hot_keep_s; so many such pages are remembered.
+_LONGER_MAX: Final = 8
+_COOLED_MAX: Final = 10 * HOT_MAX
+
+
+class Demand(Purpose, frozen=True):
+    """What a NodeStats is for: which pages cost this server the most visits."""
+
+    server: int
+
+
+class _Heat(Struct):
+    keep_s: float
+    until: float
+
+
+class Hot:
+    def __init__(
+        self, catalog: Catalog, members: Members, loads: Loads, repair: Repair, config: Config, now: float
+    ) -> None:
+        self._catalog = catalog
+        self._members = members
+        self._loads = loads
+        self._shortage = repair.shortage
+        self._lane = repair.hot
+        self._config = config
+        self._pages: dict[str, _Heat] = {}
+        self._cooled: dict[str, float] = {}  # page → how long it was kept
+        self._told: dict[int, dict[str, int]] = {}  # server → page → visits a period
+        self._visits: Counter[str] = Counter()  # their sums
+        self._ask_at = self._review_at = now
+
+    def keeps(self, name: str, key: GroupKey) -> bool:
+        """Whether this page, of this group, is hot and has no copy too many for that."""
+        return name in self._pages and self._shortage.found(key[1]) <= self._config.copies_max
+
+    def kept(self) -> Counter[GroupKey]:
+        """How many such pages each group has."""
+        keys = ((name, self._catalog.group_of(name)) for name in self._pages)
+        return Counter(key for name, key in keys if key is not None and self.keeps(name, key))
+
+    def status(self) -> list[HotPage]:
+        """The most visited first."""
+        pages = [
+            HotPage(name, self._visits[name], entry.size, self._shortage.found(entry.holders), self._wanted)
+            for name in self._pages
+            if (entry := self._catalog.pages.get(name)) is not None
+        ]
+        return sorted(pages, key=lambda page: -page.visits)
+
+    @property
+    def _wanted(self) -> int:
+        return min(self._config.copies_max, len(self._shortage.counting))
+
+    def heard(self, number: int, demand: Iterable[tuple[str, int]]) -> None:
+        """A server's most visited pages, in place of what it told before."""
+        for name, visits in self._told.pop(number, {}).items():
+            self._visits[name] -= visits
+            if not self._visits[name]:
+                del self._visits[name]
+        if told := {name: min(visits, _VISITS_MAX) for name, visits in demand}:
+            self._told[number] = told
+            self._visits.update(told)
+
+    def tick(self, now: float) -> Effects:
+        if now < self._review_at:
+            return []
+        self._review_at = now + _REVIEW_S
+        effects = self._ask(now) + self._review(now)
+        lacking = [page.name for page in reversed(self.status()) if page.copies < page.wanted]
+        self._lane.queues = [Queue(key, [name]) for name in lacking if (key := self._catalog.group_of(name))]
+        return effects
+
+    def _ask(self, now: float) -> Effects:
+        """Only servers whose heartbeats tell of enough visits: a quiet cluster is asked nothing."""
+        config = self._config
+        if now < self._ask_at or config.copies_max == 1:
+            return []
+        self._ask_at = now + config.period_s / _ASKS_A_PERIOD
+        least = _STAYS_HOT * config.hot_visits / config.copies_max
+        effects: Effects = []
+        for number, server in self._members.by_number.items():
+            if server.live and self._loads.visits(number) >= least:
+                effects.append(Ask(number, NodeStats(HOT_MAX), Demand(number), _TIMEOUT_S))
+            else:
+                self.heard(number, ())
+        return effects
+
+    def _review(self, now: float) -> Effects:
+        config = self._config
+        effects: Effects = []
+        room = config.hot_bytes
+        for name, heat in list(self._pages.items()):
+            if self._visits[name] >= _STAYS_HOT * config.hot_visits:
+                heat.until = now + heat.keep_s
+            # It may have been removed, or replaced by a larger one.
+            cost = self._cost_bytes(name)
+            if cost is not None and cost <= room and now < heat.until:
+                room -= cost
+            else:
+                effects.append(self._cool(name))
+        for name, visits in self._visits.most_common(2 * HOT_MAX):
+            if visits < config.hot_visits or len(self._pages) == HOT_MAX:
+                break
+            cost = self._cost_bytes(name)
+            if name not in self._pages and cost is not None and cost <= room:
+                room -= cost
+                effects.append(self._heat(name, now))
+        return effects
+
+    def _cost_bytes(self, name: str) -> int | None:
+        """What the further copies of a page take; None if it can have none."""
+        entry = self._catalog.pages.get(name)
+        if entry is None:
+            return None
+        further = self._config.copies_max - self._shortage.wanted(entry.copies)
+        return further * entry.size if further > 0 else None
+
+    def _heat(self, name: str, now: float) -> Log:
+        least_s = self._config.hot_keep_s
+        keep_s = min(_LONGER_MAX * least_s, max(least_s, 2 * self._cooled.pop(name, 0.0)))
+        self._pages[name] = _Heat(keep_s, now + keep_s)
+        return Log("info", f"{name} is hot: {self._visits[name]:,} visits in {self._config.period_s:g} s")
+
+    def _cool(self, name: str) -> Log:
+        self._cooled[name] = self._pages.pop(name).keep_s
+        if len(self._cooled) > _COOLED_MAX:
+            del self._cooled[next(iter(self._cooled))]
+        return Log("info", f"{name} is no longer hot")
