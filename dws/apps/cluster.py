@@ -14,29 +14,32 @@ from dws.nodes.keyring import Keyring
 #: The environment that a program is given outside the cluster, too.
 _BALANCER: Final = "DWS_BALANCER"
 _KEY: Final = "DWS_KEY"
+_PLACE: Final = "DWS_PLACE"
 
 
 class _Served:
     """By which cluster, once a worker has said it."""
 
     balancer = ""
+    place = ""
     keyring: Keyring | None = None
 
 
 _own = threading.local()
 
 
-def served_by(balancer: str, keyring: Keyring | None) -> None:
+def served_by(balancer: str, keyring: Keyring | None, place: str = "") -> None:
     """For `client`, from now on."""
     _Served.balancer = balancer
     _Served.keyring = keyring
+    _Served.place = place
 
 
 def client() -> Client:
     """This thread's client of the cluster that serves the app: to be used, and not to be closed.
 
-    Elsewhere, as in tests or under another server, it is that of DWS_BALANCER and DWS_KEY, as for the
-    command line.
+    Elsewhere, as in tests or under another server, it is that of DWS_BALANCER, DWS_KEY and DWS_PLACE, as
+    for the command line.
     """
     pid, known = getattr(_own, "client", (0, None))
     if known is None or pid != os.getpid():
@@ -47,5 +50,7 @@ def client() -> Client:
 
 def _connected() -> Client:
     if not _Served.balancer:
-        return connect(os.environ.get(_BALANCER, "tcp://127.0.0.1:5600"), key=os.environ.get(_KEY))
-    return connect(_Served.balancer, key=_Served.keyring.key() if _Served.keyring is not None else None)
+        balancer = os.environ.get(_BALANCER, "tcp://127.0.0.1:5600")
+        return connect(balancer, key=os.environ.get(_KEY), place=os.environ.get(_PLACE, ""))
+    key = _Served.keyring.key() if _Served.keyring is not None else None
+    return connect(_Served.balancer, key=key, place=_Served.place)

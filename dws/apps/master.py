@@ -117,7 +117,7 @@ def run_master(node: AppNodeSettings, workers: int, reload: Path | None) -> int:
         sys.executable, "-m", "dws", "serve", "app-worker", node.app, "--at", node.prefix,
         "--name", node.name,
         "--balancer", node.balancer, "--bind", node.bind, "--advertise", node.advertise,
-        "--since", str(node.since), "--timeout", str(node.timeout_s),
+        "--since", str(node.since), "--timeout", str(node.timeout_s), "--place", node.place,
         *(["--threads", str(node.room)] if node.room else []),
         *(["--keys", str(node.keys)] if node.keys else []),
         "--log-level", logging.getLevelName(logging.getLogger().getEffectiveLevel()).lower(),

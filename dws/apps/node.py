@@ -112,6 +112,7 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     advertise: str = ""
     port: int = 0
     keys: Path | None = None
+    place: str = ""
 
 
 class _Asker:

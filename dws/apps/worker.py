@@ -25,7 +25,7 @@ TASKS: Final = 256
 
 def run_worker(settings: AppNodeSettings) -> int:
     """Answer requests until told to stop; the exit code. Raises ConfigError if the app cannot be had."""
-    served_by(settings.balancer, keyring_of(settings.keys))
+    served_by(settings.balancer, keyring_of(settings.keys), settings.place)
     loaded = load(settings.app)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
     node = AppNode(settings)

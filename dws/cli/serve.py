@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dws.addresses import host_fault
-from dws.cli.session import Session, balancer_option, keys_option, pass_session
+from dws.cli.session import Session, balancer_option, keys_option, pass_session, place_option
 from dws.cli.settings import Settings, front_of
 from dws.config import Config
 from dws.errors import ConfigError
@@ -238,6 +238,7 @@ Examples:
 @click.option("--name", metavar="NAME", help="What it is called in reports.  [env DWS_NAME]")
 @record_options
 @node_options
+@place_option
 @balancer_option
 @pass_session
 def webserver(
@@ -265,7 +266,7 @@ def webserver(
     port = settings.get("serve.port", flags["port"]) or 0
     ports = settings.get("serve.jobs_port", jobs_port), settings.get("serve.http_port", http_port)
     tls = tls_of(settings, flags)
-    balancer = session.balancer
+    balancer, place = session.balancer, session.place
     _begin(settings, lifeline, flags)
     _look_up(balancer)
     from dws.nodes.endpoint_process import HttpSettings
@@ -285,6 +286,7 @@ def webserver(
             http=HttpSettings(ports[1], settings.get("serve.listings", listings), **tls),
             record=record,
             keys=session.keys,
+            place=place,
         )
     )
 
@@ -295,6 +297,7 @@ def webserver(
 @listings_option
 @tls_options
 @node_options
+@place_option
 @balancer_option
 @pass_session
 def http(
@@ -310,7 +313,7 @@ def http(
     """Start a web server's HTTP endpoint. The web server itself does that: see --http-port there."""
     settings = session.settings
     data = _data(settings, flags)
-    balancer = session.balancer
+    balancer, place = session.balancer, session.place
     bind = settings.get("serve.bind", flags["bind"])
     advertise = settings.get("serve.advertise", flags["advertise"])
     port = settings.get("serve.port", flags["port"]) or 0
@@ -329,6 +332,7 @@ def http(
             advertise=advertise,
             http=HttpSettings(port, bool(listings), **tls),
             keys=session.keys,
+            place=place,
         )
     )
 
@@ -386,6 +390,7 @@ Examples:
 @max_stale_option
 @click.option("--name", metavar="NAME", help="What it is called in reports.  [env DWS_NAME; default gateway]")
 @node_options
+@place_option
 @balancer_option
 @pass_session
 def gateway(
@@ -414,7 +419,7 @@ def gateway(
     name = settings.get("serve.name", flags["name"]) or "gateway"
     data = settings.get("serve.data", flags["data"])
     front = front_of(settings, mode, listings, public_urls, sites, max_stale_s) | tls_of(settings, flags)
-    balancer = session.balancer
+    balancer, place = session.balancer, session.place
     _begin(settings, lifeline, flags)
     _look_up(balancer)
     from dws.http.gateway import GatewaySettings
@@ -429,6 +434,7 @@ def gateway(
             port=8080 if port is None else port,
             data=data,
             keys=session.keys,
+            place=place,
             **front,
         )
     )
@@ -463,6 +469,7 @@ Examples:
 )
 @click.option("--reload", is_flag=True, help="Start it anew when a Python file below this directory changes.")
 @node_options
+@place_option
 @balancer_option
 @pass_session
 def app(
@@ -485,6 +492,7 @@ def app(
 @click.option("--since", type=float, required=True)
 @app_options
 @node_options
+@place_option
 @balancer_option
 @pass_session
 def app_worker(
@@ -511,7 +519,7 @@ def _app_node(
     except ValueError as error:
         raise click.UsageError(f"--at: {error}") from None
     name = settings.get("serve.name", flags["name"])
-    balancer = session.balancer
+    balancer, place = session.balancer, session.place
     _begin(settings, lifeline, flags)
     _look_up(balancer)
     from dws.apps.node import AppNodeSettings
@@ -529,6 +537,7 @@ def _app_node(
         advertise=advertise,
         port=port,
         keys=session.keys,
+        place=place,
     )
 
 

@@ -62,6 +62,12 @@ class Session:
         return seconds
 
     @property
+    def place(self) -> str:
+        """Where this process is; empty if nobody said it."""
+        place: str = self.settings.get("place", self.flags.get("place"))
+        return place
+
+    @property
     def keys(self) -> Path | None:
         """The nodes' file."""
         path: Path | None = self.settings.get("keys", self.flags.get("keys"))
@@ -88,6 +94,8 @@ class Session:
     def client(self, **options: Any) -> "Client":
         """A client of the balancer; use it in a with statement."""
         options = self.patience() | ({"key": self.key} if self.key else {}) | options
+        if self.place:
+            options.setdefault("place", self.place)
         if self._connect is not None:
             return self._connect(self.balancer, **options)
         from dws.nodes.client import connect
@@ -120,6 +128,14 @@ def balancer_option(command: _Command) -> _Command:
     )(command)  # fmt: skip
 
 
+def place_option(command: _Command) -> _Command:
+    return click.option(
+        "--place", metavar="PLACE", expose_value=False, callback=_remember,
+        help="Where this runs, such as north/room-2: copies lie apart, and the near one is read."
+        "  [env DWS_PLACE]",
+    )(command)  # fmt: skip
+
+
 def json_option(command: _Command) -> _Command:
     return click.option(
         "--json", is_flag=True, default=None, expose_value=False, callback=_remember,
@@ -135,7 +151,7 @@ def keys_option(command: _Command) -> _Command:
 
 
 def client_options(command: _Command) -> _Command:
-    """-b, --timeout and keys: for every command that talks to the cluster."""
+    """-b, --timeout, --place and keys: for every command that talks to the cluster."""
     key = click.option(
         "--key", metavar="FILE", expose_value=False, callback=_remember,
         help="A file with a client's key, as `dws keys show` prints it.  [env DWS_KEY: the key itself]",
@@ -144,7 +160,7 @@ def client_options(command: _Command) -> _Command:
         "--timeout", "timeout_s", metavar="SECONDS", expose_value=False, callback=_remember,
         help="How long to try.  [env DWS_TIMEOUT_S; default 10; a put 60, an rm 30]",
     )  # fmt: skip
-    return balancer_option(timeout(key(keys_option(command))))
+    return balancer_option(timeout(place_option(key(keys_option(command)))))
 
 
 pass_session = click.make_pass_decorator(Session)

@@ -37,6 +37,7 @@ from dws.addresses import EXAMPLE, endpoints_fault, listed
 from dws.cli.front import parse_mode, parse_public_urls, parse_sites, parse_stale, parse_yes
 from dws.config import PROXY, REDIRECT, Config
 from dws.errors import ConfigError
+from dws.places import parse_place
 
 if TYPE_CHECKING:
     from dws.nodes.keys import ClientKey
@@ -159,6 +160,7 @@ _PLAIN: Final = (
     Setting("timeout_s", "DWS_TIMEOUT_S", parse_seconds, None),
     Setting("key", "DWS_KEY", parse_key, None),
     Setting("keys", "DWS_KEYS", Path, None),
+    Setting("place", "DWS_PLACE", parse_place, ""),
     Setting("log_level", "DWS_LOG_LEVEL", parse_log_level, "info"),
     Setting("serve.name", "DWS_NAME", str, None),
     Setting("serve.bind", "DWS_BIND", str, "127.0.0.1"),

@@ -46,6 +46,7 @@ class Application:
         own_hosts: frozenset[str],
         keyring: Keyring | None = None,
         max_stale_s: float = 0.0,
+        place: str = "",
     ) -> None:
         self.name = name
         self.balancer = balancer
@@ -55,6 +56,8 @@ class Application:
         self._uploads: Uploads | None = None
         self._keyring = keyring
         self._max_stale_s = max_stale_s
+        self.place = place
+        """Where this process is, as parse_place gives it."""
         self._refusals = RefusalLog(keyring.key if keyring else None)
         self._expired = 0
 
@@ -86,7 +89,7 @@ class Application:
     def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         secure = self._keyring.secure if self._keyring else None
-        self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s)
+        self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s, self.place)
         self.apps = AppFront(loop, self.calls, self.balancer, self._own_hosts)
         self.start(loop)
         self.site.rest = self._by_app

@@ -45,13 +45,13 @@ class EndpointSettings(Struct, frozen=True):
     host: str = ""
     listings: bool = False
     keys: Path | None = None
+    place: str = ""
 
 
 class Endpoint(Application):
     def __init__(self, settings: EndpointSettings, reader: PageReader) -> None:
-        super().__init__(
-            settings.name, settings.balancer, own_hosts(settings.host), keyring_of(settings.keys)
-        )
+        hosts, keyring = own_hosts(settings.host), keyring_of(settings.keys)
+        super().__init__(settings.name, settings.balancer, hosts, keyring, place=settings.place)
         self._server = settings.server
         self._reader = reader
         self._listings = settings.listings
@@ -113,8 +113,9 @@ def serve_endpoint(settings: EndpointProcessSettings) -> int:
 
     try:
         told = EndpointSettings(
-            settings.name, settings.server, settings.balancer, host, settings.http.listings, settings.keys
-        )
+            settings.name, settings.server, settings.balancer, host, settings.http.listings, settings.keys,
+            settings.place,
+        )  # fmt: skip
         app = Endpoint(told, reader)
         port_before = _port_before(directory)
         run_http(

@@ -55,8 +55,9 @@ class Gateway(Application):
         own_hosts: frozenset[str] = frozenset(),
         keyring: Keyring | None = None,
         max_stale_s: float = 0.0,
+        place: str = "",
     ) -> None:
-        super().__init__(name, balancer, own_hosts, keyring, max_stale_s)
+        super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place)
         self.url = ""
         """Where it is to be found, once that is known."""
         self._mode = mode
@@ -151,7 +152,7 @@ class Gateway(Application):
             body = {"name": name[:NAME_MAX_BYTES], "error": f"a page's name {fault}"}
             proto.response_bytes(status_of(name), JSON_HEADERS, _json.encode(body))
             return
-        told = await self.site.lookups.ask(Why(name))
+        told = await self.site.lookups.ask(Why(name, self.place))
         if not isinstance(told, Because) or not told.version:
             body = {"name": name, "error": "there is no such page"}
             proto.response_bytes(404, JSON_HEADERS, _json.encode(body))
@@ -189,7 +190,7 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
     mode: `redirect` or `proxy`. public_urls: origins by which browsers reach it. sites: host → what the names
     of its pages begin with, such as `/www`; "" for all. max_stale_s: how old a page may be that it shows.
     tls_cert, tls_key: for HTTPS, in PEM.
-    keys: the nodes' file of keys.
+    keys: the nodes' file of keys. place: where it is; near copies are read, or led to.
     """
 
     name: str
@@ -206,6 +207,7 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
     tls_cert: Path | None = None
     tls_key: Path | None = None
     keys: Path | None = None
+    place: str = ""
 
 
 def serve(settings: GatewaySettings) -> int:
@@ -226,6 +228,7 @@ def serve(settings: GatewaySettings) -> int:
         hosts,
         keyring,
         settings.max_stale_s,
+        settings.place,
     )
 
     def listening(port: int) -> None:

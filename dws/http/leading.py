@@ -61,7 +61,7 @@ class LeaderCalls(LoopCalls):
     """As LoopCalls. balancer: its clients' endpoint; of several, with commas. What is sent to just this text
     goes to the one that leads.
 
-    directory: what the whole process knows of the cluster. max_stale_s: as there.
+    directory: what the whole process knows of the cluster. max_stale_s, place: as there.
     """
 
     def __init__(
@@ -70,10 +70,11 @@ class LeaderCalls(LoopCalls):
         balancer: str,
         secure: Secure | None = None,
         max_stale_s: float = 0.0,
+        place: str = "",
     ) -> None:
         super().__init__(loop, secure=secure)
         endpoints = endpoints_of(balancer)
-        self.directory = Directory(max_stale_s)
+        self.directory = Directory(max_stale_s, place)
         self._balancer = balancer
         self._balancers = Balancers(endpoints, self.directory)
         self._addresses = Addresses(endpoints)

@@ -84,7 +84,7 @@ class Lookups:
 
     async def locate_together(self, names: list[str]) -> Located:
         """A Locate of its own, for names that must be answered together."""
-        request, asked = Locate(names, self.directory.table, self._avoid()), self._begin()
+        request, asked = self._request(names), self._begin()
         located = await self._calls.ask(self._balancer, request, self._calls.patience_s)
         self._check(located, names, asked)
         checked: Located = located
@@ -127,9 +127,9 @@ class Lookups:
             self._http = {server.number: server.http for server in directory.servers.values() if server.http}
         return self._http
 
-    def _avoid(self) -> list[int]:
-        """Servers that did not deliver a moment ago."""
-        return self.directory.avoid(time.monotonic())
+    def _request(self, names: list[str]) -> Locate:
+        directory = self.directory
+        return Locate(names, directory.table, directory.avoid(time.monotonic()), directory.place)
 
     # -- sending, and what comes back ---------------------------------------------------------------
 
@@ -163,7 +163,7 @@ class Lookups:
                 self._answered(batch.askers, answer)
 
         try:
-            request = Locate(batch.names, self.directory.table, self._avoid())
+            request = self._request(batch.names)
             self._calls.call(self._balancer, request, self._calls.patience_s, answered)
         except DwsError as error:
             # Told later, as any answer is: who looks up has not begun to wait yet.

@@ -51,6 +51,7 @@ class EndpointProcessSettings(Struct, frozen=True):
     advertise: str = ""
     http: HttpSettings = HttpSettings()
     keys: Path | None = None
+    place: str = ""
 
 
 class EndpointProcess:
@@ -82,6 +83,7 @@ class EndpointProcess:
             "--balancer", settings.balancer, "--bind", settings.bind,
             "--advertise", settings.advertise, "--port", str(settings.http.port), "--lifeline", str(read),
             "--log-level", logging.getLevelName(logging.getLogger().getEffectiveLevel()).lower(),
+            "--place", settings.place,
             *(["--listings"] if settings.http.listings else []),
             *(["--keys", str(settings.keys)] if settings.keys else []),
             *tls_flags(settings.http.tls_cert, settings.http.tls_key),

@@ -145,6 +145,7 @@ class WebServerSettings(Struct):
     http: HttpSettings = HttpSettings()
     record: "RecordSettings | None" = None
     keys: Path | None = None
+    place: str = ""
 
 
 def serve(settings: WebServerSettings) -> int:
@@ -325,7 +326,7 @@ class _Sockets:
         )
         port = bind(self.pages, settings.bind, settings.port)
         jobs_port = bind(self.jobs, settings.bind, settings.jobs_port)
-        self.endpoints = Endpoints(f"tcp://{host}:{port}", f"tcp://{host}:{jobs_port}")
+        self.endpoints = Endpoints(f"tcp://{host}:{port}", f"tcp://{host}:{jobs_port}", place=settings.place)
         self.beats = make_socket(
             context, zmq.PUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=16, secure=guard.connecting
         )
@@ -482,7 +483,7 @@ class WebServerNode:
             return None
         endpoint = EndpointProcessSettings(
             settings.name, settings.data, self._sockets.endpoints.pages, settings.balancer,
-            settings.bind, settings.advertise, settings.http, settings.keys,
+            settings.bind, settings.advertise, settings.http, settings.keys, settings.place,
         )  # fmt: skip
         return EndpointProcess(
             endpoint, lambda url: self._handle(HttpUp(url)), on_end=self._store.check_readers
