@@ -153,6 +153,7 @@ class Figures:
             raise Unreachable(f"{self._balancer} is no balancer")
         status.choices = [each for each in status.choices if not self._is_private(each.name)]
         status.apps = [each for each in status.apps if not self._is_private(each.prefix)]
+        status.hot = [each for each in status.hot if not self._is_private(each.name)]
         return status
 
     async def _ask_servers(self, servers: Iterable[ServerStatus], top: int) -> list[NodeStatsAre]:
@@ -170,6 +171,7 @@ class Figures:
             return None
         stats.hot = [each for each in stats.hot if not self._is_private(each[0])]
         stats.hot_last = [each for each in stats.hot_last if not self._is_private(each[0])]
+        stats.demand = [each for each in stats.demand if not self._is_private(each[0])]
         return stats
 
     # -- the dashboard -----------------------------------------------------------------------------
