@@ -65,6 +65,8 @@ class Locations:
         """The last moment at which something was heard of a page that is not in `_known`."""
         self._failed: dict[int, int] = {}
         """Server → when it last failed a reader. No more than there are servers."""
+        self.nearness: Mapping[int, int] = {}
+        """Server → how near it is to the reader; empty for a reader without a place."""
 
     # -- reading -----------------------------------------------------------------------------
 
@@ -87,13 +89,19 @@ class Locations:
         return places or None
 
     def _in_turn(self, location: _Location, holders: list[int]) -> list[int]:
-        """Each reader begins at another one; none at a server that failed since it was named."""
+        """Each reader begins at another one; none at a server that failed since it was named, nor at one
+        that is farther away than the balancer's choice. That is a far one only where the near are busy."""
         if self._failed:
             asked = location.asked.moment
             holders = [holder for holder in holders if self._failed.get(holder, 0) <= asked]
         location.reads += 1
+        farther = []
+        if (nearness := self.nearness) and holders:
+            least = nearness.get(holders[0], 0)
+            farther = [holder for holder in holders if nearness.get(holder, 0) < least]
+            holders = [holder for holder in holders if holder not in farther]
         first = location.reads % len(holders) if holders else 0
-        return holders[first:] + holders[:first]
+        return holders[first:] + holders[:first] + farther
 
     def failed(self, server: int) -> None:
         """A reader was let down by it."""

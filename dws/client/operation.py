@@ -17,6 +17,7 @@ from dws.client.locations import Locations
 from dws.errors import DwsError, TimedOut, Unreachable, from_code
 from dws.limits import DIRECT_MAX_BYTES
 from dws.messages import Because, Error, List, Listing, Located, ServerRef, Stat, Stated, Why
+from dws.places import nearness
 from patterns.line import Line
 
 #: A balancer that did not answer for this long is asked again …
@@ -90,6 +91,8 @@ class Directory:
         if located.servers is not None:
             self.table = located.table
             self.servers = {server.number: server for server in located.servers}
+            if self.place and self.locations is not None:
+                self.locations.nearness = {s.number: nearness(s.place, self.place) for s in located.servers}
 
     def complain(self, server: int, now: float) -> None:
         last = self._complaints.get(server)

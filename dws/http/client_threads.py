@@ -39,16 +39,19 @@ class ThreadBounds(Struct, frozen=True, kw_only=True):
 
 class ClientThreads:
     """balancer: where the cluster's balancer is for clients. name: of this process, for texts. key: as a node
-    connects, if there are keys.
+    connects, if there are keys. place: where this process is.
 
     Made and used in the event loop's thread, but for `client` and `stat`.
     """
 
-    def __init__(self, balancer: str, name: str, bounds: ThreadBounds, key: Key = None) -> None:
+    def __init__(
+        self, balancer: str, name: str, bounds: ThreadBounds, key: Key = None, place: str = ""
+    ) -> None:
         self._balancer = balancer
         self._name = name
         self._bounds = bounds
         self._key = key
+        self._place = place
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._pool = ThreadPoolExecutor(bounds.threads, thread_name_prefix="upload")
         self._slots = asyncio.Semaphore(bounds.threads)
@@ -110,8 +113,9 @@ class ClientThreads:
         client: Client | None = getattr(self._mine, "client", None)
         if client is None:
             client = self._mine.client = Client(
-                self._balancer, timeout_s=self._bounds.ask_s, context=self._context, key=self._key
-            )
+                self._balancer, timeout_s=self._bounds.ask_s, context=self._context, key=self._key,
+                place=self._place,
+            )  # fmt: skip
             self._clients.append(client)
         return client
 

@@ -51,6 +51,21 @@ def test_readers_take_turns_at_the_holders_that_were_named() -> None:
     assert firsts == [[1, 2, 3], [2, 3, 1], [3, 1, 2], [1, 2, 3]]
 
 
+@pytest.mark.parametrize(
+    ("named", "failed", "firsts"),
+    [([1, 2, 3, 4], 0, {1, 2}), ([1, 3], 0, {1}), ([3, 1], 0, {1, 3}), ([1, 3, 4], 1, {3, 4})],
+    ids=["two near", "one near", "the near one is busy", "the near one failed"],
+)
+def test_readers_with_a_place_take_turns_at_the_near(named: list[int], failed: int, firsts: set[int]) -> None:
+    locations = Locations(STALE_S)
+    locations.nearness = {1: 1, 2: 1, 3: 0, 4: 0}
+    learnt(locations, 100.0, a=page(1, named))
+    locations.failed(failed)
+    turns = [found[0][4] for _ in range(4) if (found := locations.find(["/a"], 101.0))]
+    assert {holders[0] for holders in turns} == firsts
+    assert all(set(holders) == set(named) - {failed} for holders in turns)
+
+
 def test_a_holder_that_failed_is_left_until_the_balancer_names_it_again() -> None:
     locations = Locations(STALE_S)
     learnt(locations, 100.0, a=page(1, [1, 2]), b=page(1, [1]))
