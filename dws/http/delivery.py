@@ -70,10 +70,12 @@ class Request(Struct, frozen=True):
 
 
 class Sent(Struct, frozen=True):
-    """is_fetched: the bytes came from another server for this request, which has counted it."""
+    """is_fetched: the bytes came from another server for this request, which has counted it. is_first: they
+    begin with the page's first byte, so that a download in many ranges is one true visit."""
 
     size_bytes: int
     is_fetched: bool = False
+    is_first: bool = False
 
 
 class Delivery:
@@ -154,7 +156,7 @@ class Delivery:
         request.proto.response_bytes(answer.status_of(verdict), headers, part)
         if answer.is_plain and answer.names(record):
             held.keep_answer(request.scope.path, accept, headers, body)
-        return Sent(len(part), is_fetched)
+        return Sent(len(part), is_fetched, is_first=not verdict.start)
 
     async def _held(self, page: Page, record: Record) -> tuple[HeldPage, bool]:
         """The page in memory; whether it was fetched for this request."""
@@ -208,7 +210,7 @@ class Delivery:
         if self._local is not None and (file := await self._local.file(record, start, end)):
             # Granian opens the file, and reads on as fast as the client takes it.
             request.proto.response_file_range(status, headers, str(file), start, end)
-            return Sent(end - start)
+            return Sent(end - start, is_first=not start)
         if self._streams >= _STREAMS_MAX:
             raise Unavailable("as many large pages are on their way as are sent at once")
         self._streams += 1
@@ -228,14 +230,14 @@ class Delivery:
             while part := await reader.next():
                 parts.append(part)
             request.proto.response_bytes(status, headers, b"".join(parts))
-            return Sent(end - start, is_fetched=True)
+            return Sent(end - start, is_fetched=True, is_first=not start)
         try:
             await send_long(request.proto, status, headers, end - start, part, reader.next)
         except DwsError as error:
             # Its head is sent: that it breaks off is all that the client can be told.
             _log.warning("%s broke off: %s", ascii(page.name[:200]), error)
             self._broken_off()
-        return Sent(end - start, is_fetched=True)
+        return Sent(end - start, is_fetched=True, is_first=not start)
 
     async def _is_utf8(self, page: Page, record: Record) -> bool:
         """By its first chunk, once for each version."""

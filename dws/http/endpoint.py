@@ -83,9 +83,9 @@ class Endpoint(Application):
 
     # -- books: see site.py ----------------------------------------------------------------------
 
-    def served(self, holder: int, name: str, size_bytes: int, seconds: float) -> None:
+    def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
         tally = self._reporter.tally
-        tally.visit(name, 1, size_bytes)
+        tally.visit(name, 1, size_bytes, demand=int(is_first))
         tally.took(seconds)
 
     def fetched(self, seconds: float) -> None:

@@ -162,8 +162,9 @@ class Gateway(Application):
 
     # -- books: see site.py ------------------------------------------------------------------------------
 
-    def served(self, holder: int, name: str, size_bytes: int, seconds: float) -> None:
-        """From memory, in the name of the server whose copy was chosen: it counts there as a visit."""
+    def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
+        """From memory, in the name of the server whose copy was chosen: it counts there as a visit. Not as
+        a true one: more copies would spare the servers nothing."""
         self._observe(seconds)
         reporter = self._reporters.get(holder)
         if reporter is None:

@@ -67,8 +67,9 @@ Leads = Callable[[str, str, list[int]], "Headers | None"]
 class Books(Protocol):
     """Whoever counts what was answered. seconds: from the request to the answer's first byte, or its end."""
 
-    def served(self, holder: int, name: str, size_bytes: int, seconds: float) -> None:
-        """A page, from memory or the store beside. holder: of the copy that the balancer chose for it."""
+    def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
+        """A page, from memory or the store beside. holder: of the copy that the balancer chose for it.
+        is_first: as of Sent."""
 
     def fetched(self, seconds: float) -> None:
         """A page that came from another server, which has counted it."""
@@ -346,7 +347,8 @@ class Site:
         if sent.is_fetched:
             self._books.fetched(took_s)
         else:
-            self._books.served(page.holders[0] if page.holders else 0, page.name, sent.size_bytes, took_s)
+            holder = page.holders[0] if page.holders else 0
+            self._books.served(holder, page.name, sent.size_bytes, took_s, sent.is_first)
 
     def root_of(self, scope: Any) -> str:
         """The prefix below which the pages of the site lie that the request is for."""

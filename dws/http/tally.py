@@ -38,16 +38,17 @@ class Tally:
         """Whether there is nothing to tell."""
         return not (self.served or self.failed or self.damaged or self._waiting)
 
-    def visit(self, name: str, visits: int, size_bytes: int) -> None:
-        """A page was answered so many times, with so many bytes in all."""
+    def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
+        """A page was answered so many times, with so many bytes in all. demand: the true visits among them."""
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
         if counted is not None:
             counted[0] += visits
             counted[1] += size_bytes
+            counted[2] += demand
         elif len(self.pages) < _PAGES_MAX:
-            self.pages[name] = [visits, size_bytes]
+            self.pages[name] = [visits, size_bytes, demand]
 
     def took(self, seconds: float) -> None:
         self.response[bisect_left(RESPONSE_BOUNDS_S, seconds)] += 1
@@ -71,13 +72,15 @@ class Tally:
 
     def _cut(self) -> None:
         """Totals go with the first part, the pages over as many as it takes."""
-        pages = iter([(name, visits, size) for name, (visits, size) in self.pages.items()])
+        pages = iter(self.pages.items())
         for _ in range(_WAITING_MAX):
             part = list(islice(pages, VISITS_MAX_PAGES))
             if self._waiting and not part:
                 break
             self._number += 1
-            report = Visits(self._endpoint, self._number, 0, 0, 0, part)
+            visited = [(name, visits, size) for name, (visits, size, _) in part]
+            demand = [(name, times) for name, (_, _, times) in part if times]
+            report = Visits(self._endpoint, self._number, 0, 0, 0, visited, demand=demand)
             if not self._waiting:
                 report.served, report.failed, report.bytes_sent = self.served, self.failed, self.bytes_sent
                 report.response, report.response_s = self.response, self.response_s

@@ -9,7 +9,7 @@ def test_a_tally_is_told_once_and_in_parts() -> None:
     tally, book = Tally(b"e" * 16), LoadBook(30.0, 0.0)
     names = [f"/{number}" for number in range(2 * VISITS_MAX_PAGES + 1)]
     for name in names:
-        tally.visit(name, 2, 20)
+        tally.visit(name, 2, 20, demand=1)
     tally.failed += 3
     tally.took(0.000_2)
     reports = 0
@@ -26,7 +26,7 @@ def test_a_tally_is_told_once_and_in_parts() -> None:
     assert reports == 3
     assert (book.served, book.visits, book.failed) == (2 * len(names), 2 * len(names), 3)
     assert book.bytes_sent == 20 * len(names)
-    assert book.pages == {name: [2, 20] for name in names}
+    assert book.pages == {name: [2, 20, 1] for name in names}
     assert book.response == [0, 1, *[0] * (len(RESPONSE_BOUNDS_S) - 1)]
     assert tally.report().served == 0
 
@@ -40,7 +40,7 @@ def test_what_comes_while_a_report_waits_is_in_the_next() -> None:
     book.report(first)
     tally.counted(first)
     book.report(tally.report())
-    assert book.pages == {"/a": [2, 20]}
+    assert book.pages == {"/a": [2, 20, 0]}
     # another life of the endpoint begins to count anew
     again = Tally(b"f" * 16)
     again.visit("/a", 1, 10)
