@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from dws import __version__
 from dws.errors import ConfigError
+from dws.places import parse_place
 from loadgen.cli_reports import COMMANDS, OutputError, read_report, to_file, writable
 from loadgen.http_requests import requests_of, whole_url
 from loadgen.plan import MIXED_UPLOAD_EVERY, Plan, PlanError, when
@@ -247,6 +248,15 @@ def cli() -> None:
     show_default=True,
     metavar="SECONDS",
     help="Pages may be so old: clients need not ask each time where they are. Not with --http, --scenario.",
+)
+@click.option(
+    "--place",
+    type=parse_place,
+    default="",
+    envvar="DWS_PLACE",
+    metavar="PLACE",
+    help="Where a cluster's clients are: they read the near copy. With --http the gateway's place counts."
+    "  [env DWS_PLACE]",
 )
 @click.option(
     "--idle",

@@ -69,6 +69,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     seed: int = 1
     max_stale_s: float = 0.0
     """How old a page may be that is read, by the clients of a cluster: see dws.connect."""
+    place: str = ""
+    """Where the clients of a cluster are: see dws.connect."""
 
     @property
     def is_open(self) -> bool:

@@ -152,8 +152,9 @@ def open_pages(
 ) -> Scenario:
     """Connect one thread's client, with one question to the balancer, so that no request waits for that."""
     client = connect(
-        work.endpoint, timeout_s=work.timeout_s, context=context, max_stale_s=work.plan.max_stale_s
-    )
+        work.endpoint, timeout_s=work.timeout_s, context=context, max_stale_s=work.plan.max_stale_s,
+        place=work.plan.place,
+    )  # fmt: skip
     try:
         client.status()
         return PageScenario(client, work, thread, turns)

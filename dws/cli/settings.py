@@ -35,6 +35,7 @@ from msgspec import Struct
 
 from dws.addresses import EXAMPLE, endpoints_fault, listed
 from dws.cli.front import parse_mode, parse_public_urls, parse_sites, parse_stale, parse_yes
+from dws.cli.times import seconds_of
 from dws.config import PROXY, REDIRECT, Config
 from dws.errors import ConfigError
 from dws.places import parse_place
@@ -138,9 +139,22 @@ class Setting(Struct, frozen=True):
     """If it is not called as the key is."""
 
 
+def _parse_time(text: str) -> float:
+    """`50ms`, `10m`, or seconds as any number: its bounds are Config's."""
+    number, milli = re.subn(r"ms\s*$", "", text.lower())
+    try:
+        return float(number) / (1000 if milli else 1)
+    except ValueError:
+        return seconds_of(text)
+
+
 def _config_parser(field: msgspec.structs.FieldInfo) -> Callable[[str], Any]:
-    if field.name.endswith(("_bytes", "_bytes_s")):
+    if field.name.endswith("_bytes"):
         return parse_bytes
+    if field.name.endswith("_bytes_s"):
+        return lambda text: parse_bytes(text.strip().removesuffix("/s"))
+    if field.name.endswith("_s") and field.type is float:
+        return _parse_time
     if field.type is str:
         return str
     is_list = get_origin(field.type) is tuple

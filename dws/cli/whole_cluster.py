@@ -38,6 +38,7 @@ Examples:
   dws cluster run --webservers 8 --copies 3 --data /srv/dws
   dws cluster run --balancers 3              goes on when a balancer dies; needs etcd
   dws cluster run --port 0 --site ./site     free ports, and a site to begin with
+  dws cluster run --place north --place south
   dws cluster run --host 0.0.0.0 --advertise 192.0.2.10 --keys
 """,
 )
@@ -48,6 +49,13 @@ Examples:
     show_default=True,
     metavar="N",
     help="How many balancers; several share an etcd, which is started too, and one may die.",
+)
+@click.option(
+    "--place",
+    "places",
+    metavar="PLACE",
+    multiple=True,
+    help="To try places: repeatable, and dealt out to the web servers in turn; the gateway is in the first.",
 )
 @click.option(
     "--data",
@@ -121,7 +129,7 @@ def run(
     webservers: int, balancers: int, data: Path, host: str, advertise: str, port: str, http_port: str,
     http_mode: str | None, max_stale_s: str | None, no_http: bool, site: Path | None, restart: str,
     rebuild: bool, record: Path | None, keys: str | None, log_level: str | None, pairs: tuple[str, ...],
-    **flags: Any,
+    places: tuple[str, ...], **flags: Any,
 ) -> int:  # fmt: skip
     """Run balancers, web servers and a gateway for browsers on this machine, until Ctrl-C or SIGTERM.
 
@@ -135,6 +143,7 @@ def run(
             data=data,
             webservers=webservers,
             balancers=balancers,
+            places=tuple(settings.get("place", place) for place in places or [None]),
             host=host,
             advertise=advertise,
             port=_port("--port", port),

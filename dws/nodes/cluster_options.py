@@ -31,6 +31,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     """What cluster to run.
 
     balancers: several share a log in etcd, of which there are as many members, and an odd number.
+    places: dealt out to the web servers in turn; the gateway is in the first.
     port: the first of the first balancer's; the next one's are BALANCERS_APART further.
     host: what nodes bind and, unless `advertise` says otherwise, announce.
     site: a directory to upload at the first start.
@@ -45,6 +46,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     data: Path
     webservers: int = 4
     balancers: int = 1
+    places: tuple[str, ...] = ()
     host: str = "127.0.0.1"
     advertise: str = ""
     port: int = 5600
@@ -197,6 +199,12 @@ def front_flags(options: ClusterOptions) -> list[str]:
     if options.max_stale_s:
         flags += ["--max-stale", f"{options.max_stale_s:.3f}s"]
     return flags + tls_flags(options.tls_cert, options.tls_key)
+
+
+def place_flags(options: ClusterOptions, number: int = 1) -> list[str]:
+    """Where the web server of this number is, as flags of `dws serve`."""
+    places = options.places
+    return ["--place", places[(number - 1) % len(places)]] if places else []
 
 
 def config_flags(config: Config) -> list[str]:

@@ -50,6 +50,7 @@ from dws.nodes.cluster_options import (
     config_flags,
     front_flags,
     number_of,
+    place_flags,
     webservers_in,
 )
 from dws.nodes.keys import ClusterKeys, admin_key
@@ -271,6 +272,7 @@ class Supervisor:
             *("--bind", address(self.options.host)),
             *("--advertise", self.options.advertise or self.options.host),
             *front_flags(self.options),
+            *place_flags(self.options),
         ]
         node = self._node(GATEWAY, GATEWAY, arguments)
         node.start()
@@ -292,6 +294,7 @@ class Supervisor:
                 *("--bind", address(self.options.host)),
                 *("--advertise", self.options.advertise or self.options.host),
                 *http,
+                *place_flags(self.options, number),
             ]
             self._node(name, WEBSERVER, arguments).start()
         for node in self._nodes:

@@ -202,3 +202,21 @@ def test_the_balancer_and_timeout_reach_the_client(
         ("tcp://127.0.0.1:5600", {"timeout_s": 4.0}),
         ("tcp://environment:1", {}),
     ]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [
+        ("near_s", "40 ms", 0.04), ("near_s", "1e-05", 0.000_01), ("hot_keep_s", "10M", 600),
+        ("spread_bytes_s", "8MB/s", 8_000_000), ("hot_bytes", "1GiB", 1 << 30),
+    ],
+)  # fmt: skip
+def test_times_and_rates_may_have_units(name: str, text: str, value: float) -> None:
+    assert getattr(Settings({}, {}).config({}, (f"{name}={text}",)), name) == value
+    assert getattr(Settings({}, {"config": {name: text}}).config({}), name) == value
+
+
+def test_a_place_is_cleaned_or_refused() -> None:
+    assert Settings({}, {"place": " North / Room-2/"}).get("place") == "north/room-2"
+    with pytest.raises(ConfigError, match="DWS_PLACE: 'north,south' is not a place"):
+        Settings({"DWS_PLACE": "north,south"}, {}).get("place")
