@@ -37,6 +37,11 @@ def whole_place(said: str, endpoint: str) -> str:
     return said if said.rpartition("/")[2] == host else f"{said}/{host}".removeprefix("/")
 
 
+def is_said(whole: str) -> bool:
+    """Whether a web server's whole place is more than its host."""
+    return "/" in whole
+
+
 def nearness(one: str, other: str) -> int:
     """How many parts two places have in common, from the widest on."""
     count = 0

@@ -7,7 +7,7 @@ What must not: any figure that is not the balancer's own.
 import re
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,10 +26,12 @@ from dws.messages import (
     Choice,
     ClusterStatus,
     RebalanceStatus,
+    SeparationStatus,
     ServerStatus,
     to_plain,
 )
 from dws.names import check_name, format_version
+from dws.places import is_said
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
@@ -39,6 +41,8 @@ _EVERY_S: Final = 1.0
 _WATCH_TIMEOUT_S: Final = 2.0
 #: Pairs of servers that have a line of their own.
 _PAIRS_SHOWN: Final = 10
+#: Hot pages that have a line of their own.
+_HOT_SHOWN: Final = 5
 #: A balancer that follows is heard of each second.
 _SILENT_S: Final = 3.0
 
@@ -107,6 +111,8 @@ def status_text(told: ClusterStatus, relay: str = "") -> str:
             *(f"silence   {pair}" for pair in _pairs_text(told)),
             *([f"repair    {repair}"] if (repair := _repair_text(told)) else []),
             *([f"rebalance {spread}"] if (spread := rebalance_text(told.rebalance)) else []),
+            *([f"places    {apart}"] if (apart := _separation_text(told.separation)) else []),
+            *(f"hot       {page}" for page in _hot_text(told)),
             "",
             *([_servers(told.servers)] if told.servers else ["no web server has joined yet"]),
             *(["", _apps(apps)] if apps else []),
@@ -169,6 +175,31 @@ def _repair_text(told: ClusterStatus) -> str:
     return ", ".join(parts)
 
 
+def _separation_text(told: SeparationStatus) -> str:
+    """Copies that lie too near, and how fast they are moved; empty if there is nothing to tell."""
+    if not told.too_near:
+        moved = f"copies lie apart, {output.pages_text(told.copied)} moved since the balancer's start"
+        return moved if told.copied else ""
+    parts = [
+        f"{output.pages_text(told.too_near)} with copies too near each other",
+        f"{output.bytes_text(told.too_near_bytes)} to move",
+    ]
+    if told.text:
+        parts.append(f"waits: {output.printable(told.text)}")
+    elif told.left_s >= 0:
+        parts.append(f"{output.bytes_text(told.bytes_s)}/s, {output.duration_text(told.left_s)} left")
+    return ", ".join(parts)
+
+
+def _hot_text(told: ClusterStatus) -> Iterator[str]:
+    """A line for each hot page; of many the most visited."""
+    for page in sorted(told.hot, key=lambda page: -page.visits)[:_HOT_SHOWN]:
+        visits = output.counted(page.visits, "visit")
+        yield f"{output.printable(page.name)}: {visits} a period, {page.copies} of {page.wanted} copies"
+    if len(told.hot) > _HOT_SHOWN:
+        yield f"and {output.pages_text(len(told.hot) - _HOT_SHOWN)} more"
+
+
 def rebalance_text(told: RebalanceStatus) -> str:
     """How far pages are spread; empty if nobody has asked for that."""
     if not (told.running or told.text):
@@ -201,9 +232,19 @@ def _note(server: ServerStatus) -> str:
     return "; ".join(notes)
 
 
+def _table_with_places(places: list[str], headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """With a last column for each row's place, unless that is one and the same host for all."""
+    if len(set(places)) <= 1 and not any(map(is_said, places)):
+        return output.table(headings, rows)
+    placed = ((*row, place or "-") for row, place in zip(rows, places, strict=True))
+    return output.table((*headings, "place"), placed)
+
+
 def _servers(servers: list[ServerStatus]) -> str:
     """One line a server; --json has the rest of the figures."""
-    return output.table(
+    servers = sorted(servers, key=_by_name)
+    return _table_with_places(
+        [server.place for server in servers],
         (
             "server", "state", ">pages", ">stored", ">free", ">visits", ">served", ">failed", ">waiting",
             ">rtt", ">load", ">upload", ">cpu", ">beat",
@@ -225,7 +266,7 @@ def _servers(servers: list[ServerStatus]) -> str:
                 f"{server.cpu_share:.0%}",
                 output.duration_text(server.last_beat_age_s),
             )
-            for server in sorted(servers, key=_by_name)
+            for server in servers
         ),
     )  # fmt: skip
 
@@ -362,23 +403,27 @@ def why(session: Session, /, name: str) -> None:
     The download load is rtt + (waiting + assigned) × service time / workers; among the page's live holders
     the policy least-load chooses the one with the least, where an rtt under 10 ms counts as none, and of idle
     ones the one that has been idle longest. Waiting and assigned are what should be left of them by now. The
-    upload load decides where new pages go.
+    upload load decides where new pages go. With --place the nearest holder goes first, unless it is much
+    busier (near_s).
     """
     check_name(name)
     with session.client() as client:
         told = client.why(name)
     if session.json:
-        output.emit_json(to_plain(told) | {"name": name, "version": format_version(told.version)})
+        asked = {"name": name, "version": format_version(told.version), "place": session.place}
+        output.emit_json(to_plain(told) | asked)
     else:
-        output.data(_why_text(name, told))
+        output.data(_why_text(name, told, session.place))
 
 
-def _why_text(name: str, told: Because) -> str:
+def _why_text(name: str, told: Because, place: str) -> str:
     version = format_version(told.version)
-    chosen = f"{told.chosen} would serve it" if told.chosen else "no server can serve it now"
+    reader = f" to a reader in {place}" if place else ""
+    chosen = f"{told.chosen} would serve it{reader}" if told.chosen else "no server can serve it now"
     return (
         f"{output.printable(name)} version {version}: {chosen} (policy {told.policy})\n\n"
-        + output.table(
+        + _table_with_places(
+            [choice.place for choice in told.choices],
             (
                 "server", "state", "holds it", ">load", ">rtt", ">waiting", ">assigned", ">service",
                 ">workers", ">upload load", "note",

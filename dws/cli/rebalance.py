@@ -27,7 +27,7 @@ _EVERY_S: Final = 0.5
 @click.command(
     epilog="""\b
 Examples:
-  dws rebalance              wait until the servers hold about as much each
+  dws rebalance              wait until each server holds about its fair share
   dws rebalance --no-wait    only begin; `dws status` shows how far it is
   dws rebalance --stop       leave the pages as they are now
 """
@@ -39,6 +39,9 @@ Examples:
 @pass_session
 def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
     """Spread pages over all web servers, as after some were added.
+
+    A server's fair share is the mean, unless copies that lie apart ask for more or less: the only server of
+    one of two regions holds every page.
 
     Each page gets its new copy before an old one is dropped, repair goes first, and no more is copied at a
     time than in a repair. Ctrl-C ends the waiting, not the work; `dws rebalance --stop` does that.

@@ -31,6 +31,7 @@ from dws.messages import (
     ServerStatus,
     SilentPair,
 )
+from dws.places import is_said
 
 #: A server is full that uploads may fill by less than this share of what it could hold, and than a batch.
 FREE_SHARE: Final = 0.05
@@ -39,7 +40,7 @@ FILES_SHARE: Final = 0.8
 #: A clock that is further off makes dates of pages wrong for caches. Nothing else depends on clocks.
 CLOCK_S: Final = 5.0
 
-#: A server differs from the mean of what is stored by more than this share.
+#: A server differs from its fair share of what is stored by more than this share.
 UNEVEN_SHARE: Final = 0.5
 #: A balancer that is further behind the one that leads has to catch up before it can take its place.
 BEHIND_ENTRIES: Final = 1_000
@@ -50,6 +51,8 @@ _FAILED_MIN: Final = 5
 _NOT_HERE: Final = (DEAD, JOINING, CONTESTED)
 #: Pairs of servers that have a finding of their own.
 _PAIRS_TOLD: Final = 10
+#: Servers that one finding names.
+_NAMES_TOLD: Final = 5
 #: A server that beats is heard of four times a second.
 _SILENT_S: Final = 3.0
 
@@ -115,7 +118,7 @@ def examine(seen: Seen) -> list[Finding]:
     """All findings, problems first."""
     found = [
         *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen), *_balancers(seen),
-        *_balancer(seen), *_openness(seen),
+        *_balancer(seen), *_places(seen.later), *_openness(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
 
@@ -231,7 +234,7 @@ def _spread(told: ClusterStatus, live: list[ServerStatus]) -> Iterator[Finding]:
     stored = sum(server.bytes_stored for server in live)
     if spread.uneven > UNEVEN_SHARE and not spread.text and not spread.running:
         if stored > len(live) * BATCH_MAX_BYTES:
-            text = f"what is stored on web servers differs from the mean by up to {spread.uneven:.0%}"
+            text = f"what web servers store differs from their fair shares by up to {spread.uneven:.0%}"
             yield _notice("uneven", "cluster", text, "to spread it: dws rebalance")
 
 
@@ -410,6 +413,26 @@ def _repair_step(told: ClusterStatus) -> str:
     if repair.left_s >= 0:
         return f"wait: repair copies them, {repair.pages_s:,.0f} pages/s, about {repair.left_s:,.0f} s left"
     return "wait: repair begins"
+
+
+def _places(told: ClusterStatus) -> Iterator[Finding]:
+    apart = told.separation
+    if apart.too_near:
+        left = f", about {apart.left_s:,.0f} s left" if apart.left_s >= 0 else ""
+        yield _notice(
+            "too-near", "cluster", f"{apart.too_near:,} pages have copies that could lie farther apart",
+            f"moving them waits: {apart.text}" if apart.text else f"wait: they are being moved{left}",
+        )  # fmt: skip
+    staying = [server for server in told.servers if server.state != DEAD and not server.draining]
+    without = [server.name for server in staying if not is_said(server.place)]
+    if 0 < len(without) < len(staying):
+        more = f" and {len(without) - _NAMES_TOLD:,} more" if len(without) > _NAMES_TOLD else ""
+        yield _notice(
+            "no-place", "cluster",
+            f"some web servers have a place, but not {', '.join(without[:_NAMES_TOLD])}{more}: a host without"
+            " one counts as a region of its own, so all copies of a page may lie in one true region",
+            "start each with --place, or with place in dws.toml",
+        )  # fmt: skip
 
 
 # -- apps ----------------------------------------------------------------------------------------

@@ -157,7 +157,7 @@ class Gateway(Application):
             body = {"name": name, "error": "there is no such page"}
             proto.response_bytes(404, JSON_HEADERS, _json.encode(body))
             return
-        body = to_plain(told) | {"name": name, "version": format_version(told.version)}
+        body = to_plain(told) | {"name": name, "version": format_version(told.version), "place": self.place}
         proto.response_bytes(200, JSON_HEADERS, _json.encode(body))
 
     # -- books: see site.py ------------------------------------------------------------------------------

@@ -135,6 +135,7 @@ class _Families(Collector):
         yield from self._of_gateway()
         if self._status is not None:
             yield from _of_cluster(self._status)
+            yield from _of_spread(self._status)
             if self._status.balancers:
                 yield from _of_balancers(self._status.balancers, self._status.log)
             yield from _of_servers(self._status.servers, self._stats)
@@ -171,6 +172,19 @@ def _of_cluster(status: ClusterStatus) -> Iterator[Metric]:
     yield CounterMetricFamily("dws_looked_up_names", "Page names that lookups asked for.", status.lookups)
 
 
+def _of_spread(status: ClusterStatus) -> Iterator[Metric]:
+    apart = status.separation
+    lacking = sum(max(0, page.wanted - page.copies) for page in status.hot)
+    for name, text, value in (
+        ("dws_too_near_pages", "Pages whose copies could lie farther apart.", apart.too_near),
+        ("dws_too_near_bytes", "Bytes of those pages, each counted once.", apart.too_near_bytes),
+        ("dws_hot_pages", "Pages that are hot, but for private ones.", len(status.hot)),
+        ("dws_hot_missing_copies", "Further copies that those are yet to get.", lacking),
+    ):
+        yield GaugeMetricFamily(name, text, value)
+    yield CounterMetricFamily("dws_separated_bytes", "Bytes copied to lie farther apart.", apart.copied_bytes)
+
+
 def _of_balancers(balancers: Sequence[BalancerStatus], trouble: str) -> Iterator[Metric]:
     """Of several. Where their log is in trouble nobody knows what the others do."""
     text = "1 if the log that balancers share takes nothing, so that none can lead."
@@ -202,6 +216,10 @@ def _of_servers(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) 
         for state in dict.fromkeys([*_STATES, server.state]):
             states.add_metric([label, state], float(state == server.state))
     yield states
+    places = InfoMetricFamily("dws_server", "Where the server is.", labels=["server"])
+    for label, server in named:
+        places.add_metric([label], {"place": server.place})
+    yield places
     for name, text, field in _SERVER_GAUGES:
         gauge = GaugeMetricFamily(name, text, labels=["server"])
         for label, server in named:

@@ -39,7 +39,7 @@ class Tally:
         return not (self.served or self.failed or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
-        """A page was answered so many times, with so many bytes in all. demand: the true visits among them."""
+        """A page was answered so many times, with so many bytes in all. demand: true visits among them."""
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)

@@ -220,6 +220,10 @@ class Watch:
             "open_batches": status.open_batches,
             "orders": status.counters.get("orders open", 0),
             "garbage": status.garbage,
+            "too_near": status.separation.too_near,
+            "too_near_left": _short(status.separation.left_s) if status.separation.left_s >= 0 else None,
+            "too_near_waits": _cut(status.separation.text),
+            "hot_pages": len(status.hot),
             "uptime": round(status.uptime_s),
             "states": _states(status.servers),
             "balancers": [
@@ -262,6 +266,7 @@ class Watch:
             {
                 "name": _cut(server.name),
                 "state": _cut(server.state),
+                "place": _cut(server.place),
                 "http": server.http_endpoint if len(server.http_endpoint) <= 2 * _TEXT_MAX else "",
                 "load": _short(server.download_load_s) if 0 <= server.download_load_s < 1e6 else None,
                 "rate": round(recent[server.number] / span_s, 2),
@@ -306,8 +311,10 @@ class Watch:
         }
 
     def hot(self) -> list[dict[str, Any]]:
-        """The most visited pages of this period and the last, over all servers that were asked."""
-        merged: dict[str, list[int]] = {}
+        """The most visited pages of this period and the last, over all servers that were asked. Those that
+        the balancer gives more copies come first, with how many they have and are to have."""
+        copies = {page.name: (page.copies, page.wanted) for page in self.status.hot} if self.status else {}
+        merged = {name: [0, 0, 0] for name in copies}
         for each in self._hot.values():
             here = set()
             for name, visits, size_bytes in [*each.hot, *each.hot_last]:
@@ -317,10 +324,11 @@ class Watch:
                 here.add(name)
             for name in here:
                 merged[name][2] += 1
-        most = sorted(merged.items(), key=lambda item: (-item[1][0], item[0]))[:_HOT_MAX]
+        most = sorted(merged.items(), key=lambda item: (item[0] not in copies, -item[1][0], item[0]))
         return [
             {"name": _cut(name), "visits": visits, "bytes": size_bytes, "servers": servers}
-            for name, (visits, size_bytes, servers) in most
+            | ({"copies": copies[name]} if name in copies else {})
+            for name, (visits, size_bytes, servers) in most[:_HOT_MAX]
         ]
 
 

@@ -4,7 +4,7 @@ import json
 
 from dws import errors
 from dws.cli.session import Session
-from dws.messages import BalancerStatus, RepairStatus, SilentPair
+from dws.messages import BalancerStatus, HotPage, RepairStatus, SeparationStatus, SilentPair
 from tests.app_processes import app
 from tests.cli.fake_client import FakeClient, Run
 
@@ -35,6 +35,23 @@ def test_status_tells_of_repair() -> None:
     assert "safe to stop" in status_text(told)
     told.servers[0].state = "joining"
     assert "safe to stop" not in status_text(told) and "not known yet" in status_text(told)
+
+
+def test_status_tells_of_places_and_hot_pages() -> None:
+    from dws.cli.cluster import status_text
+
+    told = FakeClient().status()
+    assert "place" not in status_text(told)
+    told.servers[0].place = "north/a"
+    told.separation = SeparationStatus(5, 4096, 1, 10, 2048.0, 2.0)
+    told.hot = [HotPage(f"/{number}", 1_000 * number, 10, 3, 4) for number in range(7)]
+    for part in (
+        "north/a", "5 pages with copies too near each other, 4.0 KiB to move, 2.0 KiB/s, 2 s left",
+        "/6: 6,000 visits a period, 3 of 4 copies", "and 2 pages more",
+    ):  # fmt: skip
+        assert part in status_text(told)
+    told.separation.text = "no server is alive in south/b"
+    assert "to move, waits: no server is alive in south/b" in status_text(told)
 
 
 def test_status_names_servers_that_cannot_talk() -> None:

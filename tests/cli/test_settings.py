@@ -218,5 +218,5 @@ def test_times_and_rates_may_have_units(name: str, text: str, value: float) -> N
 
 def test_a_place_is_cleaned_or_refused() -> None:
     assert Settings({}, {"place": " North / Room-2/"}).get("place") == "north/room-2"
-    with pytest.raises(ConfigError, match="DWS_PLACE: 'north,south' is not a place"):
+    with pytest.raises(errors.ConfigError, match="DWS_PLACE: 'north,south' is not a place"):
         Settings({"DWS_PLACE": "north,south"}, {}).get("place")

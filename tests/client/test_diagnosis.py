@@ -12,6 +12,7 @@ from dws.messages import (
     RebalanceStatus,
     RefusedServer,
     RepairStatus,
+    SeparationStatus,
     ServerStatus,
     SilentPair,
 )
@@ -58,6 +59,11 @@ def found(
 
 CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
     "healthy": (status(), []),
+    "copies too near": (status(separation=SeparationStatus(3)), [("notice", "too-near", "cluster")]),
+    "all have a place": (status(server(1, place="north/a"), server(2, place="south/b")), []),
+    "one has no place": (
+        status(server(1, place="north/a"), server(2, place="b")), [("notice", "no-place", "cluster")],
+    ),
     "nobody": (status(servers=[]), [("problem", "no-servers", "cluster")]),
     "dead": (
         status(server(1), server(2), server(3, "dead")),

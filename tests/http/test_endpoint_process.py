@@ -36,7 +36,7 @@ class Site:
         self.directory = directory
         self.data = directory / "web-1"
         balancer = ["balancer", "--data", str(directory / "balancer"), "--port", "0"]
-        sets = ["--set", "copies=1", "--set", "garbage_s=0.5", "--set", "down_dead_s=1"]
+        sets = ["--set", "copies=1", "--set", "garbage_s=0.5", "--set", "down_dead_s=1", "--period=3600"]
         self.balancer = self._node("balancer", balancer + sets)
         self.balancer.start()
         until(self.balancer.announced, "the balancer is up")
@@ -264,13 +264,16 @@ def test_visits_reach_the_balancer_and_it_ends_with_its_web_server(tmp_path: Pat
         for _ in range(50):
             assert made.get(target)[0] == 200
         assert made.get("/large", Range="bytes=0-99")[0] == 206
+        assert made.get("/large", Range="bytes=100-199")[0] == 206
 
         def figures() -> tuple[int, int]:
             server = made.server()
             assert server is not None
             return server.served, server.bytes_sent
 
-        until(lambda: figures() == (51, 50 * 4096 + 100), "all visits are counted, once")
+        until(lambda: figures() == (52, 50 * 4096 + 200), "all visits are counted, once")
+        with made.client() as client:
+            assert client.node_stats("web-1").demand == [("/small", 50), ("/large", 1)]
         assert made.end(signal.SIGKILL) == -signal.SIGKILL
         made.web.ended()
         made.web.start()

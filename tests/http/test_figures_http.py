@@ -19,6 +19,7 @@ from dws.messages import (
     AppStatus,
     BalancerStatus,
     ClusterStatus,
+    HotPage,
     NodeStats,
     NodeStatsAre,
     ServerStatus,
@@ -80,6 +81,7 @@ class Cluster:
                     log=self.log,
                     apps=self.apps,
                     pairs=self.pairs,
+                    hot=[HotPage("/a", 9, 1, 3, 4)],
                 )
             )
         else:
@@ -88,7 +90,8 @@ class Cluster:
             name = self.names[int(number)] if number.isdigit() else "balancer"
             response = [1] * BUCKETS if number.isdigit() else []
             counters = {"served": 5.0, "gate refused": 2.0}
-            answer.set_result(NodeStatsAre(name, 30.0, 1.0, counters, [("/a", 1, 1)], [], response))
+            stats = NodeStatsAre(name, 30.0, 1.0, counters, [("/a", 1, 1)], [], response, [("/a", 1)])
+            answer.set_result(stats)
         return answer
 
 
@@ -302,6 +305,18 @@ def test_apps_below_what_is_private_are_not_named_to_all() -> None:
         body = (await get(shown, "/_dws/status")).body
         shown.close()
         assert b"shop-1" in body and b"ledger" not in body
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_hot_pages_are_named_unless_they_are_private(is_private: bool) -> None:
+    async def run() -> None:
+        shown = Figures(Cluster(), "tcp://b", "gateway", lambda name: is_private)  # type: ignore[arg-type]
+        told, scraped = await get(shown, "/_dws/status"), await get(shown, "/_dws/metrics")
+        shown.close()
+        assert (b'"/a"' in told.body) != is_private
+        assert (b"dws_hot_missing_copies 1.0" in scraped.body) != is_private
 
     asyncio.run(run())
 

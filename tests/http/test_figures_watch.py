@@ -8,7 +8,7 @@ import pytest
 from dws.http.figures import EVENT_MAX_BYTES, _bounded
 from dws.http.watch import FIELDS, HISTORY, Watch, rise, rises
 from dws.limits import RESPONSE_BOUNDS_S
-from dws.messages import BalancerStatus, ClusterStatus, NodeStatsAre, RecentChoice, ServerStatus
+from dws.messages import BalancerStatus, ClusterStatus, HotPage, NodeStatsAre, RecentChoice, ServerStatus
 from dws.response_times import BUCKETS, quantile
 from tests.app_processes import app
 
@@ -20,6 +20,7 @@ def server(number: int, served: int = 0, incarnation: int = 1, **fields: Any) ->
     values |= {"number": number, "name": f"web-{number}", "state": "alive", "endpoint": f"tcp://x:{number}"}
     values |= {
         "note": "",
+        "place": "",
         "http_endpoint": f"http://x:{number}",
         "served": served,
         "incarnation": incarnation,
@@ -179,9 +180,16 @@ def test_hot_pages_are_merged_over_servers_and_remembered_between_questions() ->
     assert [each["name"] for each in watch.feed(2.0)["hot"]] == ["/a"], "of servers that are known only"
 
 
+def test_pages_that_get_more_copies_come_first() -> None:
+    watch = Watch("gateway")
+    told = status([server(1)], hot=[HotPage("/a", 5, 10, 3, 4)])
+    watch.take(told, [stats(1, NONE, [("/a", 5, 50), ("/b", 9, 90)])], NONE, 0, 0.0)
+    assert [(each["name"], each.get("copies")) for each in watch.hot()] == [("/a", (3, 4)), ("/b", None)]
+
+
 def test_the_event_is_bounded_whatever_names_there_are() -> None:
-    ugly = "\U0001f4a5" * 1000
-    servers = [server(n, name=ugly, note=ugly, http_endpoint="http://" + "x" * 300) for n in range(1000)]
+    ugly, url = "\U0001f4a5" * 1000, "http://" + "x" * 300
+    servers = [server(n, name=ugly, note=ugly, place=ugly, http_endpoint=url) for n in range(1000)]
     choices = [RecentChoice(0.1, "/" + ugly, 1, ugly, [(ugly, 1.0)] * 16, ugly)] * 20
     apps = [app(name=ugly + str(n), app=ugly, prefix=f"/{ugly}/", text=ugly) for n in range(200)]
     watch = Watch("gateway")

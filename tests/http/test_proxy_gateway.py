@@ -34,7 +34,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DWS_SITES", "www.example.org=/www,docs.example.org=/docs")
         data = tmp_path_factory.mktemp("proxy") / "data"
-        with RealCluster(data, "--http-mode", "proxy", webservers=2, site=None) as running:
+        places = "--place", "north", "--place", "south", "--set", "near_s=1h"
+        with RealCluster(data, "--http-mode", "proxy", *places, webservers=2, site=None) as running:
             with running.client() as client:
                 client.put(PAGES)
                 client.put({"/www/large.bin": LARGE})
@@ -132,6 +133,15 @@ def test_visits_count_where_the_page_lies(cluster: RealCluster) -> None:
     for _ in range(20):
         ask(cluster, "/shop/")
     eventually(lambda: served() >= before + 20, "all visits are counted")
+
+
+def test_the_near_copy_is_read(cluster: RealCluster) -> None:
+    pages = {f"/www/near/{number}": b"near" for number in range(10)}
+    with cluster.client() as client:
+        client.put(pages)
+        assert all(ask(cluster, name.removeprefix("/www"))[2] == b"near" for name in pages)
+        far = client.node_stats("web-2")
+    assert not pages.keys() & {name for name, _, _ in far.hot + far.hot_last}
 
 
 def test_a_write_goes_to_the_hosts_site(cluster: RealCluster) -> None:
