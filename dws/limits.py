@@ -91,6 +91,10 @@ RESPONSE_BOUNDS_S: Final = (
 )  # fmt: skip
 #: Until when a batch may be decided, at the most: a day for the largest page over the slowest line.
 DEADLINE_MAX_S: Final = 86_400.0
+#: For how long a put may have its pages kept, if not for good: a hundred years.
+KEEP_MAX_S: Final = 100 * 365 * 86_400
+#: The last second that calendars can show, since 1970.
+TIME_MAX: Final = 253_402_300_799
 
 #: What a web server of this release understands beyond those of the first ones: parts of chunks in a Stage.
 LEVEL: Final = 1

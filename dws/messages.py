@@ -24,6 +24,7 @@ from dws.limits import (
     EPOCH_BITS,
     FETCH_MAX_PAGES,
     HOT_MAX,
+    KEEP_MAX_S,
     LIST_MAX_ENTRIES,
     LOCATE_MAX_NAMES,
     MANIFEST_BUCKETS,
@@ -36,6 +37,7 @@ from dws.limits import (
     REFUSED_MAX,
     RESPONSE_BOUNDS_S,
     TEXT_MAX,
+    TIME_MAX,
     VERIFY_MAX_RECORDS,
     VISITS_MAX_PAGES,
 )
@@ -81,7 +83,9 @@ Condition = Annotated[int, Meta(ge=-1)]
 Seconds = Annotated[float, Meta(ge=0, le=86_400)]
 Period = Annotated[float, Meta(ge=0.01, le=86_400)]
 # Seconds since 1970, from the year 1 to 9999: what calendars can show.
-Time = Annotated[float, Meta(ge=-62_135_596_800, le=253_402_300_799)]
+Time = Annotated[float, Meta(ge=-62_135_596_800, le=TIME_MAX)]
+# When a page is removed, in seconds since 1970 by the balancer's clock; 0: never.
+End = Annotated[int, Meta(ge=0, le=TIME_MAX)]
 Count = U64
 ServerNo = Annotated[int, Meta(ge=0, le=65_535)]
 # As it was said (places.py); empty: none. With a server's host behind it, it is a whole place.
@@ -106,6 +110,7 @@ class Record(_Message):
     """One version of one page: the catalog's entry and the server's record alike.
 
     copies: what its put asked for, kept by the catalog alone; 0: as many as the cluster is set to.
+    expires: only the catalog's counts, since a later put may change it within one version.
     """
 
     name: Name
@@ -118,6 +123,7 @@ class Record(_Message):
     modified: Time
     format: int
     copies: Annotated[int, Meta(ge=0, le=16)] = 0
+    expires: End = 0
 
 
 class Dropped(_Message):
@@ -207,6 +213,7 @@ class PutPage(_Message):
     digest: OptionalDigest
     condition: Condition = ANY
     content_type: ContentType = ""
+    expires: End = 0  # 0: as the Reserve's keep_s says
 
 
 class Reserve(_Message, tag="reserve"):
@@ -223,12 +230,14 @@ class Reserve(_Message, tag="reserve"):
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
     direct: bool = False
     place: Place = ""  # the writer's
+    keep_s: Annotated[float, Meta(ge=0, le=KEEP_MAX_S)] = 0.0  # from its decision on; 0: for good
 
 
 class Reserved(_Message, tag="reserved"):
     """`skip`: indexes of pages that need no bytes, since the visible version has the same digest.
 
     `backups`: to be sent the bytes as the primary is; none if they are to copy the batch from it.
+    `knows_ends`: a balancer that does not say so has passed over `keep_s` and `expires`.
     """
 
     epoch: Epoch
@@ -238,6 +247,7 @@ class Reserved(_Message, tag="reserved"):
     deadline_s: Seconds
     copies: Count = 0
     backups: Annotated[list[ServerRef], Meta(max_length=16)] = []
+    knows_ends: bool = False
 
 
 class Await(_Message, tag="await"):

@@ -30,6 +30,7 @@ from dws.balancer.events import (
     Tick,
     Unanswered,
 )
+from dws.balancer.expiry import Expiry
 from dws.balancer.garbage import Garbage
 from dws.balancer.health import PROBE_TIMEOUT_S, Health, Probe, is_from
 from dws.balancer.hot import Demand, Hot
@@ -133,8 +134,9 @@ class Balancer:
         self.pairs = Pairs(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.orders, self.pairs)
         replication = Replication(*parts, config.copies, rng)
+        self.expiry = Expiry(self.catalog, self.members, self.decisions)
         self.placement = Placement(
-            self.catalog, self.members, replication, self.decisions, head, config, outcome_of
+            self.catalog, self.members, replication, self.decisions, self.expiry, head, config, outcome_of
         )
         self.garbage = Garbage(self.catalog, self.orders, head, config, self.placement.is_open)
         self.repair = Repair(*parts, replication, self.decisions, config, now)
@@ -437,6 +439,7 @@ class Balancer:
         effects = listed + self._changed(self.members.poll(now), now)
         effects += self.pairs.tick(now)
         effects += self.placement.tick(now)
+        effects += self.expiry.tick(event.wall, now)
         for server in self.members.by_id.values():
             effects += self.sync.retry(server, now)
             if server.live:

@@ -51,6 +51,10 @@ class Batch(Struct):
     copies: int
     deadline: float
     copies_asked: int = 0  # 0: as many as the cluster is set to
+    keep_s: float = 0.0  # 0: for good
+    skipped: list[PutPage] = []
+    renewed: dict[str, Record] = {}  # skipped pages that get another end
+    is_awaited: bool = False
     targets: list[int] = []  # primary first
     state: str = OPEN
     records: dict[str, Record] = {}
@@ -76,8 +80,8 @@ class Batch(Struct):
 
     @property
     def changes(self) -> Iterator[str]:
-        """Names of the pages that its decision would put or remove."""
-        return itertools.chain(self.pages, self.removes)
+        """Names of the pages that its decision would put, renew or remove."""
+        return itertools.chain(self.pages, self.renewed, self.removes)
 
     @property
     def is_unanswered(self) -> bool:

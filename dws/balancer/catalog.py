@@ -13,6 +13,7 @@ grouped by holders, so that what a server's loss concerns is found without a wal
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
+from dws.balancer.ends import Ends
 from dws.balancer.entries import Entry, Pages, pack, regroup, unpack_head, unpack_page
 from dws.balancer.groups import Group, GroupKey, Groups
 from dws.balancer.order import Order
@@ -95,6 +96,7 @@ class Catalog:
         self.pages: Mapping[str, Entry] = Pages(self.packed, self.groups.numbered)
         """The same pages for everybody else."""
         self.pictures: dict[int, Picture] = {}
+        self.ends = Ends()
         self.bytes_visible = 0
         self._order: Order | None = None
         for record in records:
@@ -112,6 +114,13 @@ class Catalog:
                 holding.append(server)
         self._insert(name, record, tuple(sorted(holding)))
 
+    def renew(self, record: Record) -> None:
+        """The visible version has another end, and lies where it lay."""
+        version, _, _, _, number, _, place = unpack_page(self.packed[record.name])
+        assert version == record.version
+        self.packed[record.name] = pack(record, number, place)
+        self.ends.note(record.name, record.expires)
+
     def hide(self, name: str, now: float) -> bool:
         """Take a page out of the catalog. False if it was not in it."""
         kept = self._retire(name, now)
@@ -127,6 +136,8 @@ class Catalog:
         group = self.groups.of(record.copies, holders)
         self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
         self.bytes_visible += record.size
+        if record.expires:
+            self.ends.note(name, record.expires)
         if self._order is not None and (is_new or not self._order.is_complete):
             self._order.note(name, is_new)
 
@@ -142,6 +153,8 @@ class Catalog:
         for server in group.holders:
             self.pictures[server].strays[(name, version)] = now
         self.bytes_visible -= size
+        if name in self.ends.by_name:
+            self.ends.note(name, 0)
         return name
 
     def visible(self, name: str) -> tuple[int, bytes] | None:
@@ -313,6 +326,8 @@ class Catalog:
             assert pictures[server].sums == picture.sums
             assert pictures[server].count == picture.count
         self.groups.check()
+        self.ends.check()
+        assert self.ends.by_name == {name: each.expires for name, each in self.pages.items() if each.expires}
         if self._order is not None:
             self._order.check()
         kept = {name: name for name in self.packed}

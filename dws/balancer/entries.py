@@ -18,7 +18,7 @@ waited for memory twice as often. What lookups need comes first:
 | 4 | its place in the group |
 | 0 to 32 | list digest |
 | 16 | batch |
-| the rest | content type, modified, format, in msgpack |
+| the rest | content type, modified, format, and its end if it has one, in msgpack |
 """
 
 from collections.abc import Iterator, Mapping
@@ -42,7 +42,16 @@ _BATCH_BYTES: Final = 16
 unpack_page: Final = _HEAD.unpack_from
 #: The same up to the group: what lookups need.
 unpack_head: Final = Layout("<QQ32sBI").unpack_from
-_decode_rest = msgspec.msgpack.Decoder(tuple[str, float, int]).decode
+
+
+class _Rest(Struct, array_like=True, gc=False):
+    content_type: str
+    modified: float
+    format: int
+    expires: int = 0
+
+
+_decode_rest = msgspec.msgpack.Decoder(_Rest).decode
 
 
 class Entry(Struct, gc=False):
@@ -62,11 +71,12 @@ class Entry(Struct, gc=False):
     format: int
     copies: int
     holders: tuple[int, ...]
+    expires: int = 0
 
     def record(self, name: str) -> Record:
         return Record(
             name, self.version, self.batch, self.size, self.digest, self.list_digest,
-            self.content_type, self.modified, self.format, self.copies,
+            self.content_type, self.modified, self.format, self.copies, self.expires,
         )  # fmt: skip
 
 
@@ -74,7 +84,8 @@ def pack(record: Record, group: int, place: int) -> bytes:
     assert len(record.batch) == _BATCH_BYTES
     list_digest = record.list_digest
     head = _HEAD.pack(record.version, record.size, record.digest, len(list_digest), group, 0, place)
-    rest = encode((record.content_type, record.modified, record.format))
+    fields = record.content_type, record.modified, record.format
+    rest = encode((*fields, record.expires) if record.expires else fields)
     return b"".join((head, list_digest, record.batch, rest))
 
 
@@ -96,11 +107,11 @@ class Pages(Mapping[str, Entry]):
         batch_at = HEAD_BYTES + list_bytes
         rest_at = batch_at + _BATCH_BYTES
         list_digest, batch = packed[HEAD_BYTES:batch_at], packed[batch_at:rest_at]
-        content_type, modified, form = _decode_rest(packed[rest_at:])
+        rest = _decode_rest(packed[rest_at:])
         group = self._groups[number]
         return Entry(
-            version, size, digest, list_digest, batch, content_type, modified, form,
-            group.copies, group.holders,
+            version, size, digest, list_digest, batch, rest.content_type, rest.modified, rest.format,
+            group.copies, group.holders, rest.expires,
         )  # fmt: skip
 
     def get(self, name: str, default: Any = None) -> Any:

@@ -52,7 +52,9 @@ class LinkDown(Struct):
 
 
 class Tick(Struct):
-    pass
+    """wall: seconds since 1970; 0: not told, and no page expires."""
+
+    wall: float = 0.0
 
 
 class Decided(Struct):

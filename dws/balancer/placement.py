@@ -14,6 +14,9 @@ decided on one of its pages since the batch was opened, it is decided only after
 its client has shown that it outlived the last such decision: it is asked by an
 Outcome, and answers by its next Await. Any other batch is decided without its
 client.
+
+A put gives all its pages their end, or takes it away: also those that need no
+bytes, which keep their version.
 """
 
 from collections import OrderedDict
@@ -38,6 +41,7 @@ from dws.balancer.batch import (
 )
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
+from dws.balancer.expiry import Expiry
 from dws.balancer.membership import Members
 from dws.balancer.replication import Replication
 from dws.config import Config
@@ -72,6 +76,7 @@ class Placement:
         members: Members,
         replication: Replication,
         decisions: Decisions,
+        expiry: Expiry,
         head: CatalogHead,
         config: Config,
         outcome_of: Callable[[bytes], RememberedBatch | None],
@@ -80,6 +85,7 @@ class Placement:
         self._members = members
         self._replication = replication
         self._decisions = decisions
+        self._expiry = expiry
         self._head = head
         self._config = config
         self._outcome_of = outcome_of
@@ -90,6 +96,7 @@ class Placement:
         self._turn: Batch | None = None
         self._turn_until = 0.0
         self._in_line: dict[int, Batch] = {}  # complete, while another one has its turn
+        self._renewing: dict[str, Record] = {}  # as the last decision that is being written has them
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
         self._effects: Effects = []
 
@@ -124,8 +131,9 @@ class Placement:
         deadline = now + request.deadline_s
         version = self._next_version()
         batch = Batch(
-            request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies
-        )
+            request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
+            keep_s=request.keep_s, skipped=[request.pages[index] for index in skip],
+        )  # fmt: skip
         if pages:
             targets = self._replication.place(batch, set(request.avoid), now)
             if isinstance(targets, Error):
@@ -142,12 +150,14 @@ class Placement:
         if batch is None:
             return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
         batch.waiters.append((token, request.seen, now + request.patience_s))
+        batch.is_awaited = True
         if batch.asked:
             # A client that does not know the question would not have asked again if it were gone.
             answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
             if answered > batch.alive:
                 batch.alive = answered
                 batch.answers += 1
+        if batch.asked or batch.renewed:
             self._review(batch, now)
         self._tell(batch)
         return self._collect()
@@ -229,6 +239,10 @@ class Placement:
         for record in batch.records.values():
             # Whoever reported it, dead or alive by now: presence is the disks' word.
             self._catalog.show(record, batch.found, now)
+        for name, record in batch.renewed.items():
+            self._catalog.renew(record)
+            if self._renewing[name] is record:
+                del self._renewing[name]
         for name in batch.removes:
             if not self._catalog.hide(name, now):
                 batch.names.append(name)
@@ -319,20 +333,41 @@ class Placement:
             else:
                 self._end(batch, "condition fails")
             return
-        if batch.pages and self._gives_way(batch, now):
+        expires = self._expiry.end_after(batch.keep_s, now) if batch.keep_s else 0
+        batch.renewed = self._renewed(batch, expires)
+        if batch.renewed and not batch.pages and not batch.is_awaited:
+            # A Reserve alone changes nothing: it may come long after its client gave up.
+            return
+        if not batch.removes and self._gives_way(batch, now):
             self._in_line[batch.version] = batch
             return
         if self._decisions.decided_since(batch.changes, batch.alive):
             self._ask(batch, now)
             return
+        self._hand(batch, expires, now)
+
+    def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
+        """Its skipped pages whose end is to be another one. Only while its conditions hold."""
+        renewed = {}
+        for page in batch.skipped:
+            name, wanted = page.name, page.expires or expires
+            unwritten = self._renewing.get(name)
+            if wanted != (unwritten.expires if unwritten else self._catalog.ends.by_name.get(name, 0)):
+                renewed[name] = replace(self._catalog.pages[name].record(name), expires=wanted)
+        return renewed
+
+    def _hand(self, batch: Batch, expires: int, now: float) -> None:
+        """Give its decision to the writer. expires: of pages that name no end of their own."""
         batch.step("enough copies")
-        keep_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
-        if batch.copies_asked:
-            # How many copies to keep is the catalog's to remember.
-            for name, record in batch.records.items():
-                batch.records[name] = replace(record, copies=batch.copies_asked)
-        puts = list(batch.records.values())
-        decision = Decision(0, batch.id, batch.version, puts, batch.removes, keep_s)
+        memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
+        for name, record in batch.records.items():
+            # How many copies to keep, and how long, is the catalog's to remember.
+            end = batch.pages[name].expires or expires
+            if batch.copies_asked or end != record.expires:
+                batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
+        self._renewing |= batch.renewed
+        puts = [*batch.records.values(), *batch.renewed.values()]
+        decision = Decision(0, batch.id, batch.version, puts, batch.removes, memory_s)
         done = partial(self._persisted, batch)
         batch.after, effects = self._decisions.hand(decision, done, batch.conditions)
         self._effects += effects
@@ -381,6 +416,8 @@ class Placement:
         if self._names_bytes >= self._config.open_batches_bytes:
             bound = f"{self._names_bytes:,} bytes, over the bound"
             return Error(TryAgain.code, f"the names of open batches take {bound}", _RETRY_S)
+        if request.keep_s and not self._expiry.knows_time:
+            return Error(TryAgain.code, "the balancer has yet to read its clock", _RETRY_S)
         return fault_of_pages(request)
 
     def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
@@ -411,7 +448,8 @@ class Placement:
 
     def _reserve_ended(self, request: Reserve, ended: Outcome) -> Reserved | Error:
         if ended.state == VISIBLE:
-            return Reserved(self._head.epoch, ended.version, None, list(range(len(request.pages))), 0.0)
+            skip = list(range(len(request.pages)))
+            return Reserved(self._head.epoch, ended.version, None, skip, 0.0, knows_ends=True)
         code = Conflict.code if ended.state == CONFLICT else NeverStored.code
         return Error(code, ended.text, names=ended.names)
 
@@ -419,7 +457,9 @@ class Placement:
         primary = self._members.by_number[batch.targets[0]].ref() if batch.targets else None
         left_s = max(0.0, batch.deadline - now)
         backups = self._replication.bring(batch, now) if request.direct else []
-        return Reserved(self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups)
+        return Reserved(
+            self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True
+        )
 
     def _outcome(self, batch: Batch) -> Outcome:
         holders = self._replication.holders(batch)

@@ -127,6 +127,9 @@ class Standby:
             (number, picture.strays) for number, picture in self.catalog.pictures.items() if picture.strays
         ]
         for record in decision.puts:
+            if self.catalog.visible(record.name) == (record.version, record.digest):
+                self.catalog.renew(record)
+                continue
             page = record.name, record.version
             self.catalog.show(record, [number for number, strays in pictures if page in strays], now)
         for name in decision.removes:

@@ -17,7 +17,7 @@ from dws.limits import LOCATE_MAX_NAMES
 from dws.names import format_version
 
 if TYPE_CHECKING:
-    from dws.messages import PageStat, Record
+    from dws.messages import Holder, PageStat, Record
     from dws.nodes.client import Client
 
 LIVE = ("alive", "suspect", "draining")
@@ -32,6 +32,7 @@ def plain_record(record: "Record") -> dict[str, Any]:
         "digest": record.digest.hex(),
         "content_type": record.content_type,
         "modified": record.modified,
+        "expires": record.expires or None,
     }
 
 
@@ -58,7 +59,7 @@ Examples:
 """
 )
 @click.argument("prefix", default="/")
-@click.option("-l", "--long", is_flag=True, help="Size, time, version and content type as well.")
+@click.option("-l", "--long", is_flag=True, help="Size, time, version, content type and end as well.")
 @json_option
 @client_options
 @pass_session
@@ -75,6 +76,8 @@ def ls(session: Session, /, prefix: str, long: bool) -> None:
                 when, version = output.time_text(record.modified), format_version(record.version)
                 kind = output.printable(record.content_type)
                 name = f"{record.size:>14,}  {when:<19}  {version:>10}  {kind:<24}  {name}"
+                if record.expires:
+                    name += f"  (expires {output.time_text(record.expires)})"
             output.data(name)
 
 
@@ -139,13 +142,18 @@ def _live(page: "PageStat") -> int:
 
 
 def _plain_stat(page: "PageStat") -> dict[str, Any]:
-    holders = [{"name": holder.name, "state": holder.state} for holder in page.holders]
+    holders = [{"name": each.name, "state": each.state, "place": each.place} for each in page.holders]
     return plain_record(page.record) | {"copies": _live(page), "holders": holders}
+
+
+def _holder_text(holder: "Holder") -> str:
+    return f"{holder.name} ({holder.state})" + (f" in {holder.place}" if holder.place else "")
 
 
 def _stat_text(page: "PageStat") -> str:
     record = page.record
-    holders = ", ".join(f"{holder.name} ({holder.state})" for holder in page.holders) or "none known"
+    holders = ", ".join(map(_holder_text, page.holders)) or "none known"
+    expires = f"  expires   {output.time_text(record.expires)}\n" if record.expires else ""
     return (
         f"{output.printable(record.name)}\n"
         f"  version   {format_version(record.version)}\n"
@@ -153,6 +161,7 @@ def _stat_text(page: "PageStat") -> str:
         f"  digest    {record.digest.hex()}\n"
         f"  type      {output.printable(record.content_type)}\n"
         f"  modified  {output.time_text(record.modified)}\n"
+        f"{expires}"
         f"  copies    {_live(page)}: {output.printable(holders)}"
     )
 

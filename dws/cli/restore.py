@@ -7,6 +7,7 @@ A page is stored only if it still is what it was when it was compared, so nobody
 lost meanwhile.
 """
 
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from dws.cli import exits, output, trees
 from dws.cli.groups import grouped_by_size
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 #: Times that one group is compared anew, since somebody else stored a page of it meanwhile.
 _TRIES_MAX: Final = 5
 
-STORE, SAME, DIFFERS, DAMAGED = "store", "same", "differs", "damaged"
+STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"
 
 
 class Planned(Struct):
@@ -55,6 +56,7 @@ Examples:
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
 @click.option("--at", metavar="TIME", help="The newest backup of that day or time, or before; in UTC.")
 @click.option("--overwrite", is_flag=True, help="Replace pages that have other bytes now.")
+@click.option("--permanent", is_flag=True, help="Store pages without their end, expired ones too.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done; send nothing.")
 @click.option("--list", "lists", is_flag=True, help="List the backups.")
 @json_option
@@ -62,13 +64,15 @@ Examples:
 @pass_session
 def restore(
     session: Session, /, directory: Path, prefixes: tuple[str, ...], at: str | None, overwrite: bool,
-    dry_run: bool, lists: bool,
+    permanent: bool, dry_run: bool, lists: bool,
 ) -> int:  # fmt: skip
     """Bring pages back from a backup.
 
     Pages that the cluster lacks are stored, with the type, time and number of copies that they had. Those
     that have other bytes now stay as they are, and exit code 5 tells of them, unless --overwrite replaces
     them. Pages that the backup does not have stay, too.
+
+    Pages that were put with --keep get the end that they had; those whose end has passed are left out.
     """
     archive = Archive(directory)
     if lists:
@@ -76,9 +80,12 @@ def restore(
     for prefix in prefixes:
         trees.check_name_or_prefix(prefix, True)
     backup = archive.chosen(at or "")
+    entries = _within(archive.entries(backup), prefixes)
+    if permanent:
+        entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:
         restoring = _Restoring(session, client, archive, overwrite, dry_run)
-        done = restoring.run(_within(archive.entries(backup), prefixes), archive.end(backup).pages, bar)
+        done = restoring.run(entries, archive.end(backup).pages, bar)
         if dry_run:
             counts = _show(session, done)
         else:
@@ -125,6 +132,8 @@ class _Restoring:
         for entry, page in zip(group, found, strict=True):
             if page is not None and page.record.digest.hex() == entry.digest:
                 plan.append(Planned(entry, SAME))
+            elif 0 < entry.expires <= time.time():
+                plan.append(Planned(entry, EXPIRED))
             elif page is not None and not self._overwrite:
                 plan.append(Planned(entry, DIFFERS))
             elif not self._archive.has(entry.digest):
@@ -147,6 +156,7 @@ class _Restoring:
                         conditions={page.entry.name: page.version for page in pages},
                         content_types={page.entry.name: page.entry.content_type for page in pages},
                         modified={page.entry.name: page.entry.modified for page in pages},
+                        expires={page.entry.name: page.entry.expires for page in pages},
                         **self._patience,
                     )
                 return plan
@@ -207,7 +217,7 @@ def _show(session: Session, plan: Iterator[Planned]) -> Counter[str]:
 
 def _report(session: Session, backup: str, counts: Counter[str]) -> None:
     if session.json:
-        told = {action: counts[action] for action in (SAME, DIFFERS, DAMAGED)}
+        told = {action: counts[action] for action in (SAME, DIFFERS, DAMAGED, EXPIRED)}
         output.emit_json({"backup": backup, "stored": counts[STORE]} | told)
     else:
         output.data(f"restored {output.pages_text(counts[STORE])} from {backup}{_rest(counts)}")
@@ -220,5 +230,6 @@ def _rest(counts: Counter[str]) -> str:
         SAME: "the same already",
         DIFFERS: "left, with other bytes now",
         DAMAGED: "damaged in the backup",
+        EXPIRED: "expired, which --permanent brings back",
     }
     return "".join(f"; {counts[action]:,} {text}" for action, text in texts.items() if counts[action])

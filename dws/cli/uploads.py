@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, mirror, output
+from dws.cli import exits, mirror, output, times
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError
 from dws.messages import ABSENT
@@ -31,6 +31,7 @@ Examples:
   dws put site --to /docs --dry-run      show which page each file would be
   dws put site --to /docs --delete       … and remove pages below /docs/ whose file is gone
   dws put site --exclude '*.psd' --exclude /drafts
+  dws put site --to /preview --keep 30d  gone in 30 days, unless it is put again
   date | dws put - --to /now.txt         store standard input
   dws put index.html --if-version 3.17   only if nobody has changed it since
 """
@@ -49,6 +50,13 @@ Examples:
 )
 @click.option("-y", "--yes", is_flag=True, help="Do not ask.")
 @click.option("--copies", metavar="N", help="Store on so many servers.  [env DWS_COPIES; default: cluster's]")
+@click.option(
+    "--keep",
+    "keep_s",
+    metavar="TIME",
+    callback=times.keep_seconds,
+    help="Remove the pages after so long, such as 12h or 30d.  [default: never]",
+)
 @click.option("--if-absent", is_flag=True, help="Only if none of the pages exists.")
 @click.option("--if-version", metavar="V", help="Only if the page has this version; for one page.")
 @click.option("--dry-run", is_flag=True, help="Show the plan; send nothing.")
@@ -58,6 +66,7 @@ Examples:
 def put(
     session: Session, /, paths: tuple[str, ...], to: str | None, follow_links: bool, exclude: tuple[str, ...],
     delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
+    keep_s: float | None,
 ) -> int:  # fmt: skip
     """Store files and directories as pages.
 
@@ -70,6 +79,8 @@ def put(
     --exclude '*.bak' leaves out files and directories of such names at any depth, /drafts that of the
     directory itself alone, build/ only directories; '!keep.bak' takes back what was excluded before it.
 
+    Each put sets the end of its pages anew, of unchanged ones too: without --keep they stay for good.
+
     --delete removes pages once all files are stored, up to 1,000 in one decision. Pages that --exclude
     matches stay, and so does the page PREFIX itself. With --dry-run it lists what would be stored, left and
     removed.
@@ -79,6 +90,8 @@ def put(
         mirror.check_usage(paths, to, condition, asks=not (yes or dry_run))
     to = "/" if to is None else to
     options: dict[str, Any] = session.patience() | _copies(session, copies)
+    if keep_s is not None:
+        options["keep_s"] = keep_s
     if "-" in paths:
         if len(paths) > 1:
             raise click.UsageError("- (standard input) goes alone, with its name in --to")

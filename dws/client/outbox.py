@@ -36,6 +36,7 @@ class PutItem(Struct):
     condition: int = ANY
     content_type: str = ""
     modified: float = 0.0
+    expires: int = 0
 
 
 class _Sent(Struct):

@@ -14,7 +14,7 @@ from msgspec import Struct
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Send
 from dws.client.outbox import Outbox, PutItem
 from dws.client.outcome import NEWS_S, Decided
-from dws.errors import DwsError, Full, NeverStored, NotHeld, Stale, TryAgain, from_code
+from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, from_code
 from dws.limits import DEADLINE_MAX_S, KIB
 from dws.messages import (
     ANY,
@@ -63,6 +63,7 @@ class PutBatch(Decided):
     on_staged: called with the bytes staged so far; on_stored with the copies so far and those wanted (without
         it the balancer is not asked for each).
     direct: bring a small batch to its backups too.
+    keep_s: as of Reserve.
     """
 
     # A Reserve alone makes nothing visible.
@@ -79,10 +80,12 @@ class PutBatch(Decided):
         on_stored: Callable[[int, int], None] | None = None,
         patience_s: float = inf,
         direct: bool = True,
+        keep_s: float = 0.0,
     ) -> None:
         super().__init__(directory, deadline, new_id, patience_s)
         self._items = items
         self._copies = copies
+        self._keep_s = keep_s
         self._on_staged = on_staged
         self._on_stored = on_stored
         self._avoid: set[int] = set()
@@ -112,7 +115,9 @@ class PutBatch(Decided):
         self._seen = 0
         self._outbox = None
         self.let_go()
-        pages = [PutPage(i.name, i.size, i.digest, i.condition, i.content_type) for i in self._items]
+        pages = [
+            PutPage(i.name, i.size, i.digest, i.condition, i.content_type, i.expires) for i in self._items
+        ]
         left_s = min(DEADLINE_MAX_S, max(0.0, self.deadline - now))
         size_bytes = sum(item.size for item in self._items)
         direct = self._direct and all(item.source.rereadable for item in self._items)
@@ -121,7 +126,7 @@ class PutBatch(Decided):
         avoid = self._avoid if self._why else self._avoid.union(self.directory.avoid(now))
         request = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
-            self.directory.place,
+            self.directory.place, self._keep_s,
         )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
 
@@ -213,6 +218,9 @@ class PutBatch(Decided):
     def _take_reserved(self, message: Any, now: float) -> list[Send]:
         if not isinstance(message, Reserved):
             return self.refused(message, now)
+        if not message.knows_ends and (self._keep_s or any(item.expires for item in self._items)):
+            text = "the balancer is of an earlier release, in which no page expires: update it first"
+            return self.give_up(Refused(text), now) or self.abort()
         self._reserved = message
         self._primary = message.primary
         if message.primary is None:

@@ -47,8 +47,9 @@ class Head(Struct):
     cluster: str
 
 
-class Entry(Struct):
-    """A page. version: what `dws stat` shows; copies: what its put asked for, 0 is the cluster's number."""
+class Entry(Struct, omit_defaults=True):
+    """A page. version: what `dws stat` shows; copies: what its put asked for, 0 is the cluster's number;
+    expires: its end in seconds since 1970, if it has one."""
 
     name: str
     version: str
@@ -57,6 +58,7 @@ class Entry(Struct):
     content_type: str
     modified: float
     copies: int
+    expires: int = 0
 
 
 class End(Struct):

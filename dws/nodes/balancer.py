@@ -539,7 +539,7 @@ class BalancerNode:
             self._reactor.used(self._beats)
             self._apps.poll(now)
             is_ordering = isinstance(self.machine, Balancer) and self.machine.listings.is_ordering
-            self.handle(Tick())
+            self.handle(Tick(time.time()))
             if is_ordering:
                 # Else the collector would look at all names that were put in order, a million in one go.
                 gc.freeze()

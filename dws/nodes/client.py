@@ -14,6 +14,7 @@ import warnings
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from math import ceil
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -33,10 +34,12 @@ from dws.limits import (
     BATCH_MAX_PAGES,
     CHUNK_BYTES,
     GET_MAX_BYTES,
+    KEEP_MAX_S,
     KIB,
     LIST_MAX_ENTRIES,
     LOCATE_MAX_NAMES,
     MIB,
+    TIME_MAX,
 )
 from dws.messages import (
     ANY,
@@ -333,6 +336,8 @@ class Client:
         conditions: Mapping[str, int] | None = None,
         content_types: Mapping[str, str] | None = None,
         modified: Mapping[str, float] | None = None,
+        keep_s: float | None = None,
+        expires: Mapping[str, float] | None = None,
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
         is_wanted: IsWanted = None,
@@ -341,18 +346,24 @@ class Client:
 
         One call is one batch: at most 1,000 pages and 64 MiB, or one page of any
         size. conditions: name → messages.ABSENT, or the version it must have.
+        keep_s: the pages are removed so long after they were stored; None: never, whatever end they had.
+        expires: name → its end in seconds since 1970, in place of that.
         is_wanted: for who puts them on behalf of others, who may leave: asked before they
         can become visible. If it says no, nothing is stored, and NeverStored is raised.
         """
         check_pages(pages)
         self._check_batch(pages)
-        items = [self._item(name, source, len(pages) == 1) for name, source in pages.items()]
+        _check_ends(keep_s, expires or {})
+        items = [self._item(name, source, len(pages) == 1, bool(keep_s)) for name, source in pages.items()]
         for item in items:
             item.condition = (conditions or {}).get(item.name, ANY)
             item.content_type = (content_types or {}).get(item.name) or content_type(item.name)
             item.modified = (modified or {}).get(item.name, time.time())
+            item.expires = ceil((expires or {}).get(item.name, 0))
         try:
-            return self._put_items(items, copies or _DEFAULT_COPIES, timeout_s, on_progress, is_wanted)
+            return self._put_items(
+                items, copies or _DEFAULT_COPIES, keep_s, timeout_s, on_progress, is_wanted
+            )
         finally:
             for item in items:
                 item.source.close()
@@ -361,11 +372,12 @@ class Client:
         self,
         items: list[PutItem],
         copies: int,
+        keep_s: float | None,
         timeout_s: float,
         on_progress: OnProgress,
         is_wanted: IsWanted,
     ) -> PutResult:
-        operation, progress = self._put_operation(items, copies, timeout_s, on_progress)
+        operation, progress = self._put_operation(items, copies, keep_s, timeout_s, on_progress)
         operation.is_wanted = is_wanted or operation.is_wanted
         try:
             stored: Stored = self._runner.run(operation)
@@ -375,7 +387,12 @@ class Client:
         return PutResult(stored.version, len(items), progress.bytes_done, stored.skipped, stored.copies)
 
     def _put_operation(
-        self, items: list[PutItem], copies: int, timeout_s: float, on_progress: OnProgress
+        self,
+        items: list[PutItem],
+        copies: int,
+        keep_s: float | None,
+        timeout_s: float,
+        on_progress: OnProgress,
     ) -> tuple[PutBatch, Progress]:
         known = sum(item.size for item in items) if all(item.size >= 0 for item in items) else None
         text = items[0].name if len(items) == 1 else f"{len(items)} pages"
@@ -399,8 +416,9 @@ class Client:
             limit_s += _STREAM_S
         deadline = time.monotonic() + limit_s
         operation = PutBatch(
-            self._directory, deadline, self._new_id, items, copies, staged, on_stored, timeout_s
-        )
+            self._directory, deadline, self._new_id, items, copies, staged, on_stored, timeout_s,
+            keep_s=keep_s or 0.0,
+        )  # fmt: skip
         return operation, progress
 
     def upload(
@@ -411,6 +429,7 @@ class Client:
         follow_links: bool = False,
         exclude: Sequence[str] = (),
         copies: int | None = None,
+        keep_s: float | None = None,
         if_absent: bool = False,
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
@@ -427,19 +446,22 @@ class Client:
         check_exclude(exclude)
         files = scan_tree(directory, to, follow_links=follow_links, exclude=exclude)
         return self.upload_files(
-            files, copies=copies, if_absent=if_absent, timeout_s=timeout_s, on_progress=on_progress
-        )
+            files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
+            on_progress=on_progress,
+        )  # fmt: skip
 
     def upload_files(
         self,
         files: Sequence[tuple[str, Path, int]],
         *,
         copies: int | None = None,
+        keep_s: float | None = None,
         if_absent: bool = False,
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
     ) -> UploadResult:
         """As `upload`, of (page name, file, size) given one by one; several batches at a time."""
+        _check_ends(keep_s, {})
         size_bytes = sum(size for _, _, size in files)
         total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")
         result = UploadResult(0, 0, 0, 0, total.copies)
@@ -448,8 +470,8 @@ class Client:
         try:
             while waiting or running:
                 while waiting and len(running) < _UPLOAD_WINDOW:
-                    items = self._file_items(waiting.popleft(), if_absent)
-                    operation, progress = self._put_operation(items, total.copies, timeout_s, None)
+                    items = self._file_items(waiting.popleft(), if_absent, bool(keep_s))
+                    operation, progress = self._put_operation(items, total.copies, keep_s, timeout_s, None)
                     running[operation] = items, progress
                     self._runner.begin(operation)
                 self._runner.pump()
@@ -470,10 +492,12 @@ class Client:
             raise
         return result
 
-    def _file_items(self, files: list[tuple[str, Path, int]], if_absent: bool) -> list[PutItem]:
+    def _file_items(
+        self, files: list[tuple[str, Path, int]], if_absent: bool, has_end: bool
+    ) -> list[PutItem]:
         items = []
         for name, path, _ in files:
-            item = self._item(name, path, len(files) == 1)
+            item = self._item(name, path, len(files) == 1, has_end)
             item.condition = messages.ABSENT if if_absent else ANY
             item.content_type = content_type(name)
             item.modified = path.stat().st_mtime
@@ -498,15 +522,16 @@ class Client:
         for name in pages:
             check_name(name)
 
-    def _item(self, name: str, source: Source, alone: bool) -> PutItem:
-        """Small sources are read at once, so that their digests are known when the batch is placed."""
+    def _item(self, name: str, source: Source, alone: bool, has_end: bool) -> PutItem:
+        """Small sources are read at once, so that their digests are known when the batch is placed. So is
+        that of a large file with an end, which may be put only to extend it."""
         if isinstance(source, bytes | bytearray | memoryview):
             data = bytes(source)
             return PutItem(name, BytesSource(data), len(data), blake3(data).digest())
         if isinstance(source, Path):
             file = FileSource(source)
             if alone and file.size > CHUNK_BYTES:
-                return PutItem(name, file, file.size)
+                return PutItem(name, file, file.size, _digest_of(source) if has_end else b"")
             try:
                 if file.size > BATCH_MAX_BYTES:
                     raise OverBound(f"{name} has {file.size:,} bytes: a page of over 64 MiB is a batch alone")
@@ -667,6 +692,22 @@ class OpenPage(io.RawIOBase):
     def close(self) -> None:
         self._client._runner.forget(self._stream)
         super().close()
+
+
+def _check_ends(keep_s: object, expires: Mapping[str, object]) -> None:
+    if keep_s is not None and not (isinstance(keep_s, int | float) and 0 < keep_s <= KEEP_MAX_S):
+        raise ConfigError(f"keep_s={keep_s!r}: wanted are seconds, over 0 and up to {KEEP_MAX_S:,}, or None")
+    for name, end in expires.items():
+        if not (isinstance(end, int | float) and 0 <= end <= TIME_MAX):
+            raise ConfigError(f"expires of {name!r}: {end!r} is no time in seconds since 1970")
+
+
+def _digest_of(path: Path) -> bytes:
+    hasher = blake3()
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            hasher.update(chunk)
+    return hasher.digest()
 
 
 def _cut(files: Sequence[tuple[str, Path, int]]) -> Iterator["list[tuple[str, Path, int]]"]:

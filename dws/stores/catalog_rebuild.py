@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import lmdb
+from msgspec.structs import replace
 
 from dws.errors import Full
 from dws.messages import Record
@@ -70,7 +71,8 @@ def write_rebuilt(
                     txn.put(start_key(*start), b"", db=tables.starts)
                 for server in servers:
                     put_server(txn, tables, server)
-            remaining = iter(records)
+            # A copy has the end that its page had when it was made, if any: it may have been extended since.
+            remaining = (replace(each, expires=0) if each.expires else each for each in records)
             while some := list(itertools.islice(remaining, _TRANSACTION)):
                 with environment.begin(write=True) as txn:
                     put_records(txn, tables, some)

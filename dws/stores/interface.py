@@ -215,6 +215,7 @@ class KnownServer(Struct, frozen=True):
 class Decision(Struct):
     """One step of the catalog: a batch made visible, a removal, or what is known of a server.
 
+    puts: one of the version that is visible already gives it another end.
     server: to be known from now on, or known otherwise; forget: a number to be known no more, nor to be
     given again.
     """

@@ -165,6 +165,8 @@ class Desk:
         seed: int = 1,
     ) -> None:
         self.now = 1000.0
+        self.wall_offset_s = 1_800_000_000.0
+        """The wall clock less `now`."""
         self.store = store or CatalogDisk(Random(seed), lambda: self.now)
         self.config = config
         self.balancer = Balancer(
@@ -225,7 +227,7 @@ class Desk:
             for figure in self.figures.values():
                 if figure.name not in self.silent:
                     self.beat(figure)
-            self.happen(Tick())
+            self.happen(Tick(self.now + self.wall_offset_s))
             self.answer_asks()
 
     def _lay_out(self, effect: Any) -> None:
@@ -363,8 +365,10 @@ class Desk:
         deadline_s: float = 30.0,
         avoid: tuple[int, ...] = (),
         direct: bool = False,
+        keep_s: float = 0.0,
     ) -> Any:
         request = Reserve(batch_id(number), self.epoch, list(pages), copies, deadline_s, list(avoid), direct)
+        request.keep_s = keep_s
         return self.get(request)
 
     def await_(self, number: int, seen: int = 0, patience_s: float = 5.0, asked: int = 0) -> int:

@@ -159,3 +159,13 @@ def test_a_forgotten_server_is_forgotten() -> None:
     assert scene.standby.catalog.pages["/a"].holders == ()
     assert scene.beat(1.6) == [] and scene.standby.warm().shown == {}
     scene.standby.check()
+
+
+def test_a_page_that_gets_another_end_keeps_its_holders() -> None:
+    standby, renewed = Standby(HEAD, [record("/a", 1)], HASTY, 0.0), record("/a", 1)
+    standby.catalog.hold(1, record("/a", 1), 0.0)
+    renewed.expires = 99
+    standby.handle(decided(2, renewed), 0.0)
+    entry = standby.warm().catalog.pages["/a"]
+    assert (entry.expires, entry.holders) == (99, (1,))
+    standby.catalog.check()

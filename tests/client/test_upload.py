@@ -631,3 +631,12 @@ def test_whoever_fails_again_and_again_is_avoided_for_longer_with_a_bound() -> N
     assert lengths == [2, 4, 8, 16, 32, 60, 60, 60]
     directory.complain(1, now + 61)
     assert not directory.avoid(now + 64), "that was long ago"
+
+
+@pytest.mark.parametrize("primary", [PRIMARY, None])
+def test_a_balancer_that_knows_no_ends_gets_no_page_that_has_one(primary: ServerRef | None) -> None:
+    hand = Hand(lambda *arguments: PutBatch(*arguments, keep_s=60.0), [item("/a")], 2)
+    hand.answer(Ping, Pong("balancer", 0, 3))
+    assert hand.answer(Reserve, Reserved(3, VERSION, primary, [], 30.0)).keep_s == 60.0
+    assert hand.kinds() == ["Abort"]
+    assert isinstance(hand.operation.error, errors.Refused)

@@ -38,7 +38,7 @@ def dws(running: ClusterUnderTest, *arguments: str | Path) -> tuple[int, Any]:
 def test_what_was_lost_comes_back_as_it_was(running: ClusterUnderTest, tmp_path: Path) -> None:
     large = Random(1).randbytes(3_000_000)
     with running.client() as client:
-        client.put({"/large": large}, copies=1, modified={"/large": 1000.5})
+        client.put({"/large": large}, copies=1, modified={"/large": 1000.5}, keep_s=3600)
         client.put({"/a": b"first", "/b/c": b"", "/ä": b"x"}, content_types={"/a": "text/x-mine"})
         before = {record.name: record for record in client.list()}
         code, told = dws(running, "backup", tmp_path / "backup")
@@ -64,11 +64,30 @@ def test_what_was_lost_comes_back_as_it_was(running: ClusterUnderTest, tmp_path:
         assert after.pop("/new").size == 3
         for name, record in before.items():
             now = after.pop(name)
+            assert now.expires == record.expires and bool(now.expires) == (name == "/large")
             assert (now.digest, now.content_type, now.modified, now.copies) == (
                 record.digest, record.content_type, record.modified, record.copies,
             )  # fmt: skip
         assert not after
         assert client.get_many(["/a", "/large", "/b/c"]) == {"/a": b"first", "/large": large, "/b/c": b""}
+
+
+def test_a_page_expires_and_comes_back_only_for_good(running: ClusterUnderTest, tmp_path: Path) -> None:
+    file, backups = tmp_path / "large", tmp_path / "backups"
+    file.write_bytes(bytes(2_000_000))
+    assert dws(running, "put", file, "--keep", "30d")[0] == 0
+    [listed] = dws(running, "ls")[1]
+    assert listed["expires"] == pytest.approx(listed["modified"] + 30 * 86_400, abs=3600)
+    assert dws(running, "backup", backups)[0] == 0
+    assert dws(running, "put", file, "--keep", "1s")[1]["skipped"] == 1
+    until(lambda: not dws(running, "ls")[1], "the page has expired")
+
+    [manifest] = (backups / "manifests").iterdir()
+    manifest.write_text(manifest.read_text().replace(f'"expires":{listed["expires"]}', '"expires":1'))
+    code, told = dws(running, "restore", backups)
+    assert (code, told["stored"], told["expired"]) == (0, 0, 1)
+    assert dws(running, "restore", backups, "--permanent")[0] == 0
+    assert [page["expires"] for page in dws(running, "ls")[1]] == [None]
 
 
 def test_damaged_bytes_are_left_out_and_fetched_again(running: ClusterUnderTest, tmp_path: Path) -> None:

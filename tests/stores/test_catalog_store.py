@@ -560,3 +560,12 @@ def test_a_rebuild_killed_on_its_last_steps_leaves_the_old_catalog(opener: Opene
     assert not store.head.rebuilt
     left = {name for name in os.listdir(store.path) if "rebuil" in name}
     assert left == set()
+
+
+def test_a_rebuilt_catalog_takes_no_end_from_a_copy(tmp_path: Path) -> None:
+    copy = Record("/a", 1, b"b" * 16, 10, b"d" * 32, b"", "", 1.5, RECORD_FORMAT, expires=99)
+    write_rebuilt(tmp_path, b"c" * 16, 9, [], [copy])
+    rebuilt = LmdbCatalogStore(tmp_path)
+    ends = [each.expires for each in rebuilt.load()]
+    rebuilt.close()
+    assert ends == [0]

@@ -1,0 +1,30 @@
+"""Lengths of time as people type them after --keep."""
+
+import click
+import pytest
+
+from dws.cli.uploads import put
+
+
+def keep_s(text: str) -> float:
+    return put.make_context("put", ["file", f"--keep={text}"]).params["keep_s"]
+
+
+@pytest.mark.parametrize(
+    ("text", "hours"),
+    [("30d", 720), (" 30 Days ", 720), ("2w", 336), ("1h 30m", 1.5), ("1.5H", 1.5), ("30MIN", 0.5)],
+)
+def test_units_are_understood(text: str, hours: float) -> None:
+    assert keep_s(text) == hours * 3600
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("30", "no unit"), ("3M", "months"), ("1 month", "months"), ("0d", "at least"), ("101y", "100 years"),
+        ("-1d", "no time"), ("", "no time"), ("1h30", "no time"), ("1,5d", "no time"),
+    ],
+)  # fmt: skip
+def test_nothing_is_guessed(text: str, why: str) -> None:
+    with pytest.raises(click.BadParameter, match=why):
+        keep_s(text)
