@@ -198,6 +198,7 @@ class Application:
                 self.name,
                 own_hosts=self._own_hosts,
                 key=key,
+                place=self.place,
                 permission=self.permission,
                 changed=lambda name: self.calls.directory.changed([name]),
             )

@@ -140,7 +140,7 @@ class Uploads:
     """balancer: where the cluster's balancer is for clients. name: of this process, for texts.
     own_hosts: what browsers may call it, by `origins.own_hosts`. key: as a node connects, if there are keys.
     permission: says who may write what. changed: told the name of each page that was put or removed, or may
-    have been, before the request is answered.
+    have been, before the request is answered. place: where this process runs.
 
     Made and used in the event loop's thread; `close` joins the threads.
     """
@@ -154,13 +154,14 @@ class Uploads:
         key: Key = None,
         permission: Permission | None = None,
         changed: Callable[[str], None] = lambda name: None,
+        place: str = "",
     ) -> None:
         self._name = name
         self._own_hosts = own_hosts
         self._permission = permission or Permission()
         self._changed = changed
         self._bounds = bounds or UploadBounds()
-        self._threads = ClientThreads(balancer, name, self._bounds, key)
+        self._threads = ClientThreads(balancer, name, self._bounds, key, place)
         self._joining: Joining[_Small] = Joining()
         self._batches: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
