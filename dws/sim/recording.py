@@ -214,7 +214,7 @@ def _without_counts(effect: Effect) -> Effect:
     if isinstance(message, ClusterStatus):
         return replace(effect, message=replace(message, counters={}, choices=[], lookups=0))
     if isinstance(message, NodeStatsAre):
-        bare = replace(message, counters={}, hot=[], hot_last=[], response=[])
+        bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[])
         return replace(effect, message=bare)
     if isinstance(message, Because):
         # Who would be chosen next depends on how many were before.
