@@ -20,7 +20,7 @@ import click
 
 from dws.cli import exits, output
 from dws.errors import ConfigError
-from dws.sim.options import FAULTS, drawn
+from dws.sim.options import FAULTS, PLACES, drawn
 
 if TYPE_CHECKING:
     from dws.sim.fuzz import Verdict
@@ -87,6 +87,10 @@ _FLAGS: Final = (
     click.option(
         "--max-stale", "max_stale_s", type=float, metavar="S", help="How old pages may be for one client."
     ),
+    click.option("--places", metavar="|".join(PLACES), help="Where servers are; hosts: two on each."),
+    click.option("--regions", type=int, metavar="N", help="How many there are."),
+    click.option("--places-change", type=bool, metavar="yes|no", help="Whether a restart may bring another."),
+    click.option("--hot", type=bool, metavar="yes|no", help="Whether a few visits make a page hot."),
 )
 
 

@@ -25,6 +25,7 @@ _MAXRSS_IN_A_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
     epilog="""\b
 Examples:
   dws sim scale
+  dws sim scale --regions 10
   dws sim scale --servers 200 --pages 1000000 --seconds 10
 
 \b
@@ -36,13 +37,17 @@ with 0, or as `dws sim fuzz` does if it does not come in sync (11) or something 
 @click.option("--copies", type=int, default=2, show_default=True, help="Of each.")
 @click.option("--clients", type=int, default=10, show_default=True, help="Virtual clients.")
 @click.option("--seconds", type=float, default=3.0, show_default=True, help="Virtual seconds of work.")
-@click.option("--kill", type=int, default=1, show_default=True, help="Servers that die for good then.")
+@click.option("--regions", type=int, default=1, show_default=True, help="Which share the servers.")
+@click.option("--kill", type=int, help="Servers that die for good then.  [default: 1, or a whole region]")
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Decides everything else.")
-def scale(servers: int, pages: int, copies: int, clients: int, seconds: float, kill: int, seed: int) -> int:
+def scale(
+    servers: int, pages: int, copies: int, clients: int, seconds: float, regions: int, kill: int | None,
+    seed: int,
+) -> int:  # fmt: skip
     """Start a large cluster, let it work, kill servers and wait until all copies are made again."""
     from dws.sim.fuzz import BROKEN, EXIT_CODES, RESTLESS, NoConvergence
     from dws.sim.observer import BrokenInvariant
-    from dws.sim.options import Options
+    from dws.sim.options import NONE, REGIONS, Options
     from dws.sim.scale import run
 
     began_s = time.process_time()
@@ -56,7 +61,10 @@ def scale(servers: int, pages: int, copies: int, clients: int, seconds: float, k
         )
 
     try:
-        options = Options(servers=servers, copies=copies, clients=clients, seconds=seconds)
+        places = REGIONS if regions > 1 else NONE
+        options = Options(
+            servers=servers, copies=copies, clients=clients, seconds=seconds, places=places, regions=regions
+        )
         run(options, pages, kill, told, seed)
     except ConfigError as error:
         raise click.UsageError(f"--{error}") from None

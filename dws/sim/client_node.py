@@ -23,12 +23,13 @@ Finished = Callable[[Any], None]
 class ClientNode(Node):
     """Runs operations, any number at once. finished(operation): called when one has a result or an error."""
 
-    def __init__(self, world: "World", name: str, max_stale_s: float = 0.0) -> None:
+    def __init__(self, world: "World", name: str, max_stale_s: float = 0.0, place: str = "") -> None:
         super().__init__(world, name)
         self.max_stale_s = max_stale_s
+        self.place = place
 
     def begin(self) -> None:
-        self.directory = Directory(self.max_stale_s)
+        self.directory = Directory(self.max_stale_s, self.place)
         self.running: dict[Operation, Finished] = {}
         self.calls = Calls(self, self._answered, learn_realm=True)
         self._balancers = Balancers([each.clients_endpoint for each in self.world.balancers], self.directory)

@@ -21,6 +21,7 @@ from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
 from dws.sim.peer_node import PeerNode
+from dws.sim.spacing import check_spacing, too_near
 from dws.sim.world import World
 
 OK, BROKEN, RESTLESS, CRASH = "ok", "broken invariant", "no convergence", "crash of a machine"
@@ -118,6 +119,7 @@ def settle(world: World) -> None:
     world.note("run", "", f"at rest after {world.now - began:.1f} s")
     world.check_all()
     check_rest(world)
+    check_spacing(world)
     _read_all(world)
     world.observer.check_end()
 
@@ -159,15 +161,28 @@ def unrest(world: World) -> str:
     few = [name for name, count in copies.items() if count < world.options.copies]
     if few:
         return f"{len(few)} pages have too few copies, {few[0]} has {copies[few[0]]}"
-    told = balancer.report.status(world.now)
+    if why := moving_copies(world):
+        return why
+    if balancer.orders.open_orders() and not world.faults.lost_disks:
+        return f"{balancer.orders.open_orders()} orders are open"
+    return ""
+
+
+def moving_copies(world: World) -> str:
+    """Why copies are still to be made or dropped, by the balancer's status; empty if none are."""
+    told = world.balancer.balancer.report.status(world.now)
     if told.repair.missing or told.repair.moving:
         return f"{told.repair.missing} pages have too few copies: {told.repair.text or 'repair goes on'}"
     if told.repair.surplus:
         return f"{told.repair.surplus} pages have too many copies"
     if told.rebalance.running:
         return f"pages are spread over the servers: {told.rebalance.text or 'they are copied'}"
-    if balancer.orders.open_orders() and not world.faults.lost_disks:
-        return f"{balancer.orders.open_orders()} orders are open"
+    if told.hot:
+        return f"{told.hot[0].name} is hot"
+    # The status goes on missing the place of a server that is gone for good.
+    all_are_here = len(world.servers) == len(world.disks)
+    if told.separation.too_near and (all_are_here or too_near(world)):
+        return f"{told.separation.too_near} pages lie too near: {told.separation.text or 'they are copied'}"
     return ""
 
 

@@ -51,6 +51,11 @@ _LINES_SHARE: Final = 0.25
 _FAR_S: Final = (0.0, 0.02, 0.15)
 _LINES_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
 _PAIR_SHARE: Final = 0.15
+_HOT_SHARE: Final = 0.25
+
+NONE, HOSTS, REGIONS, ROOMS = "none", "hosts", "regions", "rooms"
+#: Each server on a host of its own; two on each host; in regions; in rooms of regions.
+PLACES: Final = (NONE, HOSTS, REGIONS, ROOMS)
 
 #: Slow clocks run fast, so that a run of some ten seconds sees them all.
 HASTY: Final = Config(
@@ -99,6 +104,14 @@ class Options(Struct, frozen=True, kw_only=True):
     """Whether clients have pages spread over the servers, now and then."""
     max_stale_s: float = 0.0
     """How old a page may be that the last of several clients reads."""
+    places: str = NONE
+    """One of PLACES."""
+    regions: int = 2
+    """How many there are, if any."""
+    places_change: bool = False
+    """Whether some begin without their region, and a server that comes back may name another."""
+    hot: bool = False
+    """Whether a few visits make a page hot, for a few seconds."""
 
     def __post_init__(self) -> None:
         unknown = [fault for fault in self.faults if fault not in FAULTS]
@@ -135,6 +148,8 @@ class Options(Struct, frozen=True, kw_only=True):
                 0 <= self.max_stale_s < inf,
                 f"max-stale: {self.max_stale_s:g} is not at least 0",
             ),
+            (self.places in PLACES, f"places: {self.places!r} is none of {', '.join(PLACES)}"),
+            (self.regions >= 1, f"regions: {self.regions} is not at least 1"),
             (0 <= self.large <= 1, f"large: {self.large:g} is not within 0 and 1"),
             (
                 LOSE_DISK not in self.faults or self.copies >= 2,
@@ -147,7 +162,8 @@ class Options(Struct, frozen=True, kw_only=True):
 
     @property
     def config(self) -> Config:
-        return replace(HASTY, policy=self.policy, copies=self.copies)
+        config = replace(HASTY, policy=self.policy, copies=self.copies)
+        return replace(config, hot_visits=2, hot_keep_s=4.0) if self.hot else config
 
     def text(self) -> str:
         """All options, in one line; those of a seed are printed before it runs."""
@@ -203,6 +219,15 @@ def drawn(seed: int, **said: Any) -> Options:
         values |= {"far_s": lines.choice(_FAR_S), "line_bytes_s": lines.choice(_LINES_BYTES_S)}
         # A queue of a few messages would lose what a slow line takes its time to bring.
         values["hwm"] = 1000
+    where = Random(f"where {seed}")
+    values |= {
+        "places": where.choice([NONE, *PLACES]),
+        "regions": where.choice([2, 2, 3]),
+        "places_change": where.random() < 0.5,
+        "hot": Random(f"hot {seed}").random() < _HOT_SHARE,
+    }
+    if "regions" in said and values["places"] != ROOMS:
+        values["places"] = REGIONS
     stale_s = Random(f"stale {seed}").choice([0.0, 0.0, 0.5, 4.0])
     values |= {"balancers": balancers, "max_stale_s": stale_s} | said
     if values["copies"] == 1 and "faults" not in said:

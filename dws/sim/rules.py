@@ -34,6 +34,8 @@ RULES: Final = {
     "asked-again": "a holder that delivers is not asked again for what is on its way",
     "credit": "bytes on the way of a transfer stay under its credit",
     "twice": "the copies of a page are on different servers",
+    "apart": "at rest the copies of a page are in as many regions, rooms and hosts as they can be",
+    "surplus": "at rest no page has more copies than are wanted",
     "presence": "a holder that the catalog counts has the version on its disk",
     "last-copy": "a copy of what is visible is dropped only where enough unspoilt ones are elsewhere",
     "drop-open": "nothing of a batch that may still become visible is dropped",

@@ -8,6 +8,7 @@ the real clock (cli/scale.py).
 """
 
 from collections.abc import Callable
+from math import ceil
 from random import Random
 from typing import Final
 
@@ -22,9 +23,11 @@ from dws.limits import RECORD_FORMAT
 from dws.messages import Record
 from dws.names import make_version
 from dws.sim.disks import Held
-from dws.sim.fuzz import NoConvergence
+from dws.sim.fuzz import NoConvergence, moving_copies
 from dws.sim.observer import BrokenInvariant, Observer
-from dws.sim.options import Options
+from dws.sim.options import REGIONS, Options
+from dws.sim.rules import require
+from dws.sim.spacing import check_spacing, holders_of
 from dws.sim.world import World
 from dws.stores.interface import KnownServer
 
@@ -43,8 +46,13 @@ class Stage(Struct):
     text: str
 
 
-def run(options: Options, pages: int, kill: int, told: Callable[[Stage], None], seed: int = 1) -> None:
-    """Raises ConfigError, and NoConvergence or BrokenInvariant if the cluster does not do what it should."""
+def run(options: Options, pages: int, kill: int | None, told: Callable[[Stage], None], seed: int = 1) -> None:
+    """kill: how many servers die, region by region; None: those of one region, or one if there are none.
+
+    Raises ConfigError, and NoConvergence or BrokenInvariant if the cluster does not do what it should.
+    """
+    if kill is None:
+        kill = ceil(options.servers / options.regions) if options.places == REGIONS else 1
     if not 1 <= pages <= PAGES_MAX:
         raise ConfigError(f"pages: {pages} is not within 1 and {PAGES_MAX}")
     if not 0 <= kill <= options.servers - options.copies:
@@ -58,12 +66,18 @@ def run(options: Options, pages: int, kill: int, told: Callable[[Stage], None], 
     _until(world, "start", told, _in_sync, f"{options.servers:,} servers with {pages:,} pages are in sync")
     _work(world, told)
     if kill:
+        world.servers.sort(key=lambda server: server.place)
         for server in world.servers[:kill]:
             server.crash()
         del world.servers[:kill]
+        lost = sum(not holders for holders in holders_of(world).values())
+        require(not lost, "lost", f"{lost:,} pages had all their copies on the servers that were killed")
         killed = "1 server was" if kill == 1 else f"{kill:,} servers were"
         text = f"all pages have {options.copies} live copies, after {killed} killed"
         _until(world, "repair", told, _has_copies, text)
+    if options.places == REGIONS:
+        _until(world, "apart", told, _is_spaced, "each page is in as many regions as it can be")
+        check_spacing(world)
 
 
 def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
@@ -71,6 +85,10 @@ def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYT
     copies = world.options.copies
     head = world.catalog.open()
     held: list[list[Held]] = [[] for _ in world.servers]
+    by_place: dict[str, list[int]] = {}
+    for index, server in enumerate(world.servers):
+        by_place.setdefault(server.place, []).append(index)
+    regions = list(by_place.values())
     for number in range(1, pages + 1):
         name = f"/page-{number}"
         data = name.encode().ljust(page_bytes, b".")
@@ -79,7 +97,7 @@ def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYT
         record = Record(name, version, bytes(16), len(data), digest, b"", "", 0.0, RECORD_FORMAT)
         world.catalog.pages[name] = record
         world.truth[name] = version
-        for holder in rng.sample(range(len(held)), copies):
+        for holder in _drawn_holders(regions, copies, rng):
             held[holder].append(Held(record, data, b""))
     for number, (server, load) in enumerate(zip(world.servers, held, strict=True), 1):
         server.disk.load(load)
@@ -90,6 +108,13 @@ def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYT
         world.catalog.servers.append(known)
     world.catalog.last_number = len(world.servers)
     world.workload.names = list(world.truth)
+
+
+def _drawn_holders(regions: list[list[int]], copies: int, rng: Random) -> list[int]:
+    """One server in each of so many regions; any servers where there are fewer."""
+    if len(regions) >= max(2, copies):
+        return [rng.choice(region) for region in rng.sample(regions, copies)]
+    return rng.sample(range(sum(map(len, regions))), copies)
 
 
 def _work(world: World, told: Callable[[Stage], None]) -> None:
@@ -121,6 +146,10 @@ def _balancer(world: World) -> Balancer:
 def _in_sync(world: World) -> bool:
     balancer = _balancer(world)
     return all(server.live for server in balancer.members.by_number.values()) and _has_copies(world)
+
+
+def _is_spaced(world: World) -> bool:
+    return not moving_copies(world)
 
 
 def _has_copies(world: World) -> bool:

@@ -58,10 +58,13 @@ class ServerNode(Node):
 
     machine: WebServer
 
-    def __init__(self, world: "World", name: str, disk: PageDisk) -> None:
-        super().__init__(world, name)
+    def __init__(self, world: "World", number: int, disk: PageDisk) -> None:
+        super().__init__(world, f"web-{number}")
         self.disk = disk
-        self.server_name = name
+        self.server_name = self.name
+        self.host_name = world.topology.host(number)
+        self.place = world.topology.first_place(number)
+        self._number = number
         self._lives = 0
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             Answer: self._do_answer,
@@ -83,9 +86,10 @@ class ServerNode(Node):
         self._lives += 1
         if self._lives > 1:
             self.disk.restart()
-        port = self._lives if world.options.ports_change else 1
-        pages, jobs = (f"tcp://{self.name}:{first + port}" for first in (_PAGES_PORT, _JOBS_PORT))
-        self.endpoints = Endpoints(pages, jobs)
+            self._move_to(world.topology.next_place(self.place))
+        port = world.topology.port_offset(self._number, self._lives)
+        pages, jobs = (f"tcp://{self.host_name}:{first + port}" for first in (_PAGES_PORT, _JOBS_PORT))
+        self.endpoints = Endpoints(pages, jobs, place=self.place)
         hosts = [balancer.name for balancer in world.balancers]
         self.machine = WebServer(
             self.server_name, self.disk, self.endpoints, world.config, self.now, len(hosts)
@@ -113,6 +117,11 @@ class ServerNode(Node):
             self._sync,
             lambda write, result: self.handle(Written(write.tag, result)),
         )
+
+    def _move_to(self, place: str) -> None:
+        if place != self.place:
+            self.world.note(self.name, "", f"is in {place} from now on")
+            self.place = place
 
     def ended(self) -> None:
         self.disk.crash()

@@ -30,6 +30,7 @@ from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.shared_store import SharedStoreInMemory
+from dws.sim.topology import Topology
 from dws.sim.workload import Workload
 from dws.stores.interface import Decision, Place
 from patterns.sim.clock import Clock, Trace
@@ -92,16 +93,20 @@ class World:
         self.balancers: list[BalancerNode] = (
             [BalancerNode(self)] if options.balancers == 1 else self._several(options.balancers)
         )
+        self.topology = Topology(seed, options)
         self.servers: list[ServerNode] = []
         self.disks: list[PageDisk] = []
         """Of all servers that ever were."""
         for number in range(1, options.servers + 1):
-            self._add_server(f"web-{number}")
-        self.clients = [ClientNode(self, f"client-{number}") for number in range(1, options.clients + 1)]
+            self._add_server(number)
+        self.clients = [
+            ClientNode(self, f"client-{number}", place=self.topology.first_place(number))
+            for number in range(1, options.clients + 1)
+        ]
         if options.clients > 1:
             # The first one reads everything at the end, as it is then.
             self.clients[-1].max_stale_s = options.max_stale_s
-        self._place_hosts()
+        self._draw_lines()
         self.workload = Workload(self)
         self.faults = Faults(self)
         self._failing: set[Node] = set()
@@ -118,8 +123,8 @@ class World:
         self.shared = SharedStoreInMemory(self, Random(f"shared {self.seed}"), self._written)
         return [PeerNode(self, f"balancer-{number}", disk) for number, disk in enumerate(disks, 1)]
 
-    def _place_hosts(self) -> None:
-        """Half of them are near, with lines that slow nothing down."""
+    def _draw_lines(self) -> None:
+        """Half of the hosts are near, with lines that slow nothing down."""
         rng, options = Random(f"places {self.seed}"), self.options
         for node in self.nodes:
             if rng.random() < _FAR_SHARE:
@@ -181,10 +186,10 @@ class World:
             largest[name] = max(len(data), largest.get(name, 0))
         return sum(largest.values()) / self.options.line_bytes_s
 
-    def _add_server(self, name: str) -> None:
+    def _add_server(self, number: int) -> None:
         disk = PageDisk(self.rng_disks, self.quota_bytes, self.options.log_max)
         self.disks.append(disk)
-        self.servers.append(ServerNode(self, name, disk))
+        self.servers.append(ServerNode(self, number, disk))
 
     # -- checks ----------------------------------------------------------------------------
 

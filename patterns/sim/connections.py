@@ -204,7 +204,7 @@ class Way:
         if network.loses is not None and network.loses(self.source.host, self.target.host, frames):
             return True
         self.unread += 1
-        sent_at = network.clock.now
+        sent_at = self.source.host.pass_uplink(frames)
         if self._bytes_s < inf:
             begins_at = max(sent_at, self._free_at)
             sent_at = self._free_at = begins_at + sum(map(len, frames)) / self._bytes_s

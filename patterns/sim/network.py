@@ -152,6 +152,7 @@ class Host:
 
     away_s: what its distance adds to each message, one way. bytes_s: the rate of its line, for each
     connection by itself; inf: no message is slower for its size. Both are to be set before it starts.
+    uplink_bytes_s: the rate that all it sends shares, first come first served.
     """
 
     def __init__(self, network: Network, name: str) -> None:
@@ -159,6 +160,7 @@ class Host:
         self.name = name
         self.away_s = 0.0
         self.bytes_s = inf
+        self.uplink_bytes_s = inf
         self.clock = network.clock
         self.up = False
         self.paused = False
@@ -167,6 +169,15 @@ class Host:
         self._backlog: deque[tuple[Way, Frames]] = deque()
         self._timers: list[tuple[int, Action, tuple[Any, ...]]] = []
         self._pauses = 0
+        self._uplink_free_at = 0.0
+
+    def pass_uplink(self, frames: Frames) -> float:
+        """When a message that is sent now has left."""
+        if self.uplink_bytes_s == inf:
+            return self.clock.now
+        begins_at = max(self.clock.now, self._uplink_free_at)
+        self._uplink_free_at = begins_at + sum(map(len, frames)) / self.uplink_bytes_s
+        return self._uplink_free_at
 
     @property
     def unread(self) -> int:

@@ -42,11 +42,18 @@ class Planted(Struct, kw_only=True):
     seeds: int = 30
 
 
+#: What a hunt does not leave to the seed, so that one bug is not found in many ways.
+PLAIN = {"balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False}
+
 #: Clients that die in the middle of a put or removal, at a cluster where that takes long.
 DYING = {"faults": ("abandon",), "fault_s": 0.4, "fsync_s": 0.5, "think_s": 0.1}
 
 #: Balancers that share a log, and lose each other and it.
 SEVERAL = {"balancers": 3, "faults": ("crash", "pause", "etcd", "etcd"), "fault_s": 0.7, "seconds": 16.0}
+
+#: Servers that come back in another region.
+MOVING = {"places": "regions", "places_change": True, "servers": 4, "faults": ("crash",), "fault_s": 0.4}
+HOT = {"hot": True, "faults": (), "think_s": 0.1}
 
 PLANTED = [
     Planted(
@@ -601,6 +608,69 @@ PLANTED = [
         found_by={"presence", "picture", RESTLESS, "lost"},
         said=SEVERAL,
     ),
+    Planted(
+        name="the-host-is-no-place",
+        breaks="two servers of one host are known to be together",
+        module="dws/places.py",
+        old='    host = host_name(endpoint.partition("://")[2])',
+        new='    host = endpoint.partition("://")[2]',
+        found_by={"apart"},
+        said={"places": "hosts", "servers": 4},
+    ),
+    Planted(
+        name="rooms-do-not-count",
+        breaks="copies lie apart at every level",
+        module="dws/balancer/spread.py",
+        old="range(max(map(len, parts.values()), default=0))",
+        new="range(1)",
+        found_by={"apart"},
+        said={"places": "rooms", "regions": 1, "places_change": False, "servers": 4},
+    ),
+    Planted(
+        name="mending-never-happens",
+        breaks="copies that lie too near are moved apart",
+        module="dws/balancer/balancer.py",
+        old="        self.separation.tick(now)\n",
+        new="",
+        found_by={RESTLESS},
+        said=MOVING,
+    ),
+    Planted(
+        name="nothing-is-too-near",
+        breaks="the status tells of copies that lie too near",
+        module="dws/balancer/separation.py",
+        old="len(holders) >= wanted and",
+        new="len(holders) > wanted and",
+        found_by={"apart"},
+        said=MOVING,
+    ),
+    Planted(
+        name="the-far-copy-is-dropped",
+        breaks="of too many copies one goes that is nearest to the others",
+        module="dws/balancer/spread.py",
+        old="        most = max(crowding.values())",
+        new="        most = min(crowding.values())",
+        found_by={RESTLESS},
+        said=MOVING,
+    ),
+    Planted(
+        name="hot-never-cools",
+        breaks="a page that nobody visits is not hot for long",
+        module="dws/balancer/hot.py",
+        old=" and now < heat.until:",
+        new=":",
+        found_by={RESTLESS},
+        said=HOT,
+    ),
+    Planted(
+        name="one-copy-too-many-stays",
+        breaks="a page that has cooled has as many copies as before",
+        module="dws/balancer/surplus.py",
+        old="if count > 0 and",
+        new="if count > 1 and",
+        found_by={"surplus"},
+        said=HOT,
+    ),
 ]  # fmt: skip
 
 
@@ -654,7 +724,7 @@ def hunt(planted: Planted) -> dict[str, Any]:
 
     scenario = SCENARIOS[planted.scenario]
     for seed in range(planted.first, planted.first + planted.seeds):
-        options = drawn(seed, **{"balancers": 1, "max_stale_s": 0.0, **scenario.said, **planted.said})
+        options = drawn(seed, **{**PLAIN, **scenario.said, **planted.said})
         verdicts = []
         for _ in range(2):
             verdicts.append(run(seed, options, Oracle(), prepare=scenario.prepare))

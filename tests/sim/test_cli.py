@@ -106,6 +106,18 @@ def test_scale_tells_each_stage(sim: Callable[..., Told]) -> None:
     assert "12 servers with 200 pages are in sync" in out
 
 
+@pytest.mark.parametrize(("regions", "killed"), [("2", 6), ("3", 4)])
+def test_scale_loses_a_region_and_no_page(sim: Callable[..., Told], regions: str, killed: int) -> None:
+    status, out, _ = sim("scale", "--servers", "12", "--pages", "200", "--clients", "2", "--regions", regions)
+    assert status == 0, out
+    assert f"after {killed} servers were killed" in out and out.splitlines()[-1].startswith("apart ")
+
+
+def test_without_regions_as_many_servers_take_pages_with_them(sim: Callable[..., Told]) -> None:
+    status, out, _ = sim("scale", "--servers", "12", "--pages", "200", "--clients", "2", "--kill", "4")
+    assert status == 10 and "pages had all their copies on the servers that were killed" in out
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_a_thousand_servers_with_a_hundred_thousand_pages_run_on_one_core() -> None:
@@ -138,6 +150,8 @@ def test_a_thousand_servers_with_a_hundred_thousand_pages_run_on_one_core() -> N
         (["scale", "--servers", "2"], "--kill"),
         (["scale", "--servers", "5000"], "--servers"),
         (["scale", "--pages", "0"], "--pages"),
+        (["scale", "--regions", "0"], "--regions"),
+        (["fuzz", "--places", "racks"], "--places: 'racks' is none of none, hosts, regions, rooms"),
         (["scale", "--copies", "3", "--servers", "2"], "--copies"),
         (["nothing"], "nothing"),
     ],

@@ -1,0 +1,54 @@
+"""At rest the copies of each page are in as many places as can be, and no more than are wanted.
+
+What lives here: the judge of that, which counts on the disks. What must not: anything of dws/places.py or
+the balancer, since a mistake there would then be one here too.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from dws.sim.rules import require
+
+if TYPE_CHECKING:
+    from dws.sim.server_node import ServerNode
+    from dws.sim.world import World
+
+
+def holders_of(world: "World") -> dict[str, list["ServerNode"]]:
+    """Visible page → the servers that have it on their disks."""
+    having = defaultdict(list)
+    for server in world.servers:
+        for key in server.disk.held:
+            having[key].append(server)
+    return {name: having[name, version] for name, version in world.truth.items()}
+
+
+def check_spacing(world: "World") -> None:
+    """Raises BrokenInvariant."""
+    wanted = world.options.copies
+    for name, holders in holders_of(world).items():
+        require(len(holders) <= wanted, "surplus", f"{name} has {len(holders)} copies, {wanted} are wanted")
+    text = too_near(world)
+    require(not text, "apart", text)
+
+
+def too_near(world: "World") -> str:
+    """The first page that could be in more places, in words; empty if there is none."""
+    levels = range(1, 1 + max(len(_path(server)) for server in world.servers))
+    possible = {level: min(world.options.copies, _places(world.servers, level)) for level in levels}
+    for name, holders in holders_of(world).items():
+        for level, count in possible.items():
+            if _places(holders, level) < count:
+                where = ", ".join("/".join(_path(holder)) for holder in holders)
+                return f"{name} is on {where}; it could be in {count} places of level {level}"
+    return ""
+
+
+def _places(servers: Iterable["ServerNode"], level: int) -> int:
+    return len({_path(server)[:level] for server in servers})
+
+
+def _path(server: "ServerNode") -> tuple[str, ...]:
+    said = server.place.split("/") if server.place else []
+    return (*said, server.host_name)
