@@ -21,6 +21,7 @@ OTHER_KEYS = {
     "balancer": "balancer",
     "log_level": "log_level",
     "keys": "keys",
+    "place": "place",
     "sites": "sites",
     "public_urls": "serve.public_url",
 }

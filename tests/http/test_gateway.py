@@ -47,6 +47,7 @@ def server(
     place = f"http://web-{number}.test:80" if http_endpoint is None else http_endpoint
     text = {"name": f"web-{number}", "state": state, "endpoint": f"tcp://web-{number}.test:1", "note": ""}
     figures["draining"] = figures["disk_full"] = False
+    figures["place"] = f"web-{number}.test"
     return ServerStatus(**(figures | text | {"number": number, "http_endpoint": place, "upload_load": load}))
 
 
