@@ -32,11 +32,11 @@ class Budget:
 
     def __init__(self, bytes_s: int, job_bytes: int) -> None:
         self.left_bytes = 0.0
-        self._bytes_s = bytes_s
+        self.bytes_s = bytes_s
         self._most_bytes = max(job_bytes, bytes_s * _SAVED_S)
 
     def earn(self, past_s: float) -> None:
-        self.left_bytes = min(self._most_bytes, self.left_bytes + self._bytes_s * past_s)
+        self.left_bytes = min(self._most_bytes, self.left_bytes + self.bytes_s * past_s)
 
 
 class Lane:

@@ -110,7 +110,13 @@ class Lookup:
                     or [number for number in holders if number not in avoid]
                     or live
                 )
-            if len(live) > 1:
+            if detours and len(live) == 2 and detours[live[0]] != detours[live[1]]:
+                # A copy in each of two regions, as most pages have there: the policy has nothing to choose.
+                near, far = live if detours[live[0]] < detours[live[1]] else live[::-1]
+                live = [near, far]
+                if loads[near] - far_s[near] > now + self._near_s:
+                    live = self._near_first(live, detours, now)
+            elif len(live) > 1:
                 live = policy(live, loads, rng)
                 if gathers and chosen and live[0] not in chosen:
                     live = gather(live, chosen, loads, now, _GATHER_PAGES * per_page_s[live[0]])

@@ -59,7 +59,8 @@ class Separation:
         groups = [self._catalog.groups[key] for key in self._too_near(frozenset(s.number for s in known))]
         left_bytes = sum(group.size_bytes for group in groups)
         meter = self._lane.meter
-        _, bytes_s = meter.rates(now)
+        # At a low bound one order is a burst, which says nothing of the rest.
+        bytes_s = min(meter.rates(now)[1], float(self._lane.budget.bytes_s))
         away = {server.place for server in known} - {server.place for server in known if server.counts}
         return SeparationStatus(
             too_near=sum(group.pages for group in groups),
