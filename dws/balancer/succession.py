@@ -352,6 +352,8 @@ class Succession:
         # Others count from the moment at which they saw it, which came later.
         self._answers_until = max(self._answers_until, own.at + ANSWERS_S)
         self._say_at = now
+        # Words of an earlier claim, made while it was cut off from the store, say nothing of this one.
+        self._unanswered_since = None
         self._appending = Appending(LOG_LANE, own.word, last, self._place)
         return [Lead(), *self.poll(now)]
 

@@ -50,6 +50,8 @@ class Balancers:
         self._named_by: dict[str, str] = {}
         """Who may pass on what is asked → whom it named. None that is silent, or leads."""
         self._is_late = False
+        self._is_guess = False
+        """Whether `endpoint` is merely the next in the list, and has not said that it leads."""
         self._has_ping = False
         """Whether `endpoint` owes an answer to a Ping."""
         self._back_at = 0.0
@@ -130,11 +132,13 @@ class Balancers:
         if endpoint in (self.endpoint, self.relay):
             # It can be reached. What is on its way by another one will be answered.
             self.endpoint, self.relay = endpoint, ""
-            self._has_ping = False
+            self._has_ping = self._is_guess = False
             return False
         # In the same epoch it is the same one by another name, and waits on purpose; in an earlier one it has
         # yet to hear that it leads no more. Unless nothing comes from the one that is asked.
-        if epoch <= self._directory.epoch and not self._is_late:
+        # Or it was left for a guess while etcd had an election, and leads on.
+        leads_on = self._is_guess and epoch == self._directory.epoch
+        if epoch <= self._directory.epoch and not self._is_late and not leads_on:
             return False
         self._directory.epoch = epoch
         self._go_to(endpoint)
@@ -145,6 +149,7 @@ class Balancers:
         is_as_known = bool(self.relay) and self._named == self.endpoint
         if endpoint == self.asked and not is_as_known:
             self._go_to(self._named or self._next(endpoint))
+            self._is_guess = not self._named
         self.others_stand_by = True
         if self._named:
             self._named_by[endpoint] = self._named
@@ -154,7 +159,7 @@ class Balancers:
     def _go_to(self, endpoint: str, relay: str = "") -> None:
         self.endpoint = endpoint
         self.relay = relay
-        self.others_stand_by = self._is_late = self._has_ping = False
+        self.others_stand_by = self._is_late = self._is_guess = self._has_ping = False
         self.why_leaderless = ""
         self._named_by.clear()
 

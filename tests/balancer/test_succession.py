@@ -400,3 +400,14 @@ def test_what_is_in_the_store_is_under_known_keys() -> None:
     assert answer is not None
     keys = {item.key for item in answer.found[0]}
     assert {CLUSTER, LEADER, ALIVE, "end", "balancer/tcp://b:5600"} <= keys
+
+
+def test_one_that_was_once_cut_off_from_the_store_can_take_over_later() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lab.cut.add("b")
+    lab.run(2 * LOST_S)
+    lab.cut.clear()
+    lab.run(LOST_S)
+    lab["a"].is_up = False
+    lab.run(2 * LEASE_S)
+    assert lab["b"].leads

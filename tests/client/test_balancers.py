@@ -44,6 +44,9 @@ def known(*endpoints: str, epoch: int = EPOCH) -> Balancers:
         ([(B, stands_by(""))], A, [B, C]),
         ([(B, stands_by(D))], A, [D, B, C]),
         ([(B, leads())], B, [A, C]),
+        # It refused for a moment and leads on; the next in the list is silent.
+        ([(A, stands_by("")), (A, leads(EPOCH))], A, [B, C]),
+        ([(A, stands_by("")), (A, leads(EPOCH - 1))], B, [A, C]),
     ],
     ids=repr,
 )
