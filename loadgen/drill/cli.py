@@ -23,6 +23,7 @@ from loadgen.drill.bodies import HEAD_BYTES
 from loadgen.drill.faults import FAULTS
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.line_cluster import LineCluster
+from loadgen.drill.regions_cluster import RegionsCluster
 from loadgen.plan import PlanError
 from loadgen.sizes import Seconds, parse_size
 
@@ -61,7 +62,7 @@ Exit codes:
 @click.option(
     "--rounds",
     type=click.IntRange(1, _ROUNDS_MOST),
-    help="[default: 1, of `line` 6; with --minutes any number]",
+    help="[default: 1, of `line` 6, of `region` 4; with --minutes any number]",
 )
 @click.option("--minutes", type=click.FloatRange(0, 1440), help="No round begins after so long.")
 @click.option("--seed", type=int, help="Repeats the choice of victims and pages.  [default: a random one]")
@@ -202,9 +203,12 @@ def _config(fault: str, copies: int, pairs: tuple[str, ...]) -> Config:
     """The defaults, what the fault wants, then what the user says."""
     wanted: dict[str, Any] = {"copies": copies, **_HASTY, **FAULTS[fault].config}
     try:
-        return Settings({}, {}).config(wanted, pairs)
+        config = Settings({}, {}).config(wanted, pairs)
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
+    if FAULTS[fault].cluster is RegionsCluster and config.copies != 2:
+        raise click.UsageError(f"--copies {config.copies}: {fault} takes 2, as a region has two web servers")
+    return config
 
 
 def _lines(fault: str, texts: tuple[str, ...]) -> tuple[tuple[float, float], ...]:
@@ -227,6 +231,8 @@ def _webservers(fault: str, wanted: int | None) -> int:
         raise click.UsageError(f"--webservers: {fault} has one on each host; say how many by --balancers")
     if wanted and FAULTS[fault].cluster is LineCluster:
         raise click.UsageError(f"--webservers: {fault} has as many as a page can have copies")
+    if wanted and FAULTS[fault].cluster is RegionsCluster:
+        raise click.UsageError(f"--webservers: {fault} has two in each region")
     return wanted or _WEBSERVERS
 
 
@@ -234,7 +240,8 @@ def _balancers(fault: str, wanted: int | None) -> int:
     least, most = FAULTS[fault].balancers_least, FAULTS[fault].balancers_most
     count = wanted or least
     if not least <= count <= most:
-        raise click.UsageError(f"--balancers {count}: {fault} takes {least} to {most}")
+        takes = f"{least} to {most}" if least < most else least
+        raise click.UsageError(f"--balancers {count}: {fault} takes {takes}")
     return count
 
 

@@ -26,6 +26,7 @@ from loadgen.drill.leader_faults import LeaderGone, LeadersHostGone, LeaderSplit
 from loadgen.drill.line_faults import Line
 from loadgen.drill.links import NotPossible
 from loadgen.drill.pair_faults import PairCut
+from loadgen.drill.region_faults import RegionLost
 from loadgen.drill.report import time_text
 from loadgen.drill.stage import SILENT_ROUTED_S, WITHIN_S, Stage
 from loadgen.drill.watch import NotObserved, server_of, state_of
@@ -519,4 +520,5 @@ FAULTS: Final[dict[str, type[Fault]]] = {
     "busy": Busy,
     "line": Line,
     "pair": PairCut,
+    "region": RegionLost,
 }

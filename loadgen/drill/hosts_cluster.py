@@ -39,35 +39,52 @@ class HostsCluster(DrillCluster):
         """Of the gateways to which visitors are sent."""
         self._lan: Lan | None = None
 
+    def _make_lan(self) -> Lan:
+        return Lan()
+
+    def _place_flags(self, number: int) -> list[str]:
+        """For the web servers and the gateway of a host."""
+        return []
+
     def _start_all(self) -> None:
-        self._lan = Lan()
+        self._lan = self._make_lan()
         for number in self.hosts:
             self._lan.plug_in(number)
-        self.endpoint = ",".join(f"tcp://{address(number)}:{_BALANCER_PORT}" for number in self.hosts)
+        addresses = {name: address(self.host_of(name)) for name in self._nodes_on(*self.hosts)}
+        self.endpoint = ",".join(f"tcp://{addresses[name]}:{_BALANCER_PORT}" for name in self.balancers)
         self.members = tuple(
-            EtcdMember(names[0], _ETCD_PORT, _ETCD_PORT + 1, address(number))
-            for number, names in self.hosts.items()
+            EtcdMember(name, _ETCD_PORT, _ETCD_PORT + 1, host)
+            for name, host in addresses.items()
+            if name.startswith(ETCD)
         )
-        for number in self.hosts:
-            self._add_host(number)
+        for name in addresses:
+            self._add(name, self._arguments_of(name))
         # Balancers and web servers wait for those before them by themselves.
         self.start(*self.nodes)
-        self.urls = tuple(map(_url, self.hosts))
+        self.open(*self.hosts)
 
-    def _add_host(self, number: int) -> None:
-        member, balancer, webserver, gateway = self.hosts[number]
-        self._add(member, etcd_members.flags_of(self.members[number - 1], self.members))
-        bind = ["--bind", address(number)]
-        peers = ["--peers", etcd_members.peers_of(self.members)]
-        self._add(balancer, [BALANCER, "--name", balancer, "--port", str(_BALANCER_PORT), *bind, *peers])
-        bind += ["--balancer", self.endpoint]
-        self._add(webserver, [WEBSERVER, "--name", webserver, "--port", "0", *bind])
-        front = ["--port", str(_HTTP_PORT), "--mode", "proxy"]
-        self._add(gateway, [GATEWAY, "--name", gateway, *front, *bind])
+    def _arguments_of(self, name: str) -> list[str]:
+        for member in self.members:
+            if member.name == name:
+                return etcd_members.flags_of(member, self.members)
+        number = self.host_of(name)
+        own = ["--name", name, "--bind", address(number)]
+        if name in self.balancers:
+            peers = etcd_members.peers_of(self.members)
+            return [BALANCER, *own, "--port", str(_BALANCER_PORT), "--peers", peers]
+        own += ["--balancer", self.endpoint, *self._place_flags(number)]
+        if name in self.webservers:
+            return [WEBSERVER, *own, "--port", "0"]
+        return [GATEWAY, *own, "--port", str(_HTTP_PORT), "--mode", "proxy"]
+
+    def host_of(self, name: str) -> int:
+        return next(number for number, names in self.hosts.items() if name in names)
+
+    def _nodes_on(self, *numbers: int) -> list[str]:
+        return [name for number in numbers for name in self.hosts[number]]
 
     def _launch(self, name: str) -> None:
-        number = next(number for number, names in self.hosts.items() if name in names)
-        with self.on(number):
+        with self.on(self.host_of(name)):
             super()._launch(name)
 
     def close(self) -> None:
@@ -75,19 +92,21 @@ class HostsCluster(DrillCluster):
         if self._lan is not None:
             self._lan.close()
 
-    def switch_off(self, number: int) -> None:
+    def switch_off(self, *numbers: int) -> None:
         """All that runs there ends at once, and nobody is told. Visitors are sent elsewhere just before."""
         assert self._lan is not None
-        self.urls = tuple(url for url in self.urls if url != _url(number))
+        self.urls = tuple(url for url in self.urls if url not in map(url_of, numbers))
         interrupts.sleep(_LEAVE_S)
-        self._lan.unplug(number)
-        self.kill(*self.hosts[number])
+        for number in numbers:
+            self._lan.unplug(number)
+        self.kill(*self._nodes_on(*numbers))
 
-    def switch_on(self, number: int) -> None:
+    def switch_on(self, *numbers: int) -> None:
         """All of it is started again. Visitors come when it is told to be `open`."""
         assert self._lan is not None
-        self._lan.plug_in(number)
-        self.start(*self.hosts[number])
+        for number in numbers:
+            self._lan.plug_in(number)
+        self.start(*self._nodes_on(*numbers))
 
     @contextmanager
     def on(self, number: int) -> Iterator[None]:
@@ -114,9 +133,10 @@ class HostsCluster(DrillCluster):
                 return False
         return True
 
-    def open(self, number: int) -> None:
-        self.urls = (*self.urls, _url(number))
+    def open(self, *numbers: int) -> None:
+        gateways = [name for name in self._nodes_on(*numbers) if name.startswith(GATEWAY)]
+        self.urls = (*self.urls, *(url_of(self.host_of(name)) for name in gateways))
 
 
-def _url(number: int) -> str:
+def url_of(number: int) -> str:
     return f"http://{address(number)}:{_HTTP_PORT}"

@@ -3,17 +3,20 @@
 What lives here: making and unplugging them, and being on one. What must not: what runs there
 (hosts_cluster.py).
 
+Hosts may also be at other *sites*, each of which has a bridge of its own, some way off (wan.py).
+
 Nothing of it has a name or a file outside: the kernel removes it all when the drill and its nodes have ended,
 however they ended. It takes root.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
 from loadgen.drill import namespaces
 from loadgen.drill.namespaces import ip
+from loadgen.drill.wan import Wan
 
 _BRIDGE: Final = "dws"
 #: What each host calls its network card.
@@ -32,10 +35,13 @@ def address(number: int) -> str:
 class Lan:
     """Until `close` this thread is in this network, and so are all threads and processes that it starts.
 
+    sites: of the hosts that are not where the drill is. round_trip_s: between any two sites.
     Raises NotPossible.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, sites: Mapping[int, str] | None = None, round_trip_s: float = 0.0) -> None:
+        self._sites = sites or {}
+        self._wan: Wan | None = None
         self._hosts: dict[int, int] = {}
         self._outside = os.open(namespaces.OWN, os.O_RDONLY)
         self._inside = -1
@@ -45,9 +51,26 @@ class Lan:
             ip("link", "add", _BRIDGE, "type", "bridge")
             ip("address", "add", f"{_NETWORK}.{_DRILL}/24", "dev", _BRIDGE)
             ip("link", "set", _BRIDGE, "up")
+            if self._sites:
+                self._add_sites(round_trip_s)
         except BaseException:
             self.close()
             raise
+
+    def _add_sites(self, round_trip_s: float) -> None:
+        others = sorted(set(self._sites.values()))
+        for site in others:
+            ip("link", "add", "name", site, "up", "type", "bridge")
+        self._wan = Wan(map(_uplink, (_BRIDGE, *others)), round_trip_s)
+        for site in (_BRIDGE, *others):
+            self.reconnect(site)
+
+    def cut_off(self, site: str) -> None:
+        """Its hosts reach each other, and nobody else."""
+        ip("link", "set", _uplink(site), "nomaster")
+
+    def reconnect(self, site: str) -> None:
+        ip("link", "set", _uplink(site), "master", site)
 
     def plug_in(self, number: int) -> None:
         """One that was unplugged is a new host at the same address: it knows of no earlier connection."""
@@ -59,7 +82,7 @@ class Lan:
             ip("link", "add", _CARD, "address", _hardware(number), *peer)
             ip("address", "add", f"{address(number)}/24", "dev", _CARD)
             ip("link", "set", _CARD, "up")
-        ip("link", "set", _port(number), "master", _BRIDGE, "up")
+        ip("link", "set", _port(number), "master", self._sites.get(number, _BRIDGE), "up")
 
     def unplug(self, number: int) -> None:
         """Nothing comes from it any more, not even that its connections have ended."""
@@ -97,6 +120,8 @@ class Lan:
         """Leave the network. Again: nothing."""
         if self._outside < 0:
             return
+        if self._wan is not None:
+            self._wan.close()
         namespaces.enter(self._outside)
         for opened in (*self._hosts.values(), self._inside, self._outside):
             with suppress(OSError):
@@ -108,6 +133,11 @@ class Lan:
 def _hardware(number: int) -> str:
     """The address of a host's network card."""
     return f"02:00:00:00:00:{number:02x}"
+
+
+def _uplink(site: str) -> str:
+    """Where a site's bridge leads to the others."""
+    return f"{site}-wan"
 
 
 def _port(number: int) -> str:

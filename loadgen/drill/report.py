@@ -19,6 +19,8 @@ _COPIES_SHOWN: Final = 8
 _ERRORS_SHOWN: Final = 3
 #: To copy less than this takes no time that says anything of its speed.
 _TELLING_BYTES: Final = 8 * MIB
+#: Of pages that are read while all is well, fewer should come from another region than the reader's.
+_FAR_SHARE: Final = 0.02
 
 
 class Copies(Struct, array_like=True):
@@ -49,6 +51,7 @@ class Round(Struct):
     detected_s: no lookup names the server while another holder lives. dead_s: it was declared dead.
     began_s, repaired_s: the first page copied again, and all pages with as many copies as wanted.
     back_s: after it was started again or healed, in sync.
+    near_reads, far_reads: pages that came from the reader's region and from another, before the fault.
     """
 
     number: int
@@ -75,6 +78,8 @@ class Round(Struct):
     problems: list[str] = []
     goals: list[Goal] = []
     transfers: list[Transfer] = []
+    near_reads: int = 0
+    far_reads: int = 0
 
     @property
     def repair_bytes_s(self) -> float:
@@ -157,6 +162,12 @@ def round_text(found: Round) -> str:
         f" {time_text(goal.is_s)}, wanted {time_text(goal.at_most_s)}"
         for goal in found.goals
     ]
+    if reads := found.near_reads + found.far_reads:
+        share = found.far_reads / reads
+        lines.append(
+            f"goal {'reached' if share < _FAR_SHARE else 'NOT reached'}: {found.far_reads:,} of {reads:,}"
+            f" reads crossed over while all was well, {share:.1%}, wanted under {_FAR_SHARE:.0%}"
+        )
     lines += found.notes
     lines += [f"PROBLEM: {problem}" for problem in found.problems]
     return "\n".join(f"  {line}" for line in lines)

@@ -119,6 +119,12 @@ class Stage:
         assert self.watch.last is not None
         return leader_of(self.watch.last)
 
+    def status(self) -> ClusterStatus:
+        """As soon as a balancer answers that leads."""
+        self.watch.until(lambda _: True, "the balancer's status", WITHIN_S)
+        assert self.watch.last is not None
+        return self.watch.last
+
     def data(self, name: str) -> Path:
         return self.cluster.data(name)
 

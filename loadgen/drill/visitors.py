@@ -4,9 +4,11 @@ What lives here: both, as jobs of the load. What must not: which gateways there 
 what is judged of the pages (workload.py).
 """
 
+import html
 import json
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -89,7 +91,7 @@ class Visitor:
         if status == 404:
             raise NotFound(name)
         if status != 200:
-            raise _failure(url, self._urls, f"{status} {data[:200].decode(errors='replace')}")
+            raise _failure(url, self._urls, f"{status} {_reason(data)}")
         return data
 
 
@@ -178,6 +180,13 @@ class Browser:
             self._driver.wait(_ENDS_WITHIN_S)
         os.close(self._lifeline)
         self._driver.wait()
+
+
+def _reason(page: bytes) -> str:
+    """An error page has it in its first paragraph."""
+    text = page.decode(errors="replace")
+    paragraph = re.search("<p>(.*?)</p>", text)
+    return (html.unescape(paragraph[1]) if paragraph else text)[:200]
 
 
 def _failure(url: str, urls: Urls, text: str) -> DwsError:

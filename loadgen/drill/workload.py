@@ -8,11 +8,13 @@ few names that puts, conditional puts and removals overwrite all the time, and w
 and a large one, which one thread downloads again and again.
 """
 
+import math
 import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Final
 
 import msgspec
@@ -102,6 +104,10 @@ class Tally(Struct):
 Job = Callable[[dws.Client, random.Random, int], None]
 
 
+class _OfThread(threading.local):
+    place = ""
+
+
 class Workload:
     """One cluster's. `start` and `stop` may come once; `preload` before them."""
 
@@ -116,6 +122,10 @@ class Workload:
         """Steady and large pages, with the number of the put that stored them."""
         self.jobs: list[Job] = []
         """Of more threads, to be added before the start."""
+        self.places: dict[str, Callable[[], AbstractContextManager[None]]] = {"": nullcontext}
+        """Where threads are, in turn, and how one gets there; to be set before the start."""
+        self.excused = Tally()
+        """Requests that the last `excusing` has kept out of `tally`."""
         self.wrong: list[str] = []
         """Wrong bytes and lost pages that readers met."""
         self.failure: BaseException | None = None
@@ -127,6 +137,10 @@ class Workload:
         self._began = time.monotonic()
         self._guard = threading.Lock()
         self._number = 0
+        self._own = _OfThread()
+        self._served: Counter[tuple[str, str]] = Counter()
+        self._excused_until_s: dict[str, float] = {}
+        self._is_only_reading = False
         self._stop = threading.Event()
         self._threads: list[threading.Thread] = []
 
@@ -134,7 +148,14 @@ class Workload:
 
     def preload(self) -> None:
         """Store the steady pages and the large one."""
-        names = [f"/drill/steady/{each:06d}" for each in range(self.shape.pages)]
+        self.store([f"/drill/steady/{each:06d}" for each in range(self.shape.pages)])
+        with connect(self._endpoint, timeout_s=self.shape.timeout_s) as client:
+            number = self._next_number()
+            client.put({LARGE_NAME: body(LARGE_NAME, number, self.shape.large_bytes)})
+            self.initial[LARGE_NAME] = number
+
+    def store(self, names: list[str]) -> None:
+        """Pages that never change, and are read back in the end; also while the load is on."""
         each = max(1, min(_PRELOAD_PAGES, _PRELOAD_BATCH_BYTES // self.shape.page_bytes))
         with connect(self._endpoint, timeout_s=self.shape.timeout_s) as client:
             for first in range(0, len(names), each):
@@ -142,9 +163,6 @@ class Workload:
                 number, batch = self._next_number(), names[first : first + each]
                 client.put({name: body(name, number, self.shape.page_bytes) for name in batch})
                 self.initial |= dict.fromkeys(batch, number)
-            number = self._next_number()
-            client.put({LARGE_NAME: body(LARGE_NAME, number, self.shape.large_bytes)})
-            self.initial[LARGE_NAME] = number
 
     @property
     def is_full(self) -> bool:
@@ -189,16 +207,50 @@ class Workload:
         """Seconds since the workload was made: the clock of `history`."""
         return time.monotonic() - self._began
 
+    @property
+    def place(self) -> str:
+        """Of the thread that asks."""
+        return self._own.place
+
+    @contextmanager
+    def excusing(self, place: str) -> Iterator[None]:
+        """Requests of this place that are under way meanwhile may fail. The history has them all the same."""
+        self.excused = Tally(self.now())
+        self._excused_until_s[place] = math.inf
+        try:
+            yield
+        finally:
+            self._excused_until_s[place] = self.now()
+
+    @contextmanager
+    def only_reading(self) -> Iterator[None]:
+        """No write begins meanwhile."""
+        self._is_only_reading = True
+        try:
+            yield
+        finally:
+            self._is_only_reading = False
+
+    def _connect(self, endpoint: str) -> dws.Client:
+        return connect(endpoint, timeout_s=self.shape.timeout_s, place=self.place)
+
     def _run(self, job: Job, seed: int, number: int) -> None:
         rng = random.Random(seed)
+        self._own.place = list(self.places)[number % len(self.places)]
         try:
-            with connect(self._endpoint, timeout_s=self.shape.timeout_s) as client:
+            with self.places[self.place](), self._connect(self._endpoint) as client:
                 while not self._stop.is_set():
                     job(client, rng, number)
+                    self._note_served(client)
                     if self.shape.rest_s:
                         self._stop.wait(self.shape.rest_s)
         except BaseException as failure:  # raised by `stop`, in the thread that waits for it
             self.failure = failure
+
+    def _note_served(self, client: dws.Client) -> None:
+        with self._guard:
+            self._served.update({(self.place, server): pages for server, pages in client.served.items()})
+        client.served.clear()
 
     def _request(self, client: dws.Client, rng: random.Random, thread: int) -> None:
         is_full = self.is_full
@@ -242,7 +294,7 @@ class Workload:
             return
         endpoints = endpoints_of(self._endpoint)
         rng.shuffle(endpoints)
-        with connect(",".join(endpoints), timeout_s=self.shape.timeout_s) as client:
+        with self._connect(",".join(endpoints)) as client:
             self.get(client, [rng.choice(rng.choice(self.families))], rng, f"c{thread}")
 
     def _compare(self, found: dict[str, bytes]) -> None:
@@ -311,6 +363,8 @@ class Workload:
     def _write(
         self, kind: str, client: dws.Client, names: list[str], rng: random.Random, who: str, *, absent: bool
     ) -> None:
+        if self._is_only_reading:
+            return
         number = self._next_number() if kind == "put" else 0
         pages = {name: body(name, number, rng.choice(_SIZES)) for name in names} if number else {}
         conditions = dict.fromkeys(names, ABSENT) if absent else {}
@@ -351,7 +405,8 @@ class Workload:
         with self._guard:
             self.requests += 1
             self.answered += not text
-            self.tally.add(kind, began, self.now(), text)
+            is_excused = began < self._excused_until_s.get(self.place, 0.0)
+            (self.excused if is_excused else self.tally).add(kind, began, self.now(), text)
         if text:
             self._stop.wait(_AFTER_FAILURE_S)
         return error
@@ -362,6 +417,11 @@ class Workload:
             return self._number
 
     # -- what came of it ---------------------------------------------------------------------------
+
+    def served(self) -> Counter[tuple[str, str]]:
+        """Pages that the threads' own clients got so far, by the client's place and the web server's name."""
+        with self._guard:
+            return self._served.copy()
 
     def mark(self) -> Tally:
         """The tally since the last mark; from now on there is a new one."""

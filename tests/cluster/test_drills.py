@@ -58,13 +58,13 @@ def skip_unless_possible(flags: str) -> None:
     fault = FAULTS[flags.partition(" ")[0]]
     if (fault.balancers_least > 1 or "--balancers" in flags) and not shutil.which("etcd"):
         pytest.skip("there is no etcd (Debian: etcd-server)")
-    if fault.cluster in (HostsCluster, LineCluster) and os.geteuid() != 0:
+    if issubclass(fault.cluster, HostsCluster | LineCluster) and os.geteuid() != 0:
         pytest.skip("hosts of their own take root")
 
 
 def test_every_fault_has_its_drill() -> None:
     drilled = [flags.split()[0] for group in GROUPS.values() for flags in group]
-    assert sorted({*drilled, "busy", "line"}) == sorted(FAULTS)
+    assert sorted({*drilled, "busy", "line", "region"}) == sorted(FAULTS)
 
 
 @pytest.mark.slow
@@ -94,6 +94,18 @@ def test_pages_pass_ordinary_lines(seed: int) -> None:
     skip_unless_possible("line")
     [report] = drills(f"line --line 300KB,300ms --line 4MB,30ms --slower 5 --seed {seed}")
     assert [len(each["transfers"]) for each in report["rounds"]] == [6, 7]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_region_is_lost_and_comes_back(seed: int) -> None:
+    """`region --rounds 8` by hand: each region in each way, with the leader and without."""
+    skip_unless_possible("region")
+    if not os.access("/dev/net/tun", os.W_OK):
+        pytest.skip("a distance between hosts takes /dev/net/tun")
+    [report] = drills(f"region --rounds 2 --pages 80 --large 2MiB --threads 2 --set dead_s=5 --seed {seed}")
+    assert report["operations"] > 0 and report["read_back"]["pages"] > 80
+    assert [each["near_reads"] > each["far_reads"] for each in report["rounds"]] == [True, True]
 
 
 @pytest.mark.slow

@@ -2,7 +2,9 @@
 
 import os
 import socket
+import time
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -63,3 +65,29 @@ def test_the_thread_is_where_it_was_after_the_end() -> None:
     made.close()
     made.close()
     assert own_network() == before
+
+
+def test_another_site_is_far_and_can_be_cut_off() -> None:
+    try:
+        lan = Lan({1: "north"}, 0.04)
+    except NotPossible as error:
+        pytest.skip(str(error))
+    with closing(lan):
+        lan.plug_in(1)
+        with lan.on(1):
+            listener = socket.create_server((address(1), 0))
+        with listener, socket.create_connection(listener.getsockname(), timeout=30) as visitor:
+            serving, _ = listener.accept()
+            with serving:
+                began = time.monotonic()
+                serving.sendall(b"1")
+                assert visitor.recv(1) == b"1"
+                assert time.monotonic() - began >= 0.02
+                lan.cut_off("north")
+                serving.sendall(b"2")
+                visitor.settimeout(0.15)
+                with pytest.raises(TimeoutError):
+                    visitor.recv(1)
+                lan.reconnect("north")
+                visitor.settimeout(30)
+                assert visitor.recv(1) == b"2"
