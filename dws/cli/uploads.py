@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, mirror, output, times
+from dws.cli import exits, mirror, output, site_checks, times
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError
 from dws.messages import ABSENT
@@ -100,6 +100,8 @@ def put(
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version is for one page, and these are {len(plan):,}")
+    for finding in site_checks.check_files(plan, session.settings.get("sites")):
+        output.warn(site_checks.as_line(finding))
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if dry_run:
         if change is None:
@@ -173,6 +175,10 @@ def _put_stdin(
     if dry_run:
         return output.data(f"- → {name}")
     _report(session, _put_one(session, name, sys.stdin.buffer, condition, options))
+    if site_checks.holds_rules(name):  # a stream is read once, so it is the page that is checked
+        with session.client() as client:
+            for finding in site_checks.check_pages(client, [name], session.settings.get("sites")):
+                output.warn(site_checks.as_line(finding))
 
 
 def _told(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, Any]:

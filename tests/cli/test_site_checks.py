@@ -1,0 +1,83 @@
+"""Whoever deploys a site hears what is wrong with its `_headers` and `_redirects`."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from dws import errors
+from dws.cli import site_checks
+from dws.http.rules import FILE_MAX_BYTES
+from tests.cli.fake_client import FakeClient, Run
+
+PASSWORD = "/*\r\n  basic-auth: ann:secret\r\n"
+
+
+@pytest.mark.parametrize("flags", [(), ("--dry-run",), ("--to", "/", "--delete", "--yes")])
+def test_put_tells_file_and_line_and_goes_on(run: Run, flags: tuple[str, ...]) -> None:
+    Path("site").mkdir()
+    Path("site/_redirects").write_text("/a /b\n\n/c\n")
+    Path("site/_headers").write_text("/*\n  ETag: 1\n")
+    result = run("put", "site", "--json", *flags)
+    assert result.exit_code == 0
+    assert json.loads(result.stdout)
+    assert result.stderr.splitlines() == [
+        "dws: warning: site/_headers: line 2: the server itself answers for etag",
+        "dws: warning: site/_redirects: line 3: there is no target: a path begins with /, a URL with https://",
+    ]
+
+
+def test_standard_input_is_checked_too(run: Run) -> None:
+    assert "/_redirects: line 1: " in run("put", "-", "--to", "/_redirects", stdin=b"/c").stderr
+
+
+def test_put_knows_the_sites_of_its_settings(run: Run) -> None:
+    Path("_headers").write_text(PASSWORD)
+    assert "closes no page" in run("put", "_headers", "--to", "/www").stderr
+    Path("dws.toml").write_text('[sites]\n"www.example.org" = "/www/"\n')
+    assert run("put", "_headers", "--to", "/www").stderr == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "codes"),
+    [
+        ("/_headers", PASSWORD.encode(), []),
+        ("/www/_headers", PASSWORD.encode(), []),
+        ("/my_headers", b"?", []),
+        ("/www/a/_headers", PASSWORD.encode(), ["password-misplaced"]),
+        ("/_Headers.txt", PASSWORD.encode("utf-16"), ["password-misplaced"]),
+        ("/a/_headers", b"# Basic-Auth: ann:secret", ["rules-misplaced"]),
+        ("/a/_redirects", b"/c", ["rules-misplaced", "rules-unusable"]),
+        pytest.param("/_redirects", b"#" * (FILE_MAX_BYTES + 1), ["rules-unusable"], id="large"),
+    ],
+)
+def test_stored_pages(client: FakeClient, name: str, data: bytes, codes: list[str]) -> None:
+    client.add(name, data)
+    found = site_checks.check_cluster(client, {"www.example.org": "/www"})
+    assert [(each.where, each.code) for each in found] == [(name, code) for code in codes]
+    assert "secret" not in repr(found)
+
+
+@pytest.mark.parametrize(("bound", "most"), [("NAMES_MAX", 1), ("FILES_MAX", 2)])
+def test_known_roots_go_first(
+    client: FakeClient, monkeypatch: pytest.MonkeyPatch, bound: str, most: int
+) -> None:
+    monkeypatch.setattr(site_checks, bound, most)
+    for root in "abz":
+        client.add(f"/{root}/_redirects")
+    found = site_checks.check_cluster(client, {"z.example.org": "/z"})
+    assert {each.where for each in found} == {"/a/_redirects", "/z/_redirects"}
+
+
+def test_it_ends_at_a_page_that_cannot_be_read(client: FakeClient) -> None:
+    client.add("/_headers")
+    client.add("/_redirects")
+    client.raises = errors.Unavailable("no live server holds it")
+    assert [each.code for each in site_checks.check_cluster(client, {})] == ["rules-unread"]
+
+
+def test_it_needs_no_http_library() -> None:
+    code = "import sys; sys.modules.update(granian=None, werkzeug=None); import dws.cli.site_checks"
+    assert subprocess.run([sys.executable, "-c", code], timeout=120, check=False).returncode == 0
