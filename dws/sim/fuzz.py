@@ -152,6 +152,8 @@ def unrest(world: World) -> str:
         known = balancer.members.by_id.get(server.disk.identity.server)
         if known is None or not known.live:
             return f"{server.name} is not live"
+        if not known.counts:
+            return f"the copies on {server.name} do not count: {known.ailing or 'it is drained'}"
         picture = balancer.catalog.pictures[known.number]
         if picture.sums != server.disk.summary()[1]:
             return f"the balancer's picture of {server.name} is not what its disk has"
