@@ -13,6 +13,7 @@ served in the time that it takes: what is kept of a server is when its work ends
 
 from math import inf
 
+from dws.balancer.congestion import Congestion
 from dws.config import Config
 from dws.messages import Beat
 
@@ -34,16 +35,21 @@ _RTT_NEAR_S = 10e-3
 
 
 class ServerLoad:
-    __slots__ = ("beat", "measured", "per_page_s", "reserved_before", "reserved_bytes", "rtt_s", "waiting")
+    __slots__ = (
+        "beat", "beat_at", "least_rtt_s", "measured", "per_page_s", "reserved_before", "reserved_bytes",
+        "rtt_s", "waiting",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.rtt_s = _RTT_S
         self.measured = False  # whether a probe was answered since the server could last not be chosen
+        self.least_rtt_s = inf  # since then: its distance, without any queue
         self.per_page_s = _SERVICE_S
         self.waiting = 0
         self.reserved_bytes = 0  # placed here since the last beat
         self.reserved_before = 0  # placed here before it, and not in its bytes_stored
         self.beat: Beat | None = None
+        self.beat_at = 0.0
 
 
 class Loads:
@@ -64,6 +70,7 @@ class Loads:
         self.servers: dict[int, ServerLoad] = {}
         self._service_s: dict[int, float] = {}
         self._service_sum_s = 0.0
+        self._congestion = Congestion()
 
     def add(self, number: int) -> None:
         if number in self.servers:
@@ -121,8 +128,12 @@ class Loads:
         load.reserved_before = min(load.reserved_bytes, max(0, placed - grown))
         load.reserved_bytes = 0
         load.waiting = beat.waiting
-        load.beat = beat
-        load.per_page_s = self._service(number, (beat.service_s or _SERVICE_S) / beat.workers)
+        if load.beat:
+            queue_s = self.far_s[number] - load.least_rtt_s
+            self._congestion.heard(number, beat.served - load.beat.served, now - load.beat_at, queue_s, now)
+        load.beat, load.beat_at = beat, now
+        service_s = self._service(number, (beat.service_s or _SERVICE_S) / beat.workers)
+        load.per_page_s = max(service_s, self._congestion.per_page_s(now))
         self.per_page_s[number] = load.per_page_s
         ends = self.download[number]
         if ends != inf:
@@ -151,6 +162,7 @@ class Loads:
         its last probes told before it went would keep readers away from it for a dozen more."""
         load = self.servers[number]
         self._near(load, number, _RTT_NEW if load.measured else 1.0, rtt_s)
+        load.least_rtt_s = min(load.least_rtt_s, rtt_s) if load.measured else rtt_s
         load.measured = True
 
     def not_answered(self, number: int, waited_s: float) -> None:

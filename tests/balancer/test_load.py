@@ -372,3 +372,27 @@ def test_impossible_figures_leave_loads_that_can_be_compared() -> None:
         uploads = made.upload([1, 2, 3])
         assert all(isfinite(load) for load in uploads.values())
         assert sorted(choose_targets(uploads, 3, Random(0))) == [1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("first_s", "then_s", "served", "per_page_s"),
+    [
+        pytest.param(MS, (0.3, 0.3, MS), 25, 10 * MS, id="two full lines"),
+        pytest.param(MS, (0.3, MS, MS), 25, MS, id="one late server"),
+        pytest.param(0.3, (0.3, 0.3, 0.3), 25, MS, id="far away"),
+        pytest.param(MS, (0.3, 0.3, 0.3), 1, MS, id="late with little to do"),
+    ],
+)
+def test_full_lines_set_one_pace_for_all_and_for_a_while(
+    first_s: float, then_s: tuple[float, ...], served: int, per_page_s: float
+) -> None:
+    made = loads(1, 2, 3)
+    for number, rtt_s in enumerate(then_s, 1):
+        made.probed(number, first_s)
+        made.probed(number, rtt_s)
+    for count in (1, 2):
+        for number in (1, 2, 3):
+            made.beat(number, beat(served=count * served), count * 0.25)
+    assert made.per_page_s[1:] == pytest.approx([per_page_s] * 3)
+    made.beat(1, beat(served=2 * served), 11.0)
+    assert made.per_page_s[1] == pytest.approx(MS)
