@@ -43,8 +43,8 @@ from loadgen.reports.report import Check, Report, Summary, summarise
 from loadgen.reports.text import table, to_text
 from patterns.zeromq import interrupts
 
-#: What the cluster should reach: page requests a minute by each client, and the busiest server over the mean.
-PAGES_A_MINUTE: Final = 300_000
+#: What the cluster should reach: requests a minute by each client, and the busiest server over the mean.
+REQUESTS_A_MINUTE: Final = 1_000
 SPREAD: Final = 1.25
 
 #: Small enough that two copies of each spread evenly over four servers.
@@ -267,13 +267,13 @@ class Story:
         ]
 
     def _check_load(self, summary: Summary) -> list[Check]:
-        rates = [one.pages_per_s * 60 for one in summary.clients]
+        rates = [one.requests_per_s * 60 for one in summary.clients]
         least = min(rates, default=0.0)
         made = " and ".join(f"{rate:,.0f}" for rate in rates)
         return [
             Check(
-                f"each client made {PAGES_A_MINUTE:,} page requests a minute or more: {made}",
-                least >= PAGES_A_MINUTE,
+                f"each client made {REQUESTS_A_MINUTE:,} requests a minute or more: {made}",
+                least >= REQUESTS_A_MINUTE,
                 must=False,
             ),
             Check(

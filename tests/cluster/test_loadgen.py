@@ -319,6 +319,7 @@ def test_the_demo_in_small(capfd: pytest.CaptureFixture[str], monkeypatch: Any, 
     said = capfd.readouterr().out
     assert code == 0, said
     assert "0 of " in said
+    assert "each client made 1,000 requests a minute or more: " in said
     assert "two copies or more on live servers" in said
     assert said.rstrip().endswith(f"for a browser: {tmp_path / 'r.html'}")
     assert "two copies or more on live servers" in (tmp_path / "r.html").read_text("utf-8")
