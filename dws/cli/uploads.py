@@ -1,8 +1,8 @@
 """put: files and directories become pages.
 
 What lives here: flags, conditions, and the report. What must not: which page each
-file becomes (dws/nodes/trees.py), what --delete removes (mirror.py), and batches,
-which are the client's.
+file becomes (dws/nodes/trees.py), what --delete removes (mirror.py), what is warned of
+(exposure.py, site_checks.py), and batches, which are the client's.
 """
 
 import sys
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, mirror, output, site_checks, times
+from dws.cli import exits, exposure, mirror, output, site_checks, times
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError
 from dws.messages import ABSENT
@@ -30,6 +30,7 @@ Examples:
   dws put a.css img --to /static         /static/a.css, and img's files below /static
   dws put site --to /docs --dry-run      show which page each file would be
   dws put site --to /docs --delete       … and remove pages below /docs/ whose file is gone
+  dws put site --no-hidden               without .git, .env and the like
   dws put site --exclude '*.psd' --exclude /drafts
   dws put site --to /preview --keep 30d  gone in 30 days, unless it is put again
   date | dws put - --to /now.txt         store standard input
@@ -45,6 +46,7 @@ Examples:
     multiple=True,
     help="Leave this out, as a line of a .gitignore would; repeatable.",
 )
+@click.option("--no-hidden", is_flag=True, help="Leave out what begins with a dot, but for .well-known.")
 @click.option(
     "--delete", is_flag=True, help="Remove pages below PREFIX that the directory has no file for; asks first."
 )
@@ -66,7 +68,7 @@ Examples:
 def put(
     session: Session, /, paths: tuple[str, ...], to: str | None, follow_links: bool, exclude: tuple[str, ...],
     delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
-    keep_s: float | None,
+    keep_s: float | None, no_hidden: bool,
 ) -> int:  # fmt: skip
     """Store files and directories as pages.
 
@@ -79,11 +81,14 @@ def put(
     --exclude '*.bak' leaves out files and directories of such names at any depth, /drafts that of the
     directory itself alone, build/ only directories; '!keep.bak' takes back what was excluded before it.
 
+    Hidden files are stored, and named in a warning; so are lines of _headers and _redirects that cannot be
+    used. At a terminal it asks before it stores a .env or a private key.
+
     Each put sets the end of its pages anew, of unchanged ones too: without --keep they stay for good.
 
-    --delete removes pages once all files are stored, up to 1,000 in one decision. Pages that --exclude
-    matches stay, and so does the page PREFIX itself. With --dry-run it lists what would be stored, left and
-    removed.
+    --delete removes pages once all files are stored, up to 1,000 in one decision. Pages that --exclude or
+    --no-hidden matches stay, and so does the page PREFIX itself. With --dry-run it lists what would be
+    stored, left and removed.
     """
     condition = _condition(if_absent, if_version)
     if delete:
@@ -97,12 +102,18 @@ def put(
             raise click.UsageError("- (standard input) goes alone, with its name in --to")
         _put_stdin(session, to, condition, options, dry_run)
         return exits.OK
+    if no_hidden:
+        exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version is for one page, and these are {len(plan):,}")
     for finding in site_checks.check_files(plan, session.settings.get("sites")):
         output.warn(site_checks.as_line(finding))
+    if not exposure.review(plan, to, may_ask=not (yes or dry_run or session.json)):
+        return exits.FAILED
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
+    if change is not None and no_hidden:
+        exposure.warn_of_kept(change.there.keys() - {page.name for page in plan}, to)
     if dry_run:
         if change is None:
             _show_plan(session, plan)
