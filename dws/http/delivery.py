@@ -14,14 +14,16 @@ from msgspec import Struct
 
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
+from dws.http.access import is_private
 from dws.http.calls import LoopCalls
-from dws.http.encodings import compress
+from dws.http.encodings import compress, is_compressible, wanted
 from dws.http.fetching import Fetching
 from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
 from dws.http.memory import PAGE_MAX, HeldPage, Memory, is_small
 from dws.http.outlet import SHORT_BYTES, send_long
 from dws.http.pages import Headers
+from dws.http.passwords import Guard, lock_of
 from dws.http.rules import Rules
 from dws.http.serving import (
     CONDITIONS,
@@ -35,10 +37,12 @@ from dws.http.serving import (
     private_headers,
     shown_of,
     shown_type,
+    stand_in_headers,
 )
-from dws.http.urls import INDEX
+from dws.http.urls import SUFFIXES, candidates, fault_of, uncompressed
 from dws.limits import CHUNK_BYTES
 from dws.messages import Record, Stat, Stated
+from dws.nodes.content_types import bare_type, content_type
 
 _log = logging.getLogger(__name__)
 
@@ -56,13 +60,14 @@ _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
 class Request(Struct, frozen=True):
     """A GET or HEAD. path: without dot segments. root: the prefix of the site that it is for. rules: that
     site's own. status: of the answer where all is well. is_exact: the URL names this very version.
-    is_private: the answer is for nobody else."""
+    is_private: the answer is for nobody else. guard: the passwords above its page."""
 
     scope: Any
     proto: Any
     path: str
     root: str
     rules: Rules
+    guard: Guard
     began: float
     status: int = 200
     is_exact: bool = False
@@ -138,23 +143,44 @@ class Delivery:
             raise Unavailable(f"{name} was replaced while it was read")
         return stat.record
 
+    async def _siblings(self, request: Request, record: Record) -> dict[str, tuple[Page, Record]]:
+        """`app.js.br` and its like, by encoding. Not those that are left from an earlier `app.js`, nor those
+        that are for fewer readers."""
+        names = {each: record.name + end for each, end in SUFFIXES.items() if not fault_of(record.name + end)}
+        located = await self._lookups.locate_together(list(names.values()))
+        private = self._lookups.private or ()
+        siblings = {}
+        for (encoding, name), found in zip(names.items(), located.pages, strict=True):
+            if found is None or not found[4]:
+                continue
+            readers = {(is_private(it, private), lock_of(it, request.guard)) for it in (name, record.name)}
+            page = Page(name, *found)
+            its = await self._record(page)
+            if len(readers) == 1 and (its.version >= record.version or its.modified >= record.modified):
+                siblings[encoding] = page, its
+        return siblings
+
     # -- small pages, from memory ------------------------------------------------------------------
 
     async def _send_small(self, request: Request, page: Page, record: Record) -> Sent:
         held, is_fetched = await self._held(page, record)
-        answer = _Answer(request)
+        answer = _Answer(request, record, held.is_utf8)
         accept = request.scope.headers.get("accept-encoding")
-        encoding = ""
-        if answer.asked.range is None and (encodings := held.encodings(accept)):
-            encoding = await self._encoded(held, encodings[0])
-        body = held.bodies[encoding]
-        verdict, headers = answer.head(held.shown(encoding))
+        encoding, body = "", held.bodies[""]
+        if answer.encodings:
+            siblings = {} if request.is_exact else await self._held_siblings(request, held)
+            if encoding := next((each for each in answer.encodings if each in siblings), ""):
+                body = siblings[encoding]
+            elif encodings := held.encodings(accept):
+                encoding = await self._encoded(held, encodings[0])
+                body = held.bodies[encoding]
+        verdict, headers = answer.head(shown_of(record, held.is_utf8, encoding, len(body)))
         if not answer.has_body(verdict):
             answer.send_empty(verdict, headers)
             return Sent(0, is_fetched)
         part = body if verdict.end - verdict.start == len(body) else body[verdict.start : verdict.end]
         request.proto.response_bytes(answer.status_of(verdict), headers, part)
-        if answer.is_plain and answer.names(record):
+        if answer.is_plain:
             held.keep_answer(request.scope.path, accept, headers, body)
         return Sent(len(part), is_fetched, is_first=not verdict.start)
 
@@ -187,6 +213,20 @@ class Delivery:
         self.memory.keep(held)
         return held, is_fetched
 
+    async def _held_siblings(self, request: Request, held: HeldPage) -> dict[str, bytes]:
+        """Looked for once, so that a page without any costs no further lookup."""
+        if held.siblings is not None:
+            return held.siblings
+        async with held.encoding:
+            if held.siblings is None:
+                held.siblings = {
+                    encoding: (await self._held(page, record))[0].bodies[""]
+                    for encoding, (page, record) in (await self._siblings(request, held.record)).items()
+                    if record.size <= max(held.record.size, PAGE_MAX)
+                }
+                self.memory.keep(held)
+            return held.siblings
+
     async def _encoded(self, held: HeldPage, encoding: str) -> str:
         """This encoding, once the page is held in it; none if that is no shorter."""
         if encoding not in held.bodies:
@@ -201,13 +241,20 @@ class Delivery:
     # -- large ones, in constant memory ----------------------------------------------------------------
 
     async def _send_large(self, request: Request, page: Page, record: Record) -> Sent:
-        answer = _Answer(request)
-        verdict, headers = answer.head(shown_of(record, await self._is_utf8(page, record)))
+        is_text = await self._is_utf8(page, record)
+        answer, shown = _Answer(request, record, is_text), shown_of(record, is_text)
+        if answer.encodings and not request.is_exact:
+            siblings = await self._siblings(request, record)
+            if encoding := next((each for each in answer.encodings if each in siblings), ""):
+                page, sibling = siblings[encoding]
+                shown, record = shown_of(record, is_text, encoding, sibling.size), sibling
+        verdict, headers = answer.head(shown)
         if not answer.has_body(verdict):
             answer.send_empty(verdict, headers)
             return Sent(0)
         status, (_, start, end) = answer.status_of(verdict), verdict
-        if self._local is not None and (file := await self._local.file(record, start, end)):
+        has_file = record.size > PAGE_MAX  # a sibling may be small
+        if has_file and self._local is not None and (file := await self._local.file(record, start, end)):
             # Granian opens the file, and reads on as fast as the client takes it.
             request.proto.response_file_range(status, headers, str(file), start, end)
             return Sent(end - start, is_first=not start)
@@ -259,9 +306,9 @@ class Delivery:
 
 
 class _Answer:
-    """What a request makes of any page."""
+    """What a request makes of a page. is_text: its bytes are UTF-8."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: Request, record: Record, is_text: bool) -> None:
         get = request.scope.headers.get
         # Conditions are about the page that was asked for, not about one that tells that it is missing.
         self.asked = Asked() if request.status != 200 else Asked(
@@ -270,16 +317,26 @@ class _Answer:
         )  # fmt: skip
         self._request = request
         self._method = request.scope.method
-
-    @property
-    def is_plain(self) -> bool:
+        # One that is served in place of others has no end of paths.
+        is_named = request.status == 200 and record.name in candidates(request.root + request.path)
+        self.is_plain = is_named and not request.is_private and self.asked == Asked()
         """Whether all who ask for this path get the same."""
-        return self._request.status == 200 and self.asked == Asked()
-
-    def names(self, record: Record) -> bool:
-        """Whether the path is this page's own: one served in place of others has no end of paths."""
-        name = self._request.root + self._request.path
-        return record.name in (name, name + INDEX)
+        kind, own = page_type(record), request.rules.headers(request.path)
+        self._removed = request.rules.removed(request.path)
+        if not is_named:
+            of_page = request.rules.headers(record.name.removeprefix(request.root))
+            own = stand_in_headers(own, of_page, bare_type(kind) == "text/html")
+            self._removed -= {"cache-control"}
+        self._own = dict(own)
+        if is_text:
+            # It is not compressed, whatever a rule for its whole folder says.
+            self._own.pop("content-encoding", None)
+        is_encoded = "content-encoding" in self._own
+        if is_encoded and kind == content_type(record.name):
+            self._own.setdefault("content-type", content_type(uncompressed(record.name)))
+        may_encode = not is_encoded and self.asked.range is None and is_compressible(kind)
+        self.encodings = wanted(get("accept-encoding")) if may_encode else ()
+        """Those that the page may be sent in, the best first."""
 
     def head(self, shown: Shown) -> tuple[Verdict, Headers]:
         request = self._request
@@ -287,8 +344,7 @@ class _Answer:
         if request.is_exact:
             headers = answer_headers(shown, verdict, immutable=True)
         else:
-            own, removed = request.rules.headers(request.path), request.rules.removed(request.path)
-            headers = answer_headers(shown, verdict, own, removed)
+            headers = answer_headers(shown, verdict, list(self._own.items()), self._removed)
         if request.is_private:
             headers = private_headers(headers)
         if request.status != 200:

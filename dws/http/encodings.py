@@ -64,7 +64,7 @@ def _wanted(field: str) -> tuple[str, ...]:
     return tuple(sorted(acceptable, key=taken.__getitem__, reverse=True))
 
 
-def is_compressible(content_type: str, size: int) -> bool:
+def is_compressible(content_type: str, size: int = _SIZE_MIN) -> bool:
     """Whether a page of this type and size is worth compressing."""
     return size >= _SIZE_MIN and (is_text(content_type) or bare_type(content_type) in _COMPRESSIBLE)
 

@@ -15,27 +15,32 @@ from typing import Any, Final
 from dws.client.locations import Asked, Found
 from dws.errors import DwsError, Unreachable
 from dws.http.leading import LeaderCalls
+from dws.http.passwords import DEPTH_MAX
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import ClusterStatus, Locate, Located, Status
 
 #: Locates on the way at once. What comes meanwhile waits and goes together: the busier, the larger.
 _ON_THE_WAY: Final = 2
+#: Leaves room for all that one more asker brings.
+_FULL_NAMES: Final = LOCATE_MAX_NAMES - DEPTH_MAX - 1
 _STATUS_AGE_S: Final = 1.0
 _PRIVATE_AGE_S: Final = 2.0
 
 
-#: Called with those who asked, in order, and the answer of their Locate, or the error instead.
-Answered = Callable[[list[Any], "Located | DwsError"], None]
+#: Called with those who asked, in order; the names that were looked up behind theirs; and the answer of
+#: their Locate, or the error instead.
+Answered = Callable[[list[Any], list[str], "Located | DwsError"], None]
 
 
 class _Batch:
     """Names of one Locate, and who waits for each."""
 
-    __slots__ = ("askers", "names")
+    __slots__ = ("askers", "beside", "names")
 
     def __init__(self) -> None:
         self.names: list[str] = []
         self.askers: list[Any] = []
+        self.beside: set[str] = set()
 
 
 class Lookups:
@@ -62,8 +67,9 @@ class Lookups:
         self._status_at = -_STATUS_AGE_S
         self._asked_status: asyncio.Future[Any] | None = None
 
-    def locate(self, name: str, asker: Any) -> None:
-        """Look the name up together with all others that wait; `answered` is told the asker, later."""
+    def locate(self, name: str, asker: Any, beside: tuple[str, ...] = ()) -> None:
+        """Look the name up together with all others that wait; `answered` is told the asker, later.
+        beside: a few names to be looked up in the same moment, once for all who want them."""
         batch = self._batch
         if batch is None:
             batch = self._batch = _Batch()
@@ -72,7 +78,8 @@ class Lookups:
                 self._loop.call_soon(self._flush)
         batch.names.append(name)
         batch.askers.append(asker)
-        if len(batch.names) == LOCATE_MAX_NAMES:
+        batch.beside.update(beside)
+        if len(batch.names) + len(batch.beside) >= _FULL_NAMES:
             self._full.append(batch)
             self._batch = None
 
@@ -146,7 +153,8 @@ class Lookups:
 
     def _send(self, batch: _Batch) -> None:
         self._on_the_way += 1
-        asked = self._begin()
+        asked, beside = self._begin(), list(batch.beside)
+        names = batch.names + beside
 
         def answered(answer: Any) -> None:
             self._on_the_way -= 1
@@ -156,14 +164,14 @@ class Lookups:
             try:
                 if isinstance(answer, DwsError):
                     raise answer
-                self._check(answer, batch.names, asked)
+                self._check(answer, names, asked)
             except DwsError as error:
-                self._answered(batch.askers, error)
+                self._answered(batch.askers, beside, error)
             else:
-                self._answered(batch.askers, answer)
+                self._answered(batch.askers, beside, answer)
 
         try:
-            request = self._request(batch.names)
+            request = self._request(names)
             self._calls.call(self._balancer, request, self._calls.patience_s, answered)
         except DwsError as error:
             # Told later, as any answer is: who looks up has not begun to wait yet.

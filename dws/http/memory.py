@@ -11,7 +11,7 @@ from typing import Final
 
 from dws.http.encodings import is_compressible, wanted
 from dws.http.pages import Headers
-from dws.http.serving import Shown, is_utf8, page_type, shown_of
+from dws.http.serving import is_utf8, page_type
 from dws.limits import CHUNK_BYTES, KIB, MIB
 from dws.messages import Record
 
@@ -37,13 +37,15 @@ class HeldPage:
 
     answers: (path, Accept-Encoding) → headers and body of a plain 200, for those who ask so again.
     bodies: by encoding, "" for none; empty where it was no shorter.
+    siblings: by encoding, as the site has compressed it; None: they were not looked for yet.
     """
 
-    __slots__ = ("answers", "bodies", "encoding", "is_utf8", "record", "size_bytes")
+    __slots__ = ("answers", "bodies", "encoding", "is_utf8", "record", "siblings", "size_bytes")
 
     def __init__(self, record: Record, body: bytes) -> None:
         self.record = record
         self.bodies = {"": body}
+        self.siblings: dict[str, bytes] | None = None
         self.is_utf8 = is_utf8(body[:CHUNK_BYTES], len(body) <= CHUNK_BYTES, page_type(record))
         self.answers: dict[tuple[str, str | None], tuple[Headers, bytes]] = {}
         self.encoding = asyncio.Lock()
@@ -54,9 +56,6 @@ class HeldPage:
         """Those that it may be sent in, the best first."""
         record = self.record
         return wanted(accept) if is_compressible(page_type(record), record.size) else ()
-
-    def shown(self, encoding: str) -> Shown:
-        return shown_of(self.record, self.is_utf8, encoding, len(self.bodies[encoding]))
 
     def keep_answer(self, path: str, accept: str | None, headers: Headers, body: bytes) -> None:
         if len(self.answers) >= _ANSWERS_MAX:
@@ -83,7 +82,8 @@ class Memory:
         """Also one that has become larger, by an encoding."""
         self._drop(page.record.name)
         self._pages[page.record.name] = page
-        page.size_bytes = _OVERHEAD_BYTES + sum(map(len, page.bodies.values()))
+        bodies = [*page.bodies.values(), *(page.siblings or {}).values()]
+        page.size_bytes = _OVERHEAD_BYTES + sum(map(len, bodies))
         self._bytes += page.size_bytes
         while self._bytes > self._most_bytes and len(self._pages) > 1:
             self._drop(next(iter(self._pages)))
@@ -92,6 +92,7 @@ class Memory:
         """What the site says of its headers has changed."""
         for page in self._pages.values():
             page.answers.clear()
+            page.siblings = None
 
     def _drop(self, name: str) -> None:
         page = self._pages.pop(name, None)

@@ -71,7 +71,7 @@ def code(text: str) -> str:
 def not_found(name: str, dashboard: str = "/_dws/") -> str:
     body = (
         f"<p>There is no page {code(name)} on this cluster.</p>\n"
-        "<p>Names are exact: case, spaces and the ending count. A directory shows its "
+        "<p>Names are exact: case and spaces count. A directory shows its "
         f"{code('index.html')}, if it has one.</p>"
     )
     return page("Not found", body, _dashboard(dashboard))

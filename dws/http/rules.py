@@ -13,7 +13,8 @@ differ, this holds:
 Guarantees: whoever may upload a page may write these files, so no rule makes a server fetch anything from
 elsewhere, leads to or holds below `/_dws/`, or breaks a header line. A page served in place of another is
 not looked up in the rules again, and a redirect that would lead round in circles by itself does not hold.
-A line that means nothing is passed over, with a fault that says why; the others hold.
+A line that means nothing is passed over, with a fault that says why; the others hold. But a password
+that cannot be used closes its pages, or all if it is unclear which were meant; no fault or header quotes it.
 """
 
 import re
@@ -22,6 +23,7 @@ from itertools import takewhile
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
+from dws.http.passwords import NO_PASSWORDS, Lock, Passwords, digests_of
 from dws.http.path_patterns import PLACEHOLDER, Index, Pattern, matches_chunks
 from dws.limits import KIB, MIB
 from dws.names import RESERVED_PREFIX
@@ -41,7 +43,7 @@ REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 #: These say how an answer travels or what it holds: the server's to know. A cookie would be one for all.
 SERVERS_OWN: Final = frozenset(
     {
-        "accept-ranges", "age", "allow", "alt-svc", "connection", "content-encoding", "content-length",
+        "accept-ranges", "age", "allow", "alt-svc", "connection", "content-length",
         "content-range", "date", "etag", "keep-alive", "last-modified", "location", "proxy-connection",
         "server", "set-cookie", "te", "trailer", "transfer-encoding", "upgrade",
     }
@@ -51,6 +53,16 @@ _TARGET: Final = re.compile("/|https?://", re.IGNORECASE)
 _STATUS: Final = re.compile("([0-9]{3})(!?)")
 _HOST: Final = re.compile(r"([\w.-]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.ASCII | re.IGNORECASE)
 _HEADER_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_CODINGS: Final = ("br", "deflate", "gzip", "zstd")
+#: Also as it is mistyped, or behind a path; but not as part of one: /docs/basic-auth.html.
+_PASSWORD: Final = re.compile(
+    r"""^[\s!"'\ufeff-]*basic[\W_]?auth|(?<![\w/])basic[\W_]?auth\w*\s*:""", re.IGNORECASE
+)
+#: Below `Basic-Auth`, a further user on a line of its own, which would pass for a header.
+_FURTHER_USER: Final = re.compile(r"[^\s:/-]+:\S")
+#: A path with a comment, a second path, a query or quotation marks holds for nothing that was meant.
+_DOUBTFUL_PATH: Final = re.compile(r"""\s[#/]|//|[?"\\\ufeff]|[:,;{']$""")
+_WIDE_TEXT: Final = re.compile(r"\x00.\x00")
 _STRAY_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _SLASHES: Final = re.compile("/{2,}")
 
@@ -150,7 +162,9 @@ class Rules:
         redirects: Sequence[_Redirection] = (),
         headers: Sequence[tuple[Pattern, _Block]] = (),
         faults: Sequence[str] = (),
+        passwords: Passwords = NO_PASSWORDS,
     ) -> None:
+        self.passwords = passwords
         self._redirects = Index((rule.source, rule) for rule in redirects)
         self._headers = Index(headers)
         #: Whether some rule holds although there is a page of that name.
@@ -164,7 +178,9 @@ class Rules:
     def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
         """From the files' bytes; never raises."""
         faults: list[str] = []
-        return cls(_parse_redirects(redirects, faults), _parse_headers(headers, faults), faults)
+        redirections = _parse_redirects(redirects, faults)
+        file = _HeadersFile(headers, faults)
+        return cls(redirections, file.blocks, faults, file.passwords)
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
         """What the first rule that matches says. `query` is as it came, without "?"."""
@@ -210,6 +226,11 @@ class Rules:
 NO_RULES: Final = Rules()
 
 
+def too_large(name: str, size_bytes: int) -> str:
+    """The fault of a file that is not read."""
+    return f"{name}: {size_bytes:,} bytes, over the bound of {FILE_MAX_BYTES:,}: none of it holds"
+
+
 def _parse_redirects(data: bytes, faults: list[str]) -> list[_Redirection]:
     rules: list[_Redirection] = []
     for where, line in _lines("_redirects", data, faults, most=RULES_MAX):
@@ -222,6 +243,8 @@ def _parse_redirects(data: bytes, faults: list[str]) -> list[_Redirection]:
 
 def _redirection(line: str) -> _Redirection:
     """From `source [name=value ...] target [status[!]]`, with a comment after it or not."""
+    if _PASSWORD.search(line.partition(" #")[0]):
+        raise ValueError("Basic-Auth protects nothing here: it belongs into _headers")
     source, *words = takewhile(lambda word: not word.startswith("#"), line.split())
     if source.endswith("*") and words and words[0].startswith("200"):
         words.insert(0, "/" + source.removeprefix("/")[:-1] + ":splat")  # these pages, and no later rule
@@ -267,26 +290,79 @@ def _target(text: str) -> _Target:
     return _Target(origin, path, _encode(url.query), _encode(url.fragment))
 
 
-def _parse_headers(data: bytes, faults: list[str]) -> list[tuple[Pattern, _Block]]:
-    blocks: list[tuple[Pattern, _Block]] = []
-    block: _Block | None = None
-    for where, line in _lines("_headers", data, faults, most=LINES_MAX):
+class _HeadersFile:
+    """`_headers`, read line by line into `blocks` and `passwords`; what is wrong is added to `faults`."""
+
+    def __init__(self, data: bytes, faults: list[str]) -> None:
+        self.blocks: list[tuple[Pattern, _Block]] = []
+        self._faults = faults
+        self._block: _Block | None = None
+        self._locks: dict[Pattern, Lock | None] = {}
+        self._path: Pattern | None = None  # for which a password would hold; None: that is in doubt
+        self._closed = ""  # why all pages are
+        self._is_below_password = False
+        unread: list[str] = []
+        for where, line in _lines("_headers", data, unread, most=LINES_MAX):
+            if len(self.blocks) == RULES_MAX and _is_path(line):
+                unread.insert(0, f"{where}: too many paths; the rest is passed over")
+                break
+            try:
+                self._take(where, line)
+            except ValueError as error:
+                faults.append(f"{where}: {error}")
+        if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, _decode(data).splitlines()))):
+            self._closed = unread[0] = f"{unread[0]}; a password may be lost, so all pages are closed"
+        elif _WIDE_TEXT.search(_decode(data)):
+            # As of a file to which PowerShell has appended UTF-16.
+            self._closed = "_headers: it is not text in one encoding, so all pages are closed"
+            unread.append(self._closed)
+        faults[:0] = unread
+
+    @property
+    def passwords(self) -> Passwords:
+        if self._closed:
+            return Passwords.closed(self._closed)
+        return Passwords(list(self._locks.items())) if self._locks else NO_PASSWORDS
+
+    def _take(self, where: str, line: str) -> None:
         text = line.strip()
-        indented = line[0].isspace()
-        try:
-            if _TARGET.match(text) or not (indented or ":" in text or text.startswith("!")):
-                if len(blocks) == RULES_MAX:
-                    faults.insert(0, f"{where}: too many paths; the rest is passed over")
-                    break
-                block = _Block({}, set())  # first, so that the headers below a path that is none go with it
-                blocks.append((_pattern(text), block))
-            elif block is None:
-                raise ValueError("a header stands below the path for which it holds")
-            else:
-                _add_header(block, text)
-        except ValueError as error:
-            faults.append(f"{where}: {error}")
-    return blocks
+        is_further = self._is_below_password and _FURTHER_USER.match(text) and not _is_path(line)
+        self._is_below_password = bool(is_further or _PASSWORD.search(text))
+        if self._is_below_password:
+            self._take_password(where, text)
+        elif _is_path(line):
+            # First, so that the headers below a path that is none go with it.
+            self._block, self._path = _Block({}, set()), None
+            pattern = _pattern(text)
+            self.blocks.append((pattern, self._block))
+            self._path = None if _DOUBTFUL_PATH.search(text) else pattern
+        elif self._block is None:
+            raise ValueError("a header stands below the path for which it holds")
+        else:
+            if "/" in text.partition(":")[0] or not (":" in text or text.startswith("!")):
+                self._path = None  # it may have been meant as the next one
+            _add_header(self._block, text)
+
+    def _take_password(self, where: str, text: str) -> None:
+        name, _, value = text.partition(":")
+        name = "".join(name.lower().split())
+        if self._path is None or "/" in name:
+            self._closed = f"{where}: Basic-Auth stands below no path that is clear, so all pages are closed"
+            self._faults.append(self._closed)
+        elif name == "!basic-auth" and not value:
+            self._locks.setdefault(self._path, None)
+        else:
+            lock = self._locks.get(self._path) or Lock()
+            try:
+                lock = lock._replace(digests=lock.digests | digests_of(value if name == "basic-auth" else ""))
+            except ValueError as error:
+                lock = Lock(fault=f"{where}: {error}; the pages of this path are closed")
+                self._faults.append(lock.fault)
+            self._locks[self._path] = lock
+
+
+def _is_path(line: str) -> bool:
+    return bool(_TARGET.match(line.strip())) or not (line[0].isspace() or ":" in line or line[0] == "!")
 
 
 def _add_header(block: _Block, text: str) -> None:
@@ -294,13 +370,17 @@ def _add_header(block: _Block, text: str) -> None:
     name, colon, value = text.removeprefix("!").partition(":")
     name, value = name.strip().lower(), value.strip().replace("\t", " ")
     if not _HEADER_NAME.fullmatch(name) or removal == bool(colon):
-        raise ValueError(f"{_shown(text)} is neither 'Name: value' nor '! Name'")
+        raise ValueError("the line is neither 'Name: value' nor '! Name'")  # it may be a password
     if name in SERVERS_OWN or (removal and name == "vary"):  # without it caches mix up encodings
         raise ValueError(f"the server itself answers for {name}")
     if removal:
         block.removed.add(name)
     elif not (value and value.isascii() and value.isprintable()):
-        raise ValueError(f"the value of {name} is {_shown(value)}: it must be of ASCII characters")
+        raise ValueError(f"the value of {name} must be of ASCII characters, and not empty")
+    elif name == "content-encoding":
+        if value.lower() not in _CODINGS:
+            raise ValueError(f"content-encoding is one of {', '.join(_CODINGS)}")
+        block.values[name] = value.lower()
     else:
         whole = f"{block.values[name]}, {value}" if name in block.values else value
         if len(whole) > LINE_MAX:
@@ -320,7 +400,7 @@ def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
 def _lines(name: str, data: bytes, faults: list[str], most: int) -> Iterator[tuple[str, str]]:
     """Each line that says something, after where it stands."""
     if len(data) > FILE_MAX_BYTES:
-        faults.append(f"{name}: {len(data):,} bytes, over the bound of {FILE_MAX_BYTES:,}: none of it holds")
+        faults.append(too_large(name, len(data)))
         return
     text = _decode(data).replace("\r\n", "\n").replace("\r", "\n")
     for number, line in enumerate(text.split("\n"), 1):

@@ -45,8 +45,10 @@ _UTF8_LABELS: Final = (b"utf-8", b"utf8")
 
 #: Ends of header names: also CDN-Cache-Control and its like.
 _ABOUT_CACHES: Final = ("cache-control", "surrogate-control", "expires")
+#: What scripts of other origins need to read a page in parts.
+_EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Length, Content-Range, ETag")
 #: A 304 leaves these out: they are about the bytes, and came with them.
-_NOT_IN_304: Final = frozenset({"content-type", "content-language", "last-modified"})
+_NOT_IN_304: Final = frozenset({"content-type", "content-encoding", "content-language", "last-modified"})
 
 
 # -- representations -------------------------------------------------------------------
@@ -263,13 +265,15 @@ def answer_headers(
     if status == 412:
         return plain_headers(*vary)
     if status == 416:
-        return plain_headers(("content-range", f"bytes */{shown.size}"), ("accept-ranges", "bytes"), *vary)
+        size = ("content-range", f"bytes */{shown.size}")
+        return plain_headers(size, ("accept-ranges", "bytes"), _EXPOSED, *vary)
     headers = [
         ("content-type", shown.content_type),
         ("cache-control", "max-age=31536000, immutable" if immutable else "no-cache"),
         ("etag", f'"{shown.tag}"'),
         ("last-modified", http_date(shown.modified)),
         ("access-control-allow-origin", "*"),
+        _EXPOSED,
         ("x-content-type-options", "nosniff"),
     ]
     if own or removed:
@@ -289,6 +293,20 @@ def answer_headers(
     if end >= 0:
         headers.append(("content-length", str(end - start)))
     return headers
+
+
+def stand_in_headers(of_path: Headers, of_page: Headers, is_html: bool) -> Headers:
+    """What a site says of a page that is sent in place of another: what it says for the path that was asked
+    for, but for leave to keep it, and for what describes bytes that are not there."""
+    of_bytes = ("content-encoding", *(("content-type", "content-disposition") if is_html else ()))
+    said = {name: value for name, value in of_page if name in ("content-encoding", "content-type")}
+    for name, value in of_path:
+        if not name.endswith(_ABOUT_CACHES):
+            if name not in of_bytes:
+                said[name] = value
+        elif "no-store" in value.lower():
+            said[name] = value
+    return list(said.items())
 
 
 def private_headers(headers: Headers) -> Headers:

@@ -5,7 +5,7 @@ which version of the page is visible now, and gets that one or none; unless page
 the request leaves it at that (serving.py::may_be_old).
 
 What lives here: what a path leads to, by the conventions that sites bring along (index.html,
-404.html, _redirects). What must not: where a page's bytes come from and how they are sent
+404.html, _redirects, passwords). What must not: where a page's bytes come from and how they are sent
 (delivery.py), writes (uploads.py), the routes below /_dws/ (application.py).
 """
 
@@ -30,17 +30,22 @@ from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
 from dws.http.outlet import ClientGone
 from dws.http.pages import ANY_ORIGIN, NO_STORE, PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS, Headers
-from dws.http.permission import Permission, Refused, send_refusal
+from dws.http.passwords import Guard, files_above, lock_of
+from dws.http.permission import Permission, Refused, authorization, send_refusal
 from dws.http.rules import NO_RULES, Redirect
-from dws.http.serving import may_be_old
+from dws.http.serving import may_be_old, private_headers
+from dws.http.site_passwords import SitePasswords
 from dws.http.site_rules import SiteRules
 from dws.http.urls import (
     EXACT_MAX_CHARS,
     INDEX,
     VERSIONS,
+    WHY,
     Plain,
+    candidates,
     exact,
     fault_of,
+    is_rules_file,
     plain,
     resolved,
     status_of,
@@ -113,7 +118,8 @@ class Site:
         self._calls = calls
         self._delivery = Delivery(loop, calls, balancer, self.lookups, local, books.failed)
         forget = self._delivery.memory.forget_answers
-        self._rules = SiteRules(self.lookups, self._delivery.fetching, self._begin_task, forget)
+        self._passwords = SitePasswords(self.lookups, self._delivery.fetching)
+        self._rules = SiteRules(self._passwords, self._delivery.fetching, self._begin_task, forget)
         self.rest: Callable[[Any, Any, str], Awaitable[bool]] = _nobody
         """Answers what there is no page for, if it can."""
         self._cluster = ""
@@ -133,11 +139,12 @@ class Site:
         ):
             root = self.root_of(scope) if self._sites else ""
             name = root + asked.name
-            asker = (root, name, asked, scope, proto, monotonic())
+            files = files_above(name)
+            asker = (root, name, asked, scope, proto, monotonic(), files)
             found = self.lookups.remembered(name)
             will_do = found is not None and may_be_old(scope.headers, found[2])
             if not will_do or not self._simply_there(found, *asker):
-                self.lookups.locate(name, asker)
+                self.lookups.locate(name, asker, files)
             return True
         # With keys it may have become private, and here the balancer is not asked.
         can_be_private = self._permission.has_keys
@@ -149,30 +156,34 @@ class Site:
         asked = exact(path) if len(path) <= EXACT_MAX_CHARS else None
         if asked is None or asked.cluster != self._cluster:
             return False
+        if not self._passwords.is_recently_open(asked.name):
+            return False
         size_bytes = self._delivery.at_once(scope, proto, asked.name, asked.version)
         if size_bytes < 0:
             return False
         self._books.served(0, asked.name, size_bytes, monotonic() - began)
         return True
 
-    def _located(self, askers: list[Any], answer: Located | DwsError) -> None:
+    def _located(self, askers: list[Any], files: list[str], answer: Located | DwsError) -> None:
         """What `begin` has begun is told here."""
         if isinstance(answer, DwsError):
             for asker in askers:
                 self.not_now(asker[4], answer)
             return
-        for asker, found in zip(askers, answer.pages, strict=True):
+        self._passwords.learn(files, answer.pages[len(askers) :])
+        for asker, found in zip(askers, answer.pages, strict=False):
             if found is None or not self._simply_there(found, *asker):
                 self._begin_task(self.answer(asker[3], asker[4]))
 
     def _simply_there(
-        self, found: Any, root: str, name: str, asked: Plain, scope: Any, proto: Any, began: float
-    ) -> bool:
+        self, found: Any, root: str, name: str, asked: Plain, scope: Any, proto: Any, began: float,
+        files: tuple[str, ...],
+    ) -> bool:  # fmt: skip
         """Whether the page is there, and no rule has a say; then it is sent, or will be."""
         rules = self._rules.fresh(root)
         if rules is None or rules.has_forced or not found[4]:
             return False
-        if self.lookups.private and self.is_private(name):
+        if (self.lookups.private and self._takes_token(name)) or not self._passwords.is_open(name, files):
             return False
         if self._leads is not None:
             headers = self._leads(asked.quoted, scope.query_string, found[4])
@@ -182,7 +193,7 @@ class Site:
                 return True
         size_bytes = self._delivery.at_once(scope, proto, name, found[0])
         if size_bytes < 0:
-            request = Request(scope, proto, scope.path, root, rules, began)
+            request = Request(scope, proto, scope.path, root, rules, self._passwords.last_guard(name), began)
             self._begin_task(self.answer(scope, proto, (request, Page(name, *found))))
         else:
             self._books.served(found[4][0], name, size_bytes, monotonic() - began)
@@ -238,28 +249,31 @@ class Site:
         if fault := fault_of(name):
             send_page(proto, scope.method, status_of(name), pages.bad_name(fault))
             return
-        # The index of a directory that was asked for without its slash, if there is no such page.
-        index = "" if is_directory or fault_of(f"{name}/{INDEX}") else f"{name}/{INDEX}"
-        located = await self.lookups.locate_together([name, index or name, *self._rules.names(root)])
+        own = candidates(root + path)
+        # Then the index of a directory that was asked for without its slash.
+        names = own if is_directory else own + candidates(f"{name}/")
+        files = self._rules.names(root)
+        located, guard = await self._passwords.locate(names + files)
+        place = next((place for place in range(len(names)) if located.pages[place]), None)
         # Before anything is told of it, if only that there is none.
         self._check(scope, name)
-        found, has_index = located.pages[0], bool(index) and located.pages[1] is not None
-        rules = await self._rules.located(root, located.pages[2:])
-        request = Request(scope, proto, path, root, rules, began)
-        target = rules.target(path, scope.query_string, page_exists=found is not None or has_index)
+        is_closed = self._admit(scope, name if place is None else names[place], guard)
+        rules = await self._rules.located(root, located.pages[len(names) :][: len(files)])
+        request = Request(scope, proto, path, root, rules, guard, began, is_private=is_closed)
+        target = rules.target(path, scope.query_string, page_exists=place is not None)
         if isinstance(target, Redirect):
             headers = [("location", target.location), ANY_ORIGIN, ("cache-control", "no-cache")]
-            proto.response_empty(target.status, headers)
+            proto.response_empty(target.status, private_headers(headers) if is_closed else headers)
         elif target is not None:
             await self._rewritten(request, target.path, target.status)
-        elif found is not None:
-            await self._found(request, name, found, located)
-        elif has_index:
-            self._to_directory(scope, proto, path)
-        else:
+        elif place is None:
             await self._missing(request)
+        elif place < len(own):
+            await self._found(request, names[place], located.pages[place], located, place)
+        else:
+            self._to_directory(scope, proto, path)
 
-    async def _found(self, request: Request, name: str, found: Any, located: Located, index: int = 0) -> None:
+    async def _found(self, request: Request, name: str, found: Any, located: Located, index: int) -> None:
         """A page there is: here, or where the visitor is sent. index: its place in the lookup."""
         if not found[4]:
             later = next((each for each in located.later if each.index == index), None)
@@ -268,8 +282,9 @@ class Site:
             last = (later.last if later is not None else "") or "a server that is gone"
             self._unavailable(request.proto, f"No live server holds this page; it was last on {last}.")
             return
-        # A token is for where it was sent to: no client brings it along to another server.
-        if self._leads is not None and request.status == 200 and not self.is_private(name):
+        is_closed = self._admit(request.scope, name, request.guard) or request.is_private
+        # A token or password is for where it was sent to: no client brings it along to another server.
+        if self._leads is not None and request.status == 200 and not is_closed:
             headers = self._leads(url_path(request.path), request.scope.query_string, found[4])
             if headers:
                 request.proto.response_empty(302, headers)
@@ -279,14 +294,11 @@ class Site:
 
     async def _rewritten(self, request: Request, path: str, status: int) -> None:
         """Another page in its place. No rule is looked for again, so there is no loop."""
-        path = resolved(path)
-        # Rules may leave the ending away: `/404` is /404.html.
-        names = [path + INDEX] if path.endswith("/") else [path, f"{path}.html"]
-        names = [request.root + name for name in names if not fault_of(request.root + name)]
-        located = await self.lookups.locate_together(names)
-        for index, (name, found) in enumerate(zip(names, located.pages, strict=True)):
+        names = candidates(request.root + resolved(path))
+        located, guard = await self._passwords.locate(names)
+        for index, (name, found) in enumerate(zip(names, located.pages, strict=False)):
             if found is not None:
-                request = msgspec.structs.replace(request, status=status)
+                request = msgspec.structs.replace(request, status=status, guard=guard)
                 await self._found(request, name, found, located, index)
                 return
         await self._missing(request)
@@ -298,10 +310,11 @@ class Site:
         if self._listings and await self._listed(request):
             return
         names = _not_found_pages(request.root, request.path)
-        located = await self.lookups.locate_together(names)
-        for name, found in zip(names, located.pages, strict=True):
+        located, guard = await self._passwords.locate(names)
+        for name, found in zip(names, located.pages, strict=False):
             if found is not None and found[4]:
-                await self._send(msgspec.structs.replace(request, status=404), Page(name, *found))
+                request = msgspec.structs.replace(request, status=404, guard=guard)
+                await self._send(request, Page(name, *found))
                 return
         proto, method = request.proto, request.scope.method
         if request.path != "/":
@@ -317,6 +330,7 @@ class Site:
         is_directory = path.endswith("/")
         folder = await folder_of(self.lookups.ask, request.root + path + ("" if is_directory else "/"))
         self._leave_out_private(folder, request.root + path)
+        _leave_out_locked(folder, request.root + path, request.guard)
         if not folder.files and not folder.folders:
             return False
         if is_directory:
@@ -327,10 +341,10 @@ class Site:
 
     def _leave_out_private(self, folder: Folder, name: str) -> None:
         """What is private is named below private folders alone."""
-        if self.lookups.private and not self.is_private(name):
-            folder.files = [each for each in folder.files if not self.is_private(each.name)]
+        if self.lookups.private and not self._takes_token(name):
+            folder.files = [each for each in folder.files if not self._takes_token(each.name)]
             above = name.rstrip("/")
-            folder.folders = [each for each in folder.folders if not self.is_private(f"{above}/{each}/")]
+            folder.folders = [each for each in folder.folders if not self._takes_token(f"{above}/{each}/")]
 
     def _to_directory(self, scope: Any, proto: Any, path: str) -> None:
         """Relative links start from the slash."""
@@ -338,9 +352,8 @@ class Site:
         proto.response_empty(302, [("location", f"{url_path(path)}/{query}"), NO_STORE, ANY_ORIGIN])
 
     async def _send(self, request: Request, page: Page) -> None:
-        if self.is_private(page.name):
-            # Also where a rule led to it, from a path that is open.
-            self._check(request.scope, page.name)
+        # Also where a rule led to it, from a path that is open.
+        if self._admit(request.scope, page.name, request.guard):
             request = msgspec.structs.replace(request, is_private=True)
         sent = await self._delivery.send(request, page)
         took_s = monotonic() - request.began
@@ -375,13 +388,31 @@ class Site:
         if self._permission.has_keys:
             await self.lookups.learn_private()
         self._check(scope, *names)
+        if names[0].startswith(WHY):
+            name = names[-1] + (INDEX if names[-1].endswith("/") else "")
+            if not fault_of(name):
+                self._admit(scope, name, await self._passwords.guard(name))
+
+    def _admit(self, scope: Any, name: str, guard: Guard) -> bool:
+        """Whether the page is for some readers only. Raises Refused if this is none of them."""
+        # A request has one Authorization: the operator's token goes before the site's password.
+        if self._takes_token(name):
+            self._check(scope, name)
+            return True
+        lock = lock_of(name, guard)
+        if lock is not None and (refusal := lock.refusal(authorization(scope))):
+            raise Refused(refusal)
+        return lock is not None
 
     def _check(self, scope: Any, *names: str) -> None:
         self._permission.check_read(scope, self.lookups.private or (), *names)
 
-    def is_private(self, *names: str) -> bool:
-        private = self.lookups.private or ()
-        return any(is_private(name, private) for name in names)
+    def is_private(self, name: str) -> bool:
+        """Whether it is known that not everybody may read it."""
+        return self._takes_token(name) or self._passwords.is_locked(name)
+
+    def _takes_token(self, name: str) -> bool:
+        return is_private(name, self.lookups.private or ())
 
     # -- exact versions ------------------------------------------------------------------------------
 
@@ -389,11 +420,16 @@ class Site:
         """Exactly this version of a page, for as long as a server has it."""
         began = monotonic()
         asked = exact(path) if len(path) <= EXACT_MAX_CHARS else None
-        page = await self._exact(*asked) if asked is not None else None
-        if page is None:
-            send_page(proto, scope.method, 404, pages.not_found(path))
-        else:
-            await self._send(Request(scope, proto, page.name, "", NO_RULES, began, is_exact=True), page)
+        if asked is not None and not is_rules_file(asked.name):
+            name = asked.name
+            page = await self._exact(*asked)
+            # After the page was found, so that the passwords are not older than it.
+            guard = await self._passwords.guard(name)
+            self._admit(scope, name, guard)
+            if page is not None:
+                await self._send(Request(scope, proto, name, "", NO_RULES, guard, began, is_exact=True), page)
+                return
+        send_page(proto, scope.method, 404, pages.not_found(path))
 
     async def _exact(self, cluster: str, version: int, name: str) -> Page | None:
         if not self._cluster:
@@ -434,6 +470,16 @@ def send_page(proto: Any, method: str, status: int, text: str) -> None:
         proto.response_empty(status, [*PAGE_HEADERS, length])
     else:
         proto.response_str(status, PAGE_HEADERS, text)
+
+
+def _leave_out_locked(folder: Folder, name: str, guard: Guard) -> None:
+    """A listing names no files of rules, and nothing that takes another password than its index would."""
+    above = name.rstrip("/")
+    opened = (None, lock_of(f"{above}/{INDEX}", guard))
+    folder.files = [
+        each for each in folder.files if not is_rules_file(each.name) and lock_of(each.name, guard) in opened
+    ]
+    folder.folders = [each for each in folder.folders if lock_of(f"{above}/{each}/", guard) in opened]
 
 
 def _not_found_pages(root: str, path: str) -> list[str]:

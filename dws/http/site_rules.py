@@ -5,7 +5,7 @@ what they mean (rules.py).
 
 A request whose page is not simply there looks at them in the same moment as at the page. For the
 others they are looked at again once a second, beside the requests: so a change of `_headers`
-takes a second, or two.
+takes a second, or two. Not so its passwords: site_passwords.py.
 """
 
 import logging
@@ -18,8 +18,8 @@ from msgspec import Struct
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
 from dws.http.fetching import Fetching
-from dws.http.lookups import Lookups
-from dws.http.rules import FILE_MAX_BYTES, Rules
+from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
+from dws.http.site_passwords import SitePasswords
 
 _log = logging.getLogger("dws.http.site")
 
@@ -40,12 +40,12 @@ class SiteRules:
 
     def __init__(
         self,
-        lookups: Lookups,
+        passwords: SitePasswords,
         fetching: Fetching,
         begin_task: Callable[[Coroutine[Any, Any, None]], None],
         changed: Callable[[], None],
     ) -> None:
-        self._lookups = lookups
+        self._passwords = passwords
         self._fetching = fetching
         self._begin_task = begin_task
         self._changed = changed
@@ -69,8 +69,9 @@ class SiteRules:
 
     async def _look(self, root: str) -> None:
         try:
-            located = await self._lookups.locate_together(self.names(root))
-            await self.located(root, located.pages)
+            names = self.names(root)
+            located, _ = await self._passwords.locate(names)
+            await self.located(root, located.pages[: len(names)])
         except DwsError:
             # The next request will look for itself, and tell why they cannot be had.
             self._known.pop(root, None)
@@ -95,6 +96,6 @@ class SiteRules:
         if not found[4]:
             raise Unavailable(f"no live server holds {name}")
         if found[1] > FILE_MAX_BYTES:
-            _log.warning("%s: %d bytes, over the bound of %d: passed over", name, found[1], FILE_MAX_BYTES)
+            _log.warning("%s", too_large(name, found[1]))
             return b""
         return await self._fetching.whole(Page(name, *found))

@@ -13,6 +13,10 @@ from dws.limits import NAME_MAX_BYTES
 from dws.names import RESERVED_PREFIX, name_fault, parse_version
 
 INDEX: Final = "index.html"
+INDEXES: Final = (INDEX, "index.htm")
+HEADERS: Final = "_headers"
+#: Encoding → what the name of a page that is compressed so ends in.
+SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
 HEALTH: Final = "/health"
 VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"
@@ -81,6 +85,22 @@ def read_by(path: str) -> tuple[str, ...]:
     return (path,)
 
 
+def candidates(name: str) -> list[str]:
+    """The pages that may answer for a name or a directory, the best first."""
+    names = [name + index for index in INDEXES] if name.endswith("/") else [name, f"{name}.html"]
+    return [each for each in names if not fault_of(each) and not is_rules_file(each)]
+
+
+def uncompressed(name: str) -> str:
+    """`/app.js` of `/app.js.br`."""
+    return name.rpartition(".")[0] if name.endswith(tuple(SUFFIXES.values())) else name
+
+
+def is_rules_file(name: str) -> bool:
+    """Whether it is for servers alone. In any folder: each may be a site's root at some gateway."""
+    return "/_" in name and uncompressed(name).endswith((f"/{HEADERS}", "/_redirects"))
+
+
 def is_reserved(path: str) -> bool:
     """Whether it is one of ours, and no page of a site."""
     return path == HEALTH or path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]
@@ -108,7 +128,7 @@ def is_in_order(path: str) -> bool:
 def plain(path: str) -> Plain | None:
     """None: it has to be looked at more closely. Not to be asked for one of more than NAME_MAX_BYTES
     characters: what is remembered would have no bound."""
-    if is_reserved(path) or path != resolved(path):
+    if is_reserved(path) or is_rules_file(path) or path != resolved(path):
         return None
     name = path + INDEX if path.endswith("/") else path
     return None if fault_of(name) else Plain(name, url_path(path))

@@ -124,6 +124,8 @@ _TEXT_TYPES: Final = frozenset(
 
 def content_type(name: str) -> str:
     """The media type by the name's suffix, in whatever case."""
+    if name.rpartition("/")[2] == "apple-app-site-association":
+        return "application/json"  # Apple wants this type, and allows no suffix
     return _TYPES.get(splitext(name)[1].lower(), UNKNOWN_TYPE)
 
 

@@ -285,6 +285,7 @@ def test_headers_of_a_page() -> None:
         "last-modified": DATE,
         "accept-ranges": "bytes",
         "access-control-allow-origin": "*",
+        "access-control-expose-headers": "Accept-Ranges, Content-Length, Content-Range, ETag",
         "x-content-type-options": "nosniff",
     }
     assert headers_of(SHOWN, immutable=True)["cache-control"] == "max-age=31536000, immutable"
@@ -326,6 +327,7 @@ def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
         "etag": f'"{HEX}-br"',
         "vary": "accept-encoding",
         "access-control-allow-origin": "*",
+        "access-control-expose-headers": "Accept-Ranges, Content-Length, Content-Range, ETag",
         "x-content-type-options": "nosniff",
     }
 
@@ -335,7 +337,7 @@ def test_what_the_site_says_goes_before_our_defaults() -> None:
     shown, removed = shown_of(LARGE, True), frozenset({"access-control-allow-origin", "vary"})
     found = answer_headers(shown, Verdict(200, 0, 5_000), own, removed)
     assert [each for each in found if each in own] == own
-    names = [name for name, _ in found]
+    names = [name for name, _ in found if name != "access-control-expose-headers"]
     assert sorted(names) == sorted(
         ["cache-control", "content-type", "link", "link", "accept-ranges", "content-length", "etag",
          "last-modified", "vary", "x-content-type-options"]

@@ -1,0 +1,249 @@
+"""Sites that were made for other static hosts, by a gateway of each mode and at a web server's own port.
+
+Each of cases/ says in its RIGHT.txt what is right. SITE has all of that in one, and more.
+"""
+
+import gzip
+import http.client
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urljoin, urlsplit
+
+import brotli
+import pytest
+
+from dws.config import MODES
+from dws.http.memory import TEXT_MAX
+from dws.http.rules import FILE_MAX_BYTES
+from dws.names import format_version
+from tests.http.real_cluster import ROOT, WITHIN_S, RealCluster
+from tests.http.test_browser import Browser, browser, chromium  # noqa: F401, fixtures
+from tests.http.test_passwords import basic
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+CASES = Path(__file__).with_name("cases")
+ANN = basic("ann:secret")
+INSIDE = b"<title>inside</title>"
+LOCKED = b"/*\n  Basic-Auth: ann:secret\n"
+SITE = {
+    "/_headers": b"""\
+/admin/*
+  Basic-Auth: ann:secret
+  Cache-Control: public, max-age=600
+/files/plan
+  Basic-Auth: ann:secret
+/assets/*
+  Cache-Control: max-age=31536000, immutable
+/*.js.gz
+  Content-Encoding: gzip
+  Set-Cookie: a=b
+""",
+    "/_redirects": b"/door /admin/ 200\n/raw/* /:splat 200\n/assets/* /index.html 200\n",
+    "/.env": b"KEY=example",
+    "/.well-known/apple-app-site-association": b"{}",
+    "/index.html": b"<title>home</title><script src=/game.js.gz></script><script src=/app.js></script>",
+    "/404.html": b"<title>not here</title>",
+    "/about.html": b"<title>about</title>",
+    "/both": b"by its name",
+    "/both.html": b"by its ending",
+    "/old/index.htm": b"<title>old</title>",
+    "/game.js.gz": gzip.compress(b"game = 'runs'"),
+    "/app.js": b"app = 'plain'",
+    "/app.js.br": brotli.compress(b"app = 'sibling'"),
+    "/admin/index.html": INSIDE,
+    "/files/open.txt": b"0123456789",
+    "/files/plan.html": INSIDE,
+    "/files/plan.html.gz": gzip.compress(INSIDE),
+    "/www/_headers": LOCKED,
+    "/www/index.html": INSIDE,
+}
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
+
+
+def ask(url: str, method: str = "GET", **fields: str) -> Answer:
+    """Follows a redirect as clients do: without the password, if it leads to another server."""
+    host = urlsplit(url).netloc
+    connection = http.client.HTTPConnection(host, timeout=WITHIN_S)
+    try:
+        headers = {name.replace("_", "-"): value for name, value in fields.items()}
+        connection.request(method, url.partition(host)[2], headers=headers)
+        response = connection.getresponse()
+        answer = Answer(response.status, response.headers, response.read())
+    finally:
+        connection.close()
+    if answer.status != 302:
+        return answer
+    there = urljoin(url, answer.headers["location"])
+    if urlsplit(there).netloc != host:
+        fields.pop("Authorization", None)
+    return ask(there, method, **fields)
+
+
+def put(cluster: RealCluster, pages: dict[str, bytes]) -> None:
+    with cluster.client() as client:
+        client.put(pages)
+
+
+def command(cluster: RealCluster, *words: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "dws", "--balancer", cluster.endpoint, *words], cwd=ROOT, check=False,
+        env=os.environ | {"DWS_CONFIG": ""}, input="", capture_output=True, text=True, timeout=WITHIN_S,
+    )  # fmt: skip
+    return done.stdout + done.stderr
+
+
+def deploy(cluster: RealCluster, pages: dict[str, bytes]) -> list[str]:
+    """In place of all that was there. The URLs of the gateway and the web servers."""
+    with cluster.client() as client:
+        client.remove([record.name for record in client.list()])
+        client.put(pages)
+    fronts = [cluster.gateway, *cluster.http_endpoints().values()]
+    for front in fronts:
+        ask(f"{front}/none")  # a page that is missing has the rules read at once
+    return fronts
+
+
+def exact(cluster: RealCluster, name: str) -> str:
+    with cluster.client() as client:
+        [stat] = client.stat([name])
+        return f"/_dws/version/{client.status().cluster.hex()}/{format_version(stat.record.version)}{name}"
+
+
+@pytest.fixture(scope="module", params=MODES)
+def cluster(request, tmp_path_factory) -> Iterator[RealCluster]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DWS_LISTINGS", "yes")
+        if request.param == "proxy":
+            patch.setenv("DWS_SITES", "www.example.org=/www")
+        data = tmp_path_factory.mktemp("hosted") / "data"
+        with RealCluster(data, "--http-mode", request.param, webservers=2, site=None) as running:
+            yield running
+
+
+@pytest.fixture
+def fronts(cluster: RealCluster) -> list[str]:
+    return deploy(cluster, SITE)
+
+
+@pytest.mark.parametrize(
+    ("case", "path", "status", "page", "header", "value"),
+    [
+        ("basic-auth-header", "/admin/", 401, None, "basic-auth", None),
+        ("clean-urls", "/about", 200, "/about.html", "cache-control", "no-cache"),
+        ("clean-urls", "/old", 200, "/about.html", "cache-control", "no-cache"),
+        ("missing-asset-immutable", "/assets/gone.js", 404, "/404.html", "cache-control", "no-cache"),
+        ("precompressed", "/game.js.gz", 200, "/game.js.gz", "content-encoding", "gzip"),
+    ],
+)
+def test_case(cluster, case, path, status, page, header, value):
+    site = CASES / case / "site"
+    pages = {f"/{file.relative_to(site)}": file.read_bytes() for file in site.rglob("*") if file.is_file()}
+    for front in deploy(cluster, pages):
+        answer = ask(front + path, Accept_Encoding="gzip, br")
+        assert (answer.status, answer.headers[header]) == (status, value)
+        assert page is None or answer.body == pages[page]
+
+
+def test_all_of_it_in_a_browser(cluster, browser: Browser, tmp_path):  # noqa: F811
+    for name, body in SITE.items():
+        file = tmp_path / f"site{name}"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(body)
+    told = command(cluster, "put", str(tmp_path / "site"), "--to", "/", "--delete", "-y")
+    assert ".env" in told and "--no-hidden" in told
+    for output in (told,):
+        assert "_headers" in output and "line 10" in output and "ann:secret" not in output
+    servers = list(cluster.http_endpoints().values())
+    for front in (cluster.gateway, *servers):
+        assert ask(f"{front}/_headers").status == 404
+
+    driver = browser.driver
+
+    def fetched(url: str, then: str, options: str = "{}"):
+        return driver.execute_script(f"return fetch(arguments[0], {options}).then(it => {then})", url)
+
+    for path, title in {"/about": "about", "/about.html": "about", "/old": "old", "/": "home"}.items():
+        driver.get(cluster.gateway + path)
+        assert driver.title == title
+    assert driver.execute_script("return [game, app]") == ["runs", "sibling"]
+    assert "home" in fetched("/assets/late.js", "it.text()")
+    put(cluster, {"/assets/late.js": b"there again"})
+    assert fetched("/assets/late.js", "it.text()") == "there again"
+    assert "immutable" in fetched("/assets/late.js", "it.headers.get('cache-control')")
+    kind = fetched("/.well-known/apple-app-site-association", "it.headers.get('content-type')")
+    assert kind.startswith("application/json")
+    other = next(each for each in servers if not driver.current_url.startswith(each))
+    read = "['content-range', 'content-length', 'accept-ranges', 'etag'].map(name => it.headers.get(name))"
+    *part, tag = fetched(f"{other}/files/open.txt", read, "{headers: {range: 'bytes=2-3'}}")
+    assert part == ["bytes 2-3/10", "2", "bytes"] and tag
+    assert fetched("/admin/", "it.status", "{credentials: 'omit'}") == 401
+    driver.get(cluster.gateway.replace("//", "//ann:secret@") + "/admin/")
+    assert driver.title == "inside"
+
+
+def test_a_password_holds_by_every_way(cluster, fronts):
+    paths = [
+        "/admin", "/admin/", "/admin/index", "/admin/index.html", "//admin/./", "/x/../%61dmin%2F", "/door",
+        "/raw/admin/", "/files/plan", "/files/plan.html", "/files/plan.html.gz", "/www/", "/raw/www/",
+        exact(cluster, "/admin/index.html"), exact(cluster, "/www/index.html"),
+    ]  # fmt: skip
+    for url in (front + path for front in fronts for path in paths):
+        status, headers, _ = ask(url, Authorization=ANN)  # first, so that it is in memory
+        assert (status, headers["cache-control"], headers["basic-auth"]) == (200, "private, no-cache", None)
+        for fields in (
+            {}, {"method": "HEAD"}, {"Range": "bytes=0-1"}, {"If_None_Match": headers["etag"]},
+            {"Accept_Encoding": "gzip"}, {"Authorization": basic("ann:wrong")},
+        ):  # fmt: skip
+            assert ask(url, **fields).status == 401, (url, fields)
+    for path in ("/admin/none", "/_dws/why/admin/", "/_dws/why/www/index.html"):
+        assert ask(cluster.gateway + path).status == 401
+    assert ask(f"{cluster.gateway}/", Host="www.example.org").body != INSIDE
+    assert b"/admin/index.html" not in ask(f"{cluster.gateway}/_dws/status").body
+    listing = ask(f"{cluster.gateway}/files/").body
+    assert b"open.txt" in listing and b"plan" not in listing
+
+
+def test_the_files_of_rules_are_no_pages(cluster, fronts):
+    paths = ("/_headers", "/%5Fredirects", "/raw/_headers", "/www/_headers", exact(cluster, "/_headers"))
+    assert {ask(front + path, Authorization=ANN).status for front in fronts for path in paths} == {404}
+
+
+def test_a_password_holds_from_the_next_request_on(cluster, fronts):
+    for text, status in [(b"", 200), (LOCKED, 401), (b"", 200), (b"#" * (FILE_MAX_BYTES + 1), 403)]:
+        put(cluster, {"/_headers": text})
+        assert {ask(f"{front}/about.html").status for front in fronts * 3} == {status}
+
+
+def test_which_page_answers(fronts):
+    for front in fronts:
+        assert ask(f"{front}/both").body == SITE["/both"]
+        assert ask(f"{front}/about.html?v=9.99").body == SITE["/about.html"]
+        for path in ("/gone.js.gz", "/assets/gone.js.gz"):
+            assert ask(front + path).headers["content-encoding"] is None
+        assert ask(f"{front}/raw/game.js.gz").headers["content-encoding"] == "gzip"
+
+
+@pytest.mark.parametrize("size", [1_000, TEXT_MAX + 1])
+def test_a_sibling_is_sent_to_who_takes_it_unless_it_is_older(cluster, size):
+    body = b"a" * size
+    packed = gzip.compress(body, mtime=1)
+    urls = [f"{front}/a.js" for front in deploy(cluster, {"/a.js": body, "/a.js.gz": packed})]
+    for url in urls * 2:
+        _, headers, sent = ask(url, Accept_Encoding="br, gzip")
+        assert (sent, headers["content-encoding"], headers["vary"]) == (packed, "gzip", "accept-encoding")
+        assert headers["content-type"] == "text/javascript; charset=utf-8"
+        assert ask(url, Accept_Encoding="gzip", If_None_Match=headers["etag"]).status == 304
+        assert ask(url, Accept_Encoding="gzip", Range="bytes=0-1").body == b"aa"
+        assert ask(url, "HEAD").headers["content-length"] == str(size)
+    put(cluster, {"/a.js": b"b" * size})
+    assert all(ask(url, Accept_Encoding="gzip").body != packed for url in urls)
