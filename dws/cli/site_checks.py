@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dws.cli.output import printable
 from dws.client.diagnosis import Finding
 from dws.errors import DwsError, NotFound
+from dws.http.passwords import DEPTH_MAX
 from dws.http.rules import FILE_MAX_BYTES, Rules
 from dws.nodes.trees import PlannedFile
 
@@ -84,29 +85,29 @@ def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) ->
     """data: None if it is too large to be read."""
     folder, _, file = name.rpartition("/")
     meant = file.lower().removesuffix(".txt")
-    if file != meant:
-        yield _without_effect(where, data, "it has no effect by this name", f"call it {meant}")
+    # Without its zeros, UTF-16 reads as ASCII.
+    has_password = meant == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
+    if has_password and file != meant:
+        text = "by this name its Basic-Auth closes no page, and visitors can read the password"
+        yield Finding("problem", "password-misplaced", where, text, f"call it {meant}, and remove {name}")
+    elif has_password and folder.count("/") > DEPTH_MAX:
+        text = f"more than {DEPTH_MAX} folders deep, its Basic-Auth closes no page"
+        yield Finding("problem", "password-misplaced", where, text, "move its rules to a folder above")
+    elif file != meant:
+        yield Finding("notice", "rules-misplaced", where, "it has no effect by this name", f"call it {meant}")
     elif folder not in roots:
-        yield _without_effect(
-            where,
-            data,
-            f"it has no effect as {name}, unless a gateway has a site at {folder}",
-            f"move its rules to the {file} at the site's root, or name {folder} in [sites] of dws.toml",
-        )
-    for fault in _faults(meant, data):
+        effect = "only its Basic-Auth has an effect" if has_password else "it has no effect"
+        text = f"{effect} in {folder}, unless a gateway has a site there"
+        advice = f"move its rules to the {file} at the site's root, or name {folder} in [sites] of dws.toml"
+        yield Finding("notice", "rules-misplaced", where, text, advice)
+    for fault in _faults(file, data) if file == meant else ():
         yield Finding("notice", "rules-unusable", where, fault, "mend the file, and put it again")
-
-
-def _without_effect(where: str, data: bytes | None, text: str, advice: str) -> Finding:
-    if data and _PASSWORD.search(data.replace(b"\0", b"")):  # without its zeros, UTF-16 reads as ASCII
-        text += ": its Basic-Auth closes no page, and visitors may be able to read the password"
-        return Finding("problem", "password-misplaced", where, text, advice)
-    return Finding("notice", "rules-misplaced", where, text, advice)
 
 
 def _faults(file: str, data: bytes | None) -> list[str]:
     """Without the file's name before them."""
     if data is None:
-        return [f"it is over the bound of {FILE_MAX_BYTES:,} bytes, and is not read"]
+        effect = "all pages below its folder are closed" if file == "_headers" else "none of it holds"
+        return [f"it is over the bound of {FILE_MAX_BYTES:,} bytes, so {effect}"]
     rules = Rules.parse(headers=data) if file == "_headers" else Rules.parse(redirects=data)
     return [fault.removeprefix(file).lstrip(",: ") for fault in rules.faults]

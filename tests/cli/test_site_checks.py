@@ -35,7 +35,7 @@ def test_standard_input_is_checked_too(run: Run) -> None:
 
 def test_put_knows_the_sites_of_its_settings(run: Run) -> None:
     Path("_headers").write_text(PASSWORD)
-    assert "closes no page" in run("put", "_headers", "--to", "/www").stderr
+    assert "only its Basic-Auth" in run("put", "_headers", "--to", "/www").stderr
     Path("dws.toml").write_text('[sites]\n"www.example.org" = "/www/"\n')
     assert run("put", "_headers", "--to", "/www").stderr == ""
 
@@ -46,9 +46,11 @@ def test_put_knows_the_sites_of_its_settings(run: Run) -> None:
         ("/_headers", PASSWORD.encode(), []),
         ("/www/_headers", PASSWORD.encode(), []),
         ("/my_headers", b"?", []),
-        ("/www/a/_headers", PASSWORD.encode(), ["password-misplaced"]),
+        ("/www/a/_headers", PASSWORD.encode(), ["rules-misplaced"]),
+        ("/a" * 16 + "/_headers", PASSWORD.encode(), ["rules-misplaced"]),
+        ("/a" * 17 + "/_headers", PASSWORD.encode(), ["password-misplaced"]),
         ("/_Headers.txt", PASSWORD.encode("utf-16"), ["password-misplaced"]),
-        ("/a/_headers", b"# Basic-Auth: ann:secret", ["rules-misplaced"]),
+        ("/_headers.txt", b"# Basic-Auth: ann:secret", ["rules-misplaced"]),
         ("/a/_redirects", b"/c", ["rules-misplaced", "rules-unusable"]),
         pytest.param("/_redirects", b"#" * (FILE_MAX_BYTES + 1), ["rules-unusable"], id="large"),
     ],
