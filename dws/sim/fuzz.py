@@ -112,7 +112,7 @@ def settle(world: World) -> None:
         world.revive(node)
     began = world.now
     while why := unrest(world):
-        _resume_drained(world)
+        resume_drained(world)
         if world.now - began > world.options.calm_s:
             raise NoConvergence(f"{world.options.calm_s:g} s after the faults ended {why}")
         world.run(_REST_STEP_S)
@@ -188,7 +188,7 @@ def moving_copies(world: World) -> str:
     return ""
 
 
-def _resume_drained(world: World) -> None:
+def resume_drained(world: World) -> None:
     """No server is to be emptied any more; an order to do so may have been on its way for long."""
     machine = world.balancer.machine
     if isinstance(machine, Balancer) and not world.workload.open:

@@ -23,7 +23,7 @@ from dws.limits import RECORD_FORMAT
 from dws.messages import Record
 from dws.names import make_version
 from dws.sim.disks import Held
-from dws.sim.fuzz import NoConvergence, moving_copies
+from dws.sim.fuzz import NoConvergence, moving_copies, resume_drained
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import REGIONS, Options
 from dws.sim.rules import require
@@ -149,7 +149,10 @@ def _in_sync(world: World) -> bool:
 
 
 def _is_spaced(world: World) -> bool:
-    return not moving_copies(world)
+    # Clients have drained some servers, whose copies do not count until that is taken back.
+    resume_drained(world)
+    is_drained = any(server.draining for server in _balancer(world).members.by_id.values())
+    return not is_drained and not moving_copies(world)
 
 
 def _has_copies(world: World) -> bool:

@@ -108,7 +108,8 @@ def test_scale_tells_each_stage(sim: Callable[..., Told]) -> None:
 
 @pytest.mark.parametrize(("regions", "killed"), [("2", 6), ("3", 4)])
 def test_scale_loses_a_region_and_no_page(sim: Callable[..., Told], regions: str, killed: int) -> None:
-    status, out, _ = sim("scale", "--servers", "12", "--pages", "200", "--clients", "2", "--regions", regions)
+    """The work is so long that clients drain servers."""
+    status, out, _ = sim("scale", "--servers=12", "--pages=200", "--seconds=15", "--regions", regions)
     assert status == 0, out
     assert f"after {killed} servers were killed" in out and out.splitlines()[-1].startswith("apart ")
 
