@@ -61,7 +61,7 @@ def is_gateway(url: str, timeout_s: float) -> bool:
     """
     links = Links(timeout_s)
     try:
-        status, _, body = links.ask("GET", f"{url}/_dws/livez")
+        status, _, body = links.ask("GET", f"{url}/_dws/livez", accept="application/json")
         health = json.loads(body) if status == 200 else None
         return isinstance(health, dict) and health.get("status") == "healthy" and "server" in health
     except ValueError:
@@ -94,13 +94,15 @@ class Links:
         self._links: dict[tuple[str, str], HTTPConnection] = {}
 
     def ask(
-        self, method: str, url: str, body: bytes | None = None, token: str = ""
+        self, method: str, url: str, body: bytes | None = None, token: str = "", accept: str = ""
     ) -> tuple[int, HTTPResponse, bytes]:
         """One request, one answer, read to its end."""
         scheme, _, netloc, *rest = url.split("/", 3)
         path = "/" + "".join(rest)
         key = (scheme, netloc)
         headers = {"Authorization": f"Bearer {token}"} if token else {}
+        if accept:
+            headers["Accept"] = accept
         link = self._links.get(key)
         if link is not None and link.sock is not None:
             try:

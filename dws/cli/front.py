@@ -1,11 +1,12 @@
 """How a gateway shows pages to browsers, as people write it down.
 
 What lives here: the parsing of the gateway's mode, its public URLs, its sites by host
-name and how old its pages may be. What must not: where such text comes from
+name, its proxies and how old its pages may be. What must not: where such text comes from
 (settings.py), and what a gateway does with it (dws/http).
 """
 
 import re
+from ipaddress import ip_network
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -41,6 +42,18 @@ def parse_yes(text: str) -> bool:
     if answer is None:
         raise ValueError(f"{text!r} is neither true nor false")
     return answer
+
+
+def parse_proxies(text: str) -> tuple[str, ...]:
+    """Addresses and networks, told apart by commas or spaces. Each as a network: `192.0.2.1/32`."""
+    return tuple(map(_network, text.replace(",", " ").split()))
+
+
+def _network(text: str) -> str:
+    try:
+        return str(ip_network(text.strip("[]"), strict=False))
+    except ValueError:
+        raise ValueError(f"{text!r} is no address or network, such as 127.0.0.1 or 10.0.0.0/8") from None
 
 
 def parse_public_urls(text: str) -> tuple[str, ...]:

@@ -22,6 +22,7 @@ from dws.config import Config
 from dws.errors import ConfigError
 from dws.names import below
 from dws.nodes.cluster_options import check_private
+from dws.nodes.processes import AccessLogSettings
 
 if TYPE_CHECKING:
     from dws.apps.node import AppNodeSettings
@@ -93,6 +94,30 @@ def tls_of(settings: Settings, flags: dict[str, Any]) -> dict[str, Any]:
         if certificate := certificate_of(files["tls_cert"], files["tls_key"]):
             certificate.check()
     return files
+
+
+def access_log_options(command: _Command) -> _Command:
+    """--access-log and --trust-proxy: they fill `access_log_settings`."""
+    command = click.option(
+        "--trust-proxy", metavar="ADDRESS", multiple=True,
+        help="Log the visitor that this proxy names in X-Forwarded-For; an address or a network, such as"
+        " 10.0.0.0/8; repeatable.  [env DWS_TRUST_PROXY]",
+    )(command)  # fmt: skip
+    return click.option(
+        "--access-log", metavar="FILE",
+        help="Add a line for each HTTP request, in the combined format; - is standard output."
+        "  [env DWS_ACCESS_LOG]",
+    )(command)  # fmt: skip
+
+
+def access_log_settings(settings: Settings, flags: dict[str, Any]) -> AccessLogSettings:
+    """Takes its flags out of `flags`, and tries the file, for the same reason as `tls_of`."""
+    proxies = settings.get("serve.trust_proxy", flags.pop("trust_proxy") or None)
+    if path := settings.get("serve.access_log", flags.pop("access_log")):
+        from dws.http.log_file import check_writable
+
+        check_writable(path)
+    return AccessLogSettings(path, proxies)
 
 
 def node_options(command: _Command) -> _Command:
@@ -235,6 +260,7 @@ Examples:
 )
 @listings_option
 @tls_options
+@access_log_options
 @click.option("--name", metavar="NAME", help="What it is called in reports.  [env DWS_NAME]")
 @record_options
 @node_options
@@ -266,6 +292,7 @@ def webserver(
     port = settings.get("serve.port", flags["port"]) or 0
     ports = settings.get("serve.jobs_port", jobs_port), settings.get("serve.http_port", http_port)
     tls = tls_of(settings, flags)
+    log = access_log_settings(settings, flags)
     balancer, place = session.balancer, session.place
     _begin(settings, lifeline, flags)
     _look_up(balancer)
@@ -283,7 +310,7 @@ def webserver(
             port=port,
             jobs_port=ports[0],
             config=config,
-            http=HttpSettings(ports[1], settings.get("serve.listings", listings), **tls),
+            http=HttpSettings(ports[1], settings.get("serve.listings", listings), access_log=log, **tls),
             record=record,
             keys=session.keys,
             place=place,
@@ -296,6 +323,7 @@ def webserver(
 @click.option("--server", required=True)
 @listings_option
 @tls_options
+@access_log_options
 @node_options
 @place_option
 @balancer_option
@@ -318,6 +346,7 @@ def http(
     advertise = settings.get("serve.advertise", flags["advertise"])
     port = settings.get("serve.port", flags["port"]) or 0
     tls = tls_of(settings, flags)
+    log = access_log_settings(settings, flags)
     _begin(settings, lifeline, flags)
     from dws.http.endpoint import serve_endpoint
     from dws.nodes.endpoint_process import EndpointProcessSettings, HttpSettings
@@ -330,7 +359,7 @@ def http(
             balancer=balancer,
             bind=bind,
             advertise=advertise,
-            http=HttpSettings(port, bool(listings), **tls),
+            http=HttpSettings(port, bool(listings), access_log=log, **tls),
             keys=session.keys,
             place=place,
         )
@@ -381,6 +410,7 @@ Examples:
 )
 @listings_option
 @tls_options
+@access_log_options
 @click.option(
     "--mode",
     metavar="MODE",
@@ -419,6 +449,7 @@ def gateway(
     name = settings.get("serve.name", flags["name"]) or "gateway"
     data = settings.get("serve.data", flags["data"])
     front = front_of(settings, mode, listings, public_urls, sites, max_stale_s) | tls_of(settings, flags)
+    log = access_log_settings(settings, flags)
     balancer, place = session.balancer, session.place
     _begin(settings, lifeline, flags)
     _look_up(balancer)
@@ -435,6 +466,7 @@ def gateway(
             data=data,
             keys=session.keys,
             place=place,
+            access_log=log,
             **front,
         )
     )

@@ -34,7 +34,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.addresses import EXAMPLE, endpoints_fault, listed
-from dws.cli.front import parse_mode, parse_public_urls, parse_sites, parse_stale, parse_yes
+from dws.cli.front import parse_mode, parse_proxies, parse_public_urls, parse_sites, parse_stale, parse_yes
 from dws.cli.times import seconds_of
 from dws.config import PROXY, REDIRECT, Config
 from dws.errors import ConfigError
@@ -191,6 +191,8 @@ _PLAIN: Final = (
     Setting("serve.listings", "DWS_LISTINGS", parse_yes, False),
     Setting("serve.tls_cert", "DWS_TLS_CERT", Path, None),
     Setting("serve.tls_key", "DWS_TLS_KEY", Path, None),
+    Setting("serve.access_log", "DWS_ACCESS_LOG", os.path.expanduser, ""),
+    Setting("serve.trust_proxy", "DWS_TRUST_PROXY", parse_proxies, ()),
     Setting("serve.public_url", "DWS_PUBLIC_URL", parse_public_urls, ()),
     Setting("sites", "DWS_SITES", parse_sites, {}, "--site"),
 )

@@ -12,7 +12,16 @@ from typing import Any
 import click
 
 from dws.cli import exits
-from dws.cli.serve import config_of, config_options, max_stale_option, tls_of, tls_options
+from dws.cli.serve import (
+    access_log_options,
+    access_log_settings,
+    config_of,
+    config_options,
+    listings_option,
+    max_stale_option,
+    tls_of,
+    tls_options,
+)
 from dws.cli.session import load_settings
 from dws.cli.settings import front_of, parse_port
 from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
@@ -123,20 +132,22 @@ Examples:
     " default: no keys; without FILE, and ever after: keys in the data directory]",
 )
 @click.option("--log-level", metavar="LEVEL", help="Of the nodes: debug, info, warning or error.")
+@listings_option
 @tls_options
+@access_log_options
 @config_options
 def run(
     webservers: int, balancers: int, data: Path, host: str, advertise: str, port: str, http_port: str,
     http_mode: str | None, max_stale_s: str | None, no_http: bool, site: Path | None, restart: str,
     rebuild: bool, record: Path | None, keys: str | None, log_level: str | None, pairs: tuple[str, ...],
-    places: tuple[str, ...], **flags: Any,
+    places: tuple[str, ...], listings: bool | None, **flags: Any,
 ) -> int:  # fmt: skip
     """Run balancers, web servers and a gateway for browsers on this machine, until Ctrl-C or SIGTERM.
 
     Pages stay in the data directory: the next start on it serves them again. Exit codes are those of `dws`.
     """
     settings = load_settings().of("gateway")
-    front = front_of(settings, http_mode, max_stale_s=max_stale_s)
+    front = front_of(settings, http_mode, listings, max_stale_s=max_stale_s)
     tls = {} if no_http else tls_of(settings, flags)
     supervisor = Supervisor(
         ClusterOptions(
@@ -153,6 +164,7 @@ def run(
             public_urls=front["public_urls"],
             sites=front["sites"],
             max_stale_s=front["max_stale_s"],
+            access_log=access_log_settings(settings, flags),
             **tls,
             config=config_of(settings, flags, pairs),
             site=site,

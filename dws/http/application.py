@@ -14,6 +14,7 @@ import msgspec
 
 from dws.errors import DwsError
 from dws.http import pages
+from dws.http.access_log import AccessLog, Logged
 from dws.http.apps import AppFront
 from dws.http.leading import LeaderCalls
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
@@ -51,6 +52,7 @@ class Application:
         self.name = name
         self.balancer = balancer
         self.permission = Permission(keyring)
+        self.access_log: AccessLog | None = None
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
         self._uploads: Uploads | None = None
@@ -129,8 +131,11 @@ class Application:
 
     def begin(self, scope: Any, proto: Any) -> bool:
         """The way of almost every request: see shortcut.py."""
-        if not self.apps.are_known:
+        fields = scope.headers
+        if not self.apps.are_known or len(fields.get_all("host")) > 1:
             return False
+        if self.access_log is not None:
+            proto = Logged(self.access_log, scope, fields, proto)
         if self.apps:
             if (place := self.apps.place(self.site.root_of(scope), scope.path)) is not None:
                 # What is private, or may be, and paths that are not in order are looked at more closely.
@@ -143,6 +148,8 @@ class Application:
         return self.site.begin(scope, proto)
 
     async def __rsgi__(self, scope: Any, proto: Any) -> None:
+        if self.access_log is not None:
+            proto = Logged(self.access_log, scope, scope.headers, proto)
         try:
             await self._answer(scope.method, scope, proto)
         except Refused as error:
@@ -154,6 +161,10 @@ class Application:
             proto.response_str(500, TEXT_HEADERS, f"this is a fault of {self.name}; its log says more\n")
 
     async def _answer(self, method: str, scope: Any, proto: Any) -> None:
+        if len(scope.headers.get_all("host")) > 1:
+            # RFC 9112, 3.2: a proxy in front may have gone by the other one.
+            proto.response_str(400, TEXT_HEADERS, "the request has more than one Host\n")
+            return
         path = resolved(scope.path)
         if not self.apps.are_known and not is_reserved(path):
             # Or a PUT to an app would become a page.

@@ -1,12 +1,14 @@
 """The certificate that a process shows by HTTPS: whether browsers can take it, and when there is a new one.
 
-What lives here: reading and trying the two files. What must not: serving with them (server.py).
+What lives here: reading and trying the two files, and when to speak of their end. What must not:
+serving with them (server.py).
 """
 
 import binascii
+import logging
 import os
 import ssl
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final, Self
 
@@ -22,6 +24,11 @@ _OTHER_KEY: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE
 
 #: Kinds of key that OpenSSL knows and Granian's library does not, by their identifiers in DER.
 _TOO_RARE: Final = {bytes.fromhex("06052b81040023"): "P-521", bytes.fromhex("06032b6571"): "Ed448"}
+
+#: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name.
+_NO_CHECK_TIME: Final = 0x200000
+#: certbot renews 30 days before the end: by now it has failed for over a week.
+_WARN_BEFORE: Final = timedelta(days=21)
 
 
 class Certificate(Struct, frozen=True):
@@ -39,7 +46,8 @@ class Certificate(Struct, frozen=True):
         return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in stats)
 
     def check(self) -> datetime:
-        """When it ends. Raises ConfigError if no browser could be served with it now."""
+        """When it ends. Raises ConfigError if it cannot be used. One that has expired can: a web server
+        that did not start for it would take its copies of pages from the whole cluster."""
         with self.take() as taken:
             return taken.ends
 
@@ -73,17 +81,40 @@ class Certificate(Struct, frozen=True):
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
         # Whom it is signed by is for browsers to judge.
-        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
         try:
             server.load_cert_chain(taken.cert, taken.key, password="")
             client.load_verify_locations(cadata=chain)
-            return _end_of(server, client)
+            begins, ends = _validity(server, client)
         except ssl.SSLCertVerificationError as error:
             raise ConfigError(f"{self.cert}: {error.verify_message}") from None
         except ssl.SSLError as error:
             if error.reason in _OTHER_KEY:
                 raise ConfigError(f"{self.key} is not the key of the certificate in {self.cert}") from None
             raise ConfigError(f"{self.cert} and {self.key} cannot be used for HTTPS: {error}") from None
+        if begins > datetime.now(UTC):
+            raise ConfigError(f"{self.cert}: certificate is not yet valid")
+        return ends
+
+
+class Reminder:
+    """What the log says of a certificate's end: once while that is far, and daily from weeks before."""
+
+    def __init__(self) -> None:
+        self._told: tuple[datetime, int] | None = None
+
+    def due(self, ends: datetime, now: datetime) -> tuple[int, str] | None:
+        """A level of logging and the words; None if there is nothing new."""
+        left = min(ends - now, _WARN_BEFORE)
+        if self._told == (ends, left.days):
+            return None
+        self._told = (ends, left.days)
+        when = f"{ends:%Y-%m-%d %H:%M} UTC"
+        if left == _WARN_BEFORE:
+            return logging.INFO, f"is good until {when}"
+        if left.days >= 0:
+            return logging.WARNING, f"ends on {when}: renew it; new files are taken without a restart"
+        return logging.ERROR, f"has expired, on {when}: browsers refuse it until it is renewed"
 
 
 class Taken:
@@ -140,7 +171,7 @@ def _read(path: Path) -> str:
         raise ConfigError(f"cannot read {path}, which HTTPS needs: {error.strerror}") from None
 
 
-def _end_of(server: ssl.SSLContext, client: ssl.SSLContext) -> datetime:
+def _validity(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[datetime, datetime]:
     """By a handshake with oneself: Python has no other way to learn what OpenSSL thinks of a certificate."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
@@ -156,4 +187,5 @@ def _end_of(server: ssl.SSLContext, client: ssl.SSLContext) -> datetime:
             except ssl.SSLWantReadError:
                 pass
     shown = ends[0].getpeercert() or {}
-    return datetime.fromtimestamp(ssl.cert_time_to_seconds(str(shown["notAfter"])), UTC)
+    first_s, last_s = (ssl.cert_time_to_seconds(str(shown[field])) for field in ("notBefore", "notAfter"))
+    return datetime.fromtimestamp(first_s, UTC), datetime.fromtimestamp(last_s, UTC)

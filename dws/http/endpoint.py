@@ -8,12 +8,14 @@ server; and its main. What must not: how a page is found and sent (site.py), and
 import asyncio
 import logging
 import time
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
 
 from dws.addresses import PORT_MAX
+from dws.http.access_log import access_log_of
 from dws.http.application import Application
 from dws.http.certificates import certificate_of, url_of
 from dws.http.local import LocalPages
@@ -21,7 +23,7 @@ from dws.http.origins import own_hosts
 from dws.http.reports import Reporter
 from dws.http.server import run_http
 from dws.http.site import Site
-from dws.nodes.endpoint_process import HTTP_DIRECTORY, EndpointProcessSettings
+from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.nodes.endpoints import advertised, announce, withdraw
 from dws.nodes.keyring import keyring_of
 from dws.stores.page_reader import PageReader, SharedPageReader
@@ -111,6 +113,12 @@ def serve_endpoint(settings: EndpointProcessSettings) -> int:
         announce(directory, "http", settings.name, url)
         write_whole(directory / _PORT_FILE, f"{port}\n")
 
+    def on_certificate(ends: datetime) -> None:
+        try:
+            write_whole(directory / CERTIFICATE_END_FILE, f"{ends.timestamp():.0f}\n")
+        except OSError as error:
+            _log.warning("cannot tell the web server when the certificate ends: %s", error)
+
     try:
         told = EndpointSettings(
             settings.name, settings.server, settings.balancer, host, settings.http.listings, settings.keys,
@@ -118,14 +126,16 @@ def serve_endpoint(settings: EndpointProcessSettings) -> int:
         )  # fmt: skip
         app = Endpoint(told, reader)
         port_before = _port_before(directory)
-        run_http(
-            app,
-            settings.bind,
-            settings.http.port,
-            on_listening,
-            port_before=port_before,
-            certificate=certificate,
-        )
+        with access_log_of(settings.http.access_log) as app.access_log:
+            run_http(
+                app,
+                settings.bind,
+                settings.http.port,
+                on_listening,
+                port_before=port_before,
+                certificate=certificate,
+                on_certificate=on_certificate,
+            )
     finally:
         withdraw(directory)
         reader.close()

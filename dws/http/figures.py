@@ -85,6 +85,7 @@ class Figures:
         self.name = name
         self.redirects = Redirects()
         self.watch = Watch(name)
+        self.certificate_end_s: float | None = None
         self._calls = calls
         self._balancer = balancer
         self._is_private = is_private
@@ -169,6 +170,9 @@ class Figures:
             return None
         if not isinstance(stats, NodeStatsAre):
             return None
+        if (clock_ms := stats.counters.pop("process clock ms", None)) is not None:
+            # Now, while it is no older than _ASK_S.
+            stats.counters["clock offset ms"] = round(clock_ms - 1000 * time.time())
         stats.hot = [each for each in stats.hot if not self._is_private(each[0])]
         stats.hot_last = [each for each in stats.hot_last if not self._is_private(each[0])]
         stats.demand = [each for each in stats.demand if not self._is_private(each[0])]
@@ -290,7 +294,7 @@ class Figures:
         except DwsError:
             taken = None
         status, stats = (taken.status, taken.stats) if taken else (None, [])
-        body = exposition(status, stats, self.name, self.redirects)
+        body = exposition(status, stats, self.name, self.redirects, self.certificate_end_s)
         proto.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
 
 

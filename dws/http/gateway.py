@@ -13,6 +13,7 @@ proxy: one address for everything; browsers need not reach the web servers.
 
 import asyncio
 import logging
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,11 +22,12 @@ from msgspec import Struct
 
 from dws.config import REDIRECT
 from dws.errors import DwsError
+from dws.http.access_log import access_log_of
 from dws.http.application import Application
 from dws.http.certificates import certificate_of, url_of
 from dws.http.figures import Figures
 from dws.http.origins import own_hosts
-from dws.http.pages import ANY_ORIGIN, JSON_HEADERS, NO_STORE, Headers
+from dws.http.pages import ANY_ORIGIN, JSON_HEADERS, NO_STORE, TEXT_HEADERS, Headers
 from dws.http.reports import Reporter
 from dws.http.site import Site
 from dws.http.urls import INDEX, WHY, fault_of, status_of
@@ -33,6 +35,7 @@ from dws.limits import NAME_MAX_BYTES
 from dws.messages import Because, Ping, Why, to_plain
 from dws.names import format_version
 from dws.nodes.keyring import Keyring, keyring_of
+from dws.nodes.processes import AccessLogSettings
 
 _log = logging.getLogger(__name__)
 
@@ -103,6 +106,9 @@ class Gateway(Application):
             if not reporter.tally.is_empty:
                 reporter.report()
 
+    def certificate_taken(self, ends: datetime) -> None:
+        self._figures.certificate_end_s = ends.timestamp()
+
     def ending(self) -> None:
         super().ending()
         # Dashboards' streams would keep the process.
@@ -138,7 +144,12 @@ class Gateway(Application):
     async def reserved(self, path: str, scope: Any, proto: Any) -> bool:
         if await self._figures.handle(path, scope, proto):
             return True
-        if path.startswith(WHY) and scope.method in ("GET", "HEAD"):
+        if scope.method not in ("GET", "HEAD"):
+            return False
+        if path == "/_dws/livez" and "application/json" not in scope.headers.get("accept", "").lower():
+            proto.response_str(200, TEXT_HEADERS, "ok\n")
+            return True
+        if path.startswith(WHY):
             await self._why(path[len(WHY) - 1 :], proto)
             return True
         return False
@@ -209,6 +220,7 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
     tls_key: Path | None = None
     keys: Path | None = None
     place: str = ""
+    access_log: AccessLogSettings = AccessLogSettings()
 
 
 def serve(settings: GatewaySettings) -> int:
@@ -240,7 +252,15 @@ def serve(settings: GatewaySettings) -> int:
             announce(settings.data, ROLE, settings.name, url)
 
     try:
-        run_http(gateway, settings.bind, settings.port, listening, certificate=certificate)
+        with access_log_of(settings.access_log) as gateway.access_log:
+            run_http(
+                gateway,
+                settings.bind,
+                settings.port,
+                listening,
+                certificate=certificate,
+                on_certificate=gateway.certificate_taken,
+            )
     finally:
         if settings.data is not None:
             withdraw(settings.data)

@@ -99,17 +99,25 @@ _PROCESS: Final = {
     "process resident bytes": ("dws_process_resident_memory_bytes", "Resident memory.", 1.0, False),
     "process open files": ("dws_process_open_fds", "Open file descriptors.", 1.0, False),
     "process open files at most": ("dws_process_max_fds", "Bound on open file descriptors.", 1.0, False),
+    "clock offset ms": ("dws_clock_offset_seconds", "The node's clock minus the gateway's.", 1e-3, False),
 }
+_CERTIFICATE_END: Final = "certificate end s"
 #: Figures of a server that are exported under a name of their own, and what is no count.
-_ELSEWHERE: Final = frozenset({"served", "failed", "bytes sent", "response s", "orders open", *_PROCESS})
+_ELSEWHERE: Final = frozenset(
+    {"served", "failed", "bytes sent", "response s", "orders open", _CERTIFICATE_END, *_PROCESS}
+)
 
 
 def exposition(
-    status: ClusterStatus | None, stats: Sequence[NodeStatsAre], gateway: str, redirects: "Redirects"
+    status: ClusterStatus | None,
+    stats: Sequence[NodeStatsAre],
+    gateway: str,
+    redirects: "Redirects",
+    certificate_end_s: float | None = None,
 ) -> bytes:
     """All metrics as text. No status: the balancer did not answer, which is itself a figure."""
     registry = CollectorRegistry()
-    registry.register(_Families(status, stats, gateway, redirects))
+    registry.register(_Families(status, stats, gateway, redirects, certificate_end_s))
     ProcessCollector(registry=registry)
     text: bytes = generate_latest(registry)
     return text
@@ -122,11 +130,13 @@ class _Families(Collector):
         stats: Sequence[NodeStatsAre],
         gateway: str,
         redirects: "Redirects",
+        certificate_end_s: float | None,
     ) -> None:
         self._status = status
         self._stats = stats
         self._gateway = gateway
         self._redirects = redirects
+        self._certificate_end_s = certificate_end_s
 
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily(
@@ -143,6 +153,17 @@ class _Families(Collector):
             if self._status.apps:
                 yield from _of_apps(self._status.apps)
         yield from _of_nodes(self._stats)
+        yield self._of_certificates()
+
+    def _of_certificates(self) -> Metric:
+        text = "When the certificate ends that the node shows by HTTPS."
+        family = GaugeMetricFamily("dws_certificate_end_timestamp_seconds", text, labels=["node"])
+        names = [*(each.name for each in self._stats), self._gateway]
+        ends = [*(each.counters.get(_CERTIFICATE_END) for each in self._stats), self._certificate_end_s]
+        for label, end_s in zip(_unique(names), ends, strict=True):
+            if end_s is not None:
+                family.add_metric([label], end_s)
+        return family
 
     def _of_gateway(self) -> Iterator[Metric]:
         redirects = self._redirects

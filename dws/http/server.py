@@ -20,11 +20,12 @@ import resource
 import signal
 import socket
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from dws.errors import ConfigError, Refused
 from dws.http import shortcut
-from dws.http.certificates import Certificate, Taken
+from dws.http.certificates import Certificate, Reminder, Taken
 from dws.nodes.http_extra import how_to_install
 
 _log = logging.getLogger(__name__)
@@ -53,9 +54,11 @@ def run_http(
     *,
     port_before: int = 0,
     certificate: Certificate | None = None,
+    on_certificate: Callable[[datetime], None] = lambda ends: None,
 ) -> None:
     """Serve an RSGI application until SIGINT or SIGTERM. port 0: a free one, told to `on_listening`; it is
-    `port_before`, unless that is 0 or taken. certificate: for HTTPS; it is read again when its files change.
+    `port_before`, unless that is 0 or taken. certificate: for HTTPS; it is read again when its files change,
+    and `on_certificate` hears when each one ends.
 
     Raises Refused if the port is taken, ConfigError if the address is none of this machine's or the
     certificate cannot be used, and whatever `app.__rsgi_init__` raises.
@@ -65,9 +68,9 @@ def run_http(
     except ImportError:
         raise ConfigError(how_to_install()) from None
     if certificate is not None:
-        _log.info("its certificate is good until %s", f"{certificate.check():%Y-%m-%d}")
+        certificate.check()
     with listen(host, port, port_before) as listener, asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        runner.run(_serve(app, listener, on_listening, certificate))
+        runner.run(_serve(app, listener, on_listening, certificate, on_certificate))
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
@@ -123,7 +126,11 @@ def _connections_max() -> int:
 
 
 async def _serve(
-    app: Any, listener: socket.socket, on_listening: Callable[[int], None], certificate: Certificate | None
+    app: Any,
+    listener: socket.socket,
+    on_listening: Callable[[int], None],
+    certificate: Certificate | None,
+    on_certificate: Callable[[datetime], None],
 ) -> None:
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
@@ -142,7 +149,7 @@ async def _serve(
     # Not by Granian, since it would do so for each of its servers.
     getattr(app, "__rsgi_init__", lambda _: None)(loop)
     try:
-        await _serve_until(ended, app.__rsgi__, listener, certificate)
+        await _serve_until(ended, app.__rsgi__, listener, certificate, on_certificate)
     finally:
         getattr(app, "__rsgi_del__", lambda _: None)(loop)
     # Granian's threads still drop what belonged to the last answers; they abort, with a loud trace, if
@@ -151,7 +158,11 @@ async def _serve(
 
 
 async def _serve_until(
-    ended: asyncio.Event, answer: Any, listener: socket.socket, certificate: Certificate | None
+    ended: asyncio.Event,
+    answer: Any,
+    listener: socket.socket,
+    certificate: Certificate | None,
+    on_certificate: Callable[[datetime], None],
 ) -> None:
     """A server reads its certificate once. So a new one gets a server of its own, on the same socket, and the
     one before goes on with the connections that it has."""
@@ -159,7 +170,12 @@ async def _serve_until(
     stamp = certificate.stamp() if certificate is not None else None
     newest = _Server(answer, listener, certificate.take() if certificate is not None else None)
     servers = [newest]
+    reminder = Reminder()
     while not ended.is_set() and not newest.serving.done():
+        if certificate and newest.ends and (due := reminder.due(newest.ends, datetime.now(UTC))):
+            level, text = due
+            _log.log(level, "the certificate in %s %s", certificate.cert, text)
+            on_certificate(newest.ends)
         waited = asyncio.ensure_future(ended.wait())
         look_s = None if certificate is None else _LOOK_EVERY_S
         await asyncio.wait({waited, newest.serving}, timeout=look_s, return_when=asyncio.FIRST_COMPLETED)
@@ -185,7 +201,11 @@ def _renewed(answer: Any, listener: socket.socket, certificate: Certificate) -> 
     except ConfigError as error:
         _log.error("the certificate stays the one from before: %s", error)
         return None
-    _log.info("there is a new certificate, until %s", f"{taken.ends:%Y-%m-%d}")
+    if taken.ends <= datetime.now(UTC):
+        taken.close()
+        _log.error("the certificate stays the one from before: that in %s has expired", certificate.cert)
+        return None
+    _log.info("there is a new certificate")
     return _Server(answer, listener, taken)
 
 
@@ -200,6 +220,7 @@ class _Server:
 
         # Its constructor's arguments are missing from Granian's type stubs.
         holder: Any = SocketHolder
+        self.ends = taken.ends if taken is not None else None
         self._descriptor = -1
         outer = self
 

@@ -17,7 +17,7 @@ from dws.addresses import host_fault
 from dws.config import REDIRECT, Config
 from dws.errors import ConfigError, DwsError
 from dws.nodes.http_extra import how_to_install, is_installed
-from dws.nodes.processes import tls_flags
+from dws.nodes.processes import AccessLogSettings, tls_flags
 
 #: The balancer's ports follow one another: clients, servers, heartbeats.
 BALANCER_PORTS: Final = 3
@@ -40,6 +40,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     http_port: the gateway's; 0 takes a free one; None: no gateway, and web servers without HTTP endpoints.
     http_mode, listings, public_urls, sites, max_stale_s: as in the gateway's settings.
     tls_cert, tls_key: for HTTPS, at the gateway and the web servers.
+    access_log: one for the gateway and the web servers.
     keys: the nodes' file, made if it is not there. None: that of the data directory, if it has one.
     """
 
@@ -58,6 +59,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     max_stale_s: float = 0.0
     tls_cert: Path | None = None
     tls_key: Path | None = None
+    access_log: AccessLogSettings = AccessLogSettings()
     config: Config = Config()
     site: Path | None = None
     rebuild: bool = False
@@ -198,7 +200,7 @@ def front_flags(options: ClusterOptions) -> list[str]:
         flags += ["--site", f"{host}={prefix}"]
     if options.max_stale_s:
         flags += ["--max-stale", f"{options.max_stale_s:.3f}s"]
-    return flags + tls_flags(options.tls_cert, options.tls_key)
+    return flags + tls_flags(options.tls_cert, options.tls_key) + options.access_log.flags()
 
 
 def place_flags(options: ClusterOptions, number: int = 1) -> list[str]:

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.nodes.processes import Backoff, again_text, node_environment, tls_flags
+from dws.nodes.processes import AccessLogSettings, Backoff, again_text, node_environment, tls_flags
 
 _log = logging.getLogger("dws.http.endpoint")
 
@@ -31,15 +31,19 @@ _BACKOFF_MOST_S: Final = 30.0
 _STOP_S: Final = 3.0
 #: Where, in the web server's data directory, the endpoint's node.json is.
 HTTP_DIRECTORY: Final = "http"
+#: There, when the certificate ends that it shows, in seconds since 1970.
+CERTIFICATE_END_FILE: Final = "certificate-end"
+_READ_END_EVERY_S: Final = 5.0
 
 
 class HttpSettings(Struct, frozen=True):
-    """port: -1: no endpoint; 0: a free port, which it keeps. listings, tls_cert, tls_key: as a gateway's."""
+    """port: -1: no endpoint; 0: a free port, which it keeps. The others: as a gateway's."""
 
     port: int = -1
     listings: bool = False
     tls_cert: Path | None = None
     tls_key: Path | None = None
+    access_log: AccessLogSettings = AccessLogSettings()
 
 
 class EndpointProcessSettings(Struct, frozen=True):
@@ -70,6 +74,9 @@ class EndpointProcess:
         self._lifeline = -1
         self._started_at = 0.0
         self._start_at: float | None = None
+        self._read_end_at = 0.0
+        self.certificate: dict[str, int] = {}
+        """Figures of the one that it shows, among the web server's; empty without HTTPS."""
 
     @property
     def pid(self) -> int | None:
@@ -87,12 +94,12 @@ class EndpointProcess:
             *(["--listings"] if settings.http.listings else []),
             *(["--keys", str(settings.keys)] if settings.keys else []),
             *tls_flags(settings.http.tls_cert, settings.http.tls_key),
+            *settings.http.access_log.flags(),
         ]  # fmt: skip
         try:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "dws", "serve", "http", *flags],
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
                 pass_fds=[read],
                 # Ctrl-C on a terminal reaches the web server, which stops it in turn.
                 start_new_session=True,
@@ -120,6 +127,9 @@ class EndpointProcess:
             if not self._url and (url := self._announced(process.pid)):
                 self._url = url
                 self._on_change(url)
+            if self._url and self._settings.http.tls_cert and now >= self._read_end_at:
+                self._read_end_at = now + _READ_END_EVERY_S
+                self._read_end()
             return
         self._process = None
         self._close_lifeline()
@@ -151,6 +161,13 @@ class EndpointProcess:
             return ""
         # One left by a process that was killed says another pid.
         return str(told["endpoint"]) if told.get("pid") == pid else ""
+
+    def _read_end(self) -> None:
+        try:
+            path = self._settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE
+            self.certificate["end s"] = int(path.read_text("ascii"))
+        except (OSError, ValueError):
+            self.certificate.clear()
 
     def _close_lifeline(self) -> None:
         if self._lifeline >= 0:

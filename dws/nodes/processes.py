@@ -20,6 +20,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec import Struct
+
 import dws
 from dws.nodes.endpoints import withdraw
 
@@ -52,6 +54,21 @@ class Backoff:
         return delay
 
 
+#: In place of a file's name.
+STANDARD_OUTPUT: Final = "-"
+
+
+class AccessLogSettings(Struct, frozen=True):
+    """path: a file, or STANDARD_OUTPUT; empty: no log. proxies: networks that may say who the visitor is."""
+
+    path: str = ""
+    proxies: tuple[str, ...] = ()
+
+    def flags(self) -> list[str]:
+        """How a node that speaks HTTP is told them."""
+        return ["--access-log", self.path, "--trust-proxy", ",".join(self.proxies)] if self.path else []
+
+
 def tls_flags(cert: Path | None, key: Path | None) -> list[str]:
     """How a node that speaks HTTP is told its certificate."""
     return [*(["--tls-cert", str(cert)] if cert else []), *(["--tls-key", str(key)] if key else [])]
@@ -74,6 +91,8 @@ class NodeProcess:
         self.arguments = list(arguments)
         self.data = data
         self.log = log
+        self.shares_stdout = False
+        """Whether its standard output is ours, and not its log."""
         self.endpoint = ""
         self.starts = 0
         self.restart_at: float | None = None
@@ -97,7 +116,7 @@ class NodeProcess:
                 self._process = subprocess.Popen(
                     [sys.executable, "-P", "-m", "dws", "serve", *self.arguments, "--lifeline", str(read)],
                     stdin=subprocess.DEVNULL,
-                    stdout=log,
+                    stdout=None if self.shares_stdout else log,
                     stderr=log,
                     pass_fds=[read],
                     start_new_session=True,

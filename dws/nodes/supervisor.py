@@ -54,7 +54,7 @@ from dws.nodes.cluster_options import (
     webservers_in,
 )
 from dws.nodes.keys import ClusterKeys, admin_key
-from dws.nodes.processes import Backoff, NodeProcess, again_text, tls_flags
+from dws.nodes.processes import STANDARD_OUTPUT, Backoff, NodeProcess, again_text, tls_flags
 from dws.stores.etcd import NO_PEERS
 from dws.stores.whole_files import write_whole
 from patterns.zeromq import interrupts
@@ -287,6 +287,7 @@ class Supervisor:
             # Visitors that the gateway has sent there find the same folders.
             http.append("--listings")
         http += tls_flags(self.options.tls_cert, self.options.tls_key) if self.url else []
+        http += self.options.access_log.flags()
         for number in range(1, self.options.webservers + 1):
             name = f"web-{number}"
             arguments = [
@@ -313,6 +314,7 @@ class Supervisor:
             common += ["--record", str(options.record)]
         backoff = Backoff(options.restart_first_s, options.restart_most_s)
         node = NodeProcess(name, role, [*arguments, *common], data, log, backoff)
+        node.shares_stdout = role in (GATEWAY, WEBSERVER) and options.access_log.path == STANDARD_OUTPUT
         node.rotate_log()
         self._nodes.append(node)
         return node

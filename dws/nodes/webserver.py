@@ -422,6 +422,7 @@ class WebServerNode:
             "replies": self._calls.requester.counters,
             "process": OwnProcess(),
             "quarantine": store.quarantine.counters,
+            "certificate": self._http.certificate if self._http is not None else {},
         }
         self._listen()
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {

@@ -14,13 +14,14 @@ _NAME: Final = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
 
 
 def made(directory: Path) -> Path:
-    """`one` and `two` are good for years. `expired` has the key of `one`, `locked.key` has a passphrase, and
-    the key of `rare` is on the curve P-521."""
+    """`one` and `two` are good for years. `expired` and `early` have the key of `one`, `locked.key` has a
+    passphrase, and the key of `rare` is on the curve P-521."""
     now = datetime.now(UTC)
     one = _pair(directory, "one", ec.SECP256R1(), now + _YEARS)
     _pair(directory, "two", ec.SECP256R1(), now + _YEARS)
     _pair(directory, "rare", ec.SECP521R1(), now + _YEARS)
     _certify(directory / "expired.pem", one, now - timedelta(days=1))
+    _certify(directory / "early.pem", one, now + 3 * _YEARS)
     _save(directory / "locked.key", one, serialization.BestAvailableEncryption(b"a passphrase"))
     return directory
 

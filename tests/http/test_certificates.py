@@ -1,5 +1,6 @@
 """Which certificates are taken for HTTPS, and that a new one is used without a request that fails."""
 
+import logging
 import os
 import shutil
 import signal
@@ -15,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from dws.errors import ConfigError
-from dws.http.certificates import Certificate, certificate_of
+from dws.http.certificates import Certificate, Reminder, certificate_of
 from tests.http.certificates import made
 from tests.waiting import until
 
@@ -44,10 +45,25 @@ def test_a_good_one_says_until_when(all_of_them: Path) -> None:
     assert until > datetime.now(UTC) + timedelta(days=3600)
 
 
+def test_one_that_has_expired_stops_no_start(all_of_them: Path) -> None:
+    assert Certificate(all_of_them / "expired.pem", all_of_them / "one.key").check() < datetime.now(UTC)
+
+
+def test_the_end_is_told_once_while_far_and_daily_when_near() -> None:
+    reminder, ends = Reminder(), datetime(2030, 1, 31, tzinfo=UTC)
+    for days_left, level in [
+        (90, logging.INFO), (22, None), (20.9, logging.WARNING), (20.1, None), (19.9, logging.WARNING),
+        (0.1, logging.WARNING), (-0.1, logging.ERROR), (-0.9, None), (-1.1, logging.ERROR),
+    ]:  # fmt: skip
+        due = reminder.due(ends, ends - timedelta(days=days_left))
+        assert (due and due[0]) == level, days_left
+    assert reminder.due(ends.replace(year=2031), ends) == (logging.INFO, "is good until 2031-01-31 00:00 UTC")
+
+
 @pytest.mark.parametrize(
     ("cert", "key", "why"),
     [
-        ("expired.pem", "one.key", "certificate has expired"),
+        ("early.pem", "one.key", "certificate is not yet valid"),
         ("one.pem", "two.key", r"two\.key is not the key of the certificate in .*one\.pem"),
         ("one.key", "one.pem", r"one\.key has no certificate in PEM"),
         ("one.pem", "one.pem", r"one\.pem has no private key in PEM"),

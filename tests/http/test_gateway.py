@@ -421,6 +421,7 @@ def test_health(site: Site) -> None:
         assert (status, body) == (200, "")
         assert site.status(name, "PUT") == 405
     assert json.loads(site.ask("/health")[2]) == {"status": "healthy", "server": "gateway"}
+    assert site.ask("/_dws/livez")[2] == "ok\n"
     assert site.status("/_dws/none") == 404
     assert site.ask("/_dws")[1]["location"] == "/_dws/"
 

@@ -1,0 +1,171 @@
+"""The access log: one line for each answer, in the combined format of Apache and nginx.
+
+Whatever a visitor sends, its line is one line of printable ASCII with the same fields, and has no
+credentials. What lives here: the line, whose address it has, and `Logged`, by which answers are
+noticed. What must not: the file (log_file.py).
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from email.utils import formatdate
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from time import time
+from typing import Any, Final
+from urllib.parse import unquote
+
+from dws.http.log_file import LogFile
+from dws.http.pages import Headers
+from dws.http.urls import url_path
+from dws.nodes.processes import AccessLogSettings
+
+#: Three such fields leave a line below 4 KiB, which goaccess reads, and a pipe takes in one piece.
+_FIELD_MAX_CHARS: Final = 1200
+_METHOD_MAX_CHARS: Final = 20
+#: Of each kind of field; visitors send the same ones again and again.
+_REMEMBERED: Final = 512
+_PROXIES_MAX: Final = 16
+
+_UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
+_PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
+_SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
+#: A JSON Web Token, as those of `dws token`; and name and password in a URL.
+_CREDENTIALS: Final = re.compile(r"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)[^/?@ ]+(?=@)")
+_REDACTED: Final = "REDACTED"
+
+
+class AccessLog:
+    """proxies: the networks of those whose X-Forwarded-For is believed."""
+
+    def __init__(self, file: LogFile, proxies: Sequence[str] = ()) -> None:
+        self._append = file.append
+        self._proxies = [ip_network(proxy) for proxy in proxies]
+        self._visitor = lru_cache(_REMEMBERED)(self._find_visitor)
+        self._second = 0.0
+        self._time = ""
+
+    def note(self, scope: Any, fields: Any, status: int, size_bytes: int | str) -> None:
+        """fields: the request's header fields. size_bytes: of the body; "-" if it is not known."""
+        if (second := time() // 1) != self._second:
+            self._second, self._time = second, time_field(second)
+        method = scope.method
+        forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._proxies else ""
+        self._append(
+            f"{self._visitor(scope.client, forwarded)} - - [{self._time}]"
+            f" {_exchange(method, scope.path, scope.query_string, scope.http_version, status, size_bytes)}"
+            f' "{_shown(fields.get("referer"))}" "{_shown(fields.get("user-agent"))}"\n'
+        )
+
+    def _find_visitor(self, peer: str, forwarded: str) -> str:
+        """The nearest one that is no proxy of ours: what stands before that, it may have made up."""
+        visitor = "-"
+        for hop in reversed([*forwarded.split(",")[-_PROXIES_MAX:], peer]):
+            if (address := _address(hop.strip())) is None:
+                break
+            visitor = str(address)
+            if not any(address in proxy for proxy in self._proxies):
+                break
+        return visitor
+
+
+@contextmanager
+def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
+    """None if there is to be none. Raises ConfigError if its file cannot be opened."""
+    if not settings.path:
+        yield None
+        return
+    with LogFile(settings.path) as file:
+        yield AccessLog(file, settings.proxies)
+
+
+def _address(text: str) -> IPv4Address | IPv6Address | None:
+    """With a port or without; None if it is none."""
+    if text.startswith("["):
+        text = text[1:].partition("]")[0]
+    elif text.count(":") == 1:
+        text = text.partition(":")[0]
+    try:
+        # A zone may be any text.
+        address = ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+    return getattr(address, "ipv4_mapped", None) or address
+
+
+def time_field(now: float) -> str:
+    """In UTC, and with English months whatever the locale."""
+    _, day, month, year, clock, _ = formatdate(now).split()
+    return f"{day}/{month}/{year}:{clock} +0000"
+
+
+@lru_cache(_REMEMBERED)
+def _exchange(method: str, path: str, query: str, version: str, status: int, size_bytes: int | str) -> str:
+    target = _cleaned(f"{url_path(path)}?{query}" if query else url_path(path))
+    request = f"{method[:_METHOD_MAX_CHARS]} {target} HTTP/{version if '.' in version else version + '.0'}"
+    return f'"{request}" {status} {0 if method == "HEAD" else size_bytes}'
+
+
+@lru_cache(_REMEMBERED)
+def _shown(field: str | None) -> str:
+    return _cleaned(field) if field else "-"
+
+
+def _cleaned(text: str) -> str:
+    text = text[:_FIELD_MAX_CHARS]
+    if "=" in text:
+        text = _PARAMETER.sub(_without_secret, text)
+    if "eyJ" in text or "@" in text:
+        text = _CREDENTIALS.sub(_REDACTED, text)
+    # Half an escape at the end would take the closing quotation mark.
+    return _UNSAFE.sub(_escaped, text)[:_FIELD_MAX_CHARS].rstrip("\\")
+
+
+def _without_secret(parameter: re.Match[str]) -> str:
+    return f"{parameter[1]}={_REDACTED}" if _SECRET_NAME.search(unquote(parameter[1])) else parameter[0]
+
+
+def _escaped(character: re.Match[str]) -> str:
+    return "".join(f"\\x{byte:02X}" for byte in character[0].encode("utf-8", "replace"))
+
+
+class Logged:
+    """Stands for a request's RSGI protocol, and notes the answer when it begins."""
+
+    __slots__ = ("_fields", "_log", "_proto", "_scope")
+
+    def __init__(self, log: AccessLog, scope: Any, fields: Any, proto: Any) -> None:
+        self._log = log
+        self._scope = scope
+        self._fields = fields
+        self._proto = proto
+
+    def __aiter__(self) -> Any:
+        return aiter(self._proto)
+
+    def client_disconnect(self) -> Any:
+        return self._proto.client_disconnect()
+
+    def response_empty(self, status: int, headers: Headers) -> None:
+        self._proto.response_empty(status, headers)
+        self._log.note(self._scope, self._fields, status, 0)
+
+    def response_bytes(self, status: int, headers: Headers, body: bytes) -> None:
+        self._proto.response_bytes(status, headers, body)
+        self._log.note(self._scope, self._fields, status, len(body))
+
+    def response_str(self, status: int, headers: Headers, body: str) -> None:
+        self.response_bytes(status, headers, body.encode())
+
+    def response_file(self, status: int, headers: Headers, path: str) -> None:
+        self._proto.response_file(status, headers, path)
+        length = dict(headers).get("content-length", "")
+        self._log.note(self._scope, self._fields, status, int(length) if length.isdecimal() else "-")
+
+    def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:
+        self._proto.response_file_range(status, headers, path, start, end)
+        self._log.note(self._scope, self._fields, status, end - start)
+
+    def response_stream(self, status: int, headers: Headers) -> Any:
+        self._log.note(self._scope, self._fields, status, "-")
+        return self._proto.response_stream(status, headers)

@@ -1,0 +1,55 @@
+"""What an operator sees of a real cluster: its access log, and a certificate that has expired."""
+
+import re
+import shutil
+import ssl
+import time
+from contextlib import closing
+from http.client import HTTPSConnection
+from pathlib import Path
+
+import pytest
+
+from tests.http.certificates import made
+from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+
+
+def get(url: str, path: str, *fields: tuple[str, str]) -> tuple[int, str]:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    with closing(HTTPSConnection(url.removeprefix("https://"), timeout=WITHIN_S, context=context)) as link:
+        link.putrequest("GET", path)
+        for field in fields:
+            link.putheader(*field)
+        link.endheaders()
+        answer = link.getresponse()
+        return answer.status, answer.read().decode()
+
+
+def by_node(url: str, metric: str) -> dict[str, float]:
+    found = re.findall(rf'^{metric}{{node="(.*)"}} (.*)$', get(url, "/_dws/metrics")[1], re.M)
+    return {node: float(value) for node, value in found}
+
+
+@pytest.mark.slow
+def test_gateway_and_web_server_log_requests_and_tell_of_their_certificate(tmp_path: Path) -> None:
+    log, cert = tmp_path / "access.log", made(tmp_path) / "expired.pem"
+    flags = ["--copies", "1", "--listings", "--access-log", str(log), "--trust-proxy", "127.0.0.1"]
+    flags += ["--tls-cert", str(cert), "--tls-key", str(tmp_path / "one.key")]
+    with RealCluster(tmp_path / "data", *flags, webservers=1) as cluster:
+
+        def are_good() -> dict[str, bool]:
+            ends = by_node(cluster.gateway, "dws_certificate_end_timestamp_seconds")
+            return {node: end_s > time.time() for node, end_s in ends.items()}
+
+        for url in (cluster.gateway, cluster.http_endpoints()["web-1"]):
+            assert get(url, "/assets/", ("X-Forwarded-For", "192.0.2.7"))[0] == 200
+            assert get(url, "/", ("Host", "a.test")) == (400, "the request has more than one Host\n")
+        eventually(lambda: are_good() == {"gateway": False, "web-1": False}, "both have expired")
+        offsets_s = eventually(lambda: by_node(cluster.gateway, "dws_clock_offset_seconds"), "clocks")
+        assert all(-WITHIN_S < offset_s <= 0 for offset_s in offsets_s.values())
+        assert "has expired" in (cluster.data / "logs" / "web-1.log").read_text()
+        shutil.copy(tmp_path / "one.pem", cert)
+        eventually(lambda: are_good() == {"gateway": True, "web-1": True}, "both are renewed")
+    assert len(re.findall(r'^192\.0\.2\.7 .*"GET /assets/ HTTP/1.1" 200 ', log.read_text(), re.M)) == 2
+    assert log.read_text().count('"GET / HTTP/1.1" 400 ') == 2
