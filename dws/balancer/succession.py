@@ -29,6 +29,7 @@ from msgspec import Struct
 
 from dws.balancer.appending import Appended, Appending
 from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
+from dws.balancer.followers import AWAY_S, Followers
 from dws.balancer.log import (
     ALIVE,
     BALANCERS,
@@ -43,7 +44,6 @@ from dws.balancer.log import (
     Standing,
     decode_founding,
     decode_leader,
-    decode_standing,
     end_at,
     key_of,
     number_of,
@@ -52,7 +52,7 @@ from dws.balancer.log_reader import Entries, LogReader
 from dws.effects import Effects, Log, Purpose
 from dws.errors import TryAgain
 from dws.limits import BALANCERS_MAX, EPOCH_BITS, MIB
-from dws.messages import BalancerStatus, Error, encode
+from dws.messages import BalancerStatus, Error, Maintained, encode
 from dws.stores.interface import Decision, Entry, Place, Step
 from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
 
@@ -71,9 +71,6 @@ CHECK_EVERY_S: Final = 5.0
 #: So many times as long as a check took passes at least until the next.
 _CHECKED_SHARE: Final = 10
 STANDING_EVERY_S: Final = 1.0
-#: A balancer without a word for so long is away: the log does not wait for it.
-AWAY_S: Final = 10.0
-FORGET_S: Final = 86_400.0
 #: A leader that etcd does not answer for so long ends: what it says may still arrive there, and keep the
 #: others from leading.
 LOST_S: Final = 5.0
@@ -155,15 +152,6 @@ class _Proposal(Struct, frozen=True):
     at: float
 
 
-class _Other:
-    """A balancer that does not lead, as the one that does sees it."""
-
-    def __init__(self, standing: Standing, revision: int, now: float) -> None:
-        self.standing = standing
-        self.revision = revision
-        self.heard_at = now
-
-
 class Succession:
     """me: this life of this balancer. place, cluster, epoch: as of its catalog; is_new: if there is nothing
     in it.
@@ -220,7 +208,7 @@ class Succession:
         self._say_at = now
         self._unanswered_since: float | None = None
         self._appending: Appending | None = None
-        self._others: dict[str, _Other] = {}
+        self._followers = Followers(me)
         self._stand_at = now
         self._standing_asked = False
         self._pace = pace
@@ -393,15 +381,14 @@ class Succession:
     def status(self, now: float) -> list[BalancerStatus]:
         """Of all balancers, as the leader sees them."""
         own = BalancerStatus(self._me.name, self._me.endpoint, self.state)
-        others = [
-            BalancerStatus(
-                other.standing.name, other.standing.endpoint,
-                FOLLOWING if now - other.heard_at < AWAY_S else "away",
-                max(0, self._place.number - other.standing.number), max(0.0, now - other.heard_at),
-            )
-            for other in self._others.values()
-        ]  # fmt: skip
-        return [own, *sorted(others, key=lambda each: each.name)][:BALANCERS_MAX]
+        return [own, *self._followers.status(self._place.number, now)][:BALANCERS_MAX]
+
+    def forget(self, name: str, now: float) -> Maintained | Error | None:
+        """What the leader answers whoever gives up a balancer; as Followers.forget."""
+        answer = self._followers.forget(name, now)
+        if isinstance(answer, Error) and answer.code == TryAgain.code:
+            self._trim_at = now
+        return answer
 
     # -- following ---------------------------------------------------------------------------------
 
@@ -592,7 +579,7 @@ class Succession:
             return "etcd does not answer this leader"
         if self.hears:
             self._heard_servers_at = now
-        others = [other.standing.hears for other in self._others.values() if now - other.heard_at < DEAF_S]
+        others = [other.hears for other in self._followers.heard_within(DEAF_S, now)]
         if now - self._heard_servers_at >= DEAF_S and any(others):
             return f"this leader hears no web server, and another balancer hears {max(others)}"
         return ""
@@ -610,10 +597,7 @@ class Succession:
         self._unanswered_since = None
         self._answers_until = max(self._answers_until, tag.at + ANSWERS_S)
         self._trouble = ""
-        for item in answer.found[0]:
-            known = self._others.get(item.key)
-            if item.key != self._standing_key and (known is None or known.revision != item.revision):
-                self._others[item.key] = _Other(decode_standing(item.value), item.revision, now)
+        self._followers.read([item for item in answer.found[0] if item.key != self._standing_key], now)
         return []
 
     def _deposed(self) -> Effects:
@@ -624,12 +608,10 @@ class Succession:
         for."""
         pace = self._pace
         self._trim_at = now + pace.trim_every_s
-        there = [other.standing.number for other in self._others.values() if now - other.heard_at < AWAY_S]
+        there = [other.number for other in self._followers.heard_within(AWAY_S, now)]
         least, number = min([self._place.number, *there]), self._place.number
         keep = max(self._oldest, min(least, number - pace.kept_least), self._sizes.oldest(pace.kept_bytes))
-        gone = [key for key, other in self._others.items() if now - other.heard_at >= FORGET_S]
-        for key in gone:
-            del self._others[key]
+        gone = self._followers.trim(now)
         old = (Delete(key_of(self._oldest), key_of(keep)),) if keep > self._oldest else ()
         self._oldest = keep
         transaction = Transaction((self._leads(),), (*old, *map(Delete, gone), Read(LEADER)))

@@ -1,5 +1,5 @@
 """node drain, pause, resume, forget: a web server is emptied, away for a while, kept after all, or given up.
-Apps are drained and resumed as well.
+Apps are drained and resumed as well, and balancers forgotten.
 
 What lives here: the commands, and the progress of a drain. What must not: when a
 server or an app is safe to stop, which the balancer says.
@@ -44,7 +44,7 @@ Examples:
 """
 )
 def node() -> None:
-    """Take a web server or an app out of service, or back."""
+    """Take a web server or an app out of service, or back; give up a web server or a balancer."""
 
 
 @node.command(
@@ -222,6 +222,7 @@ def resume(session: Session, /, name: str, number: int | None) -> None:
 Examples:
   dws node forget web-3
   dws node forget web-3 --force     though a page's last copy may lie there
+  dws node forget balancer-2        one of several balancers, whose host was replaced
 """
 )
 @click.argument("name")
@@ -231,9 +232,10 @@ Examples:
 @client_options
 @pass_session
 def forget(session: Session, /, name: str, force: bool, number: int | None) -> None:
-    """Give up a dead web server: the cluster waits for it no more.
+    """Give up a dead web server, or a balancer that is away: the cluster waits for it no more.
 
-    If it comes back all the same it joins as a new server, with what it holds.
+    If it comes back all the same a web server joins as a new one, with what it holds, and a balancer follows
+    again. A balancer that has a web server's name is named by its address.
     """
     with session.client() as client:
         told = client.forget(name, number or 0, force=force)

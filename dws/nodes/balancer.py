@@ -46,8 +46,10 @@ from dws.messages import (
     CatalogData,
     Drain,
     Error,
+    Forget,
     Hello,
     Locate,
+    Maintained,
     NodeStats,
     ReadCatalog,
     Relay,
@@ -234,6 +236,8 @@ class BalancerNode:
         self.cluster = cluster
         self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
         """Answers other balancers, if there are others."""
+        self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
+        """Answers whoever gives up one of several balancers; None: none has that name."""
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, _SOCKETS_A_SERVER * SERVERS_MAX + _SOCKETS_MORE)
         try:
@@ -405,22 +409,23 @@ class BalancerNode:
             return self._locate(message, time.monotonic())
         if type(message) is Relay:
             return Error(BadRequest.code, "what is to be relayed is to be relayed again")
-        return self._asked_of_apps(message) if isinstance(self.machine, Balancer) else None
+        return self._asked_of_others(message) if isinstance(self.machine, Balancer) else None
 
-    def _asked_of_apps(self, message: Any) -> Any:
-        """The answer to what is about apps; None: this is not."""
+    def _asked_of_others(self, message: Any) -> Any:
+        """The answer to what is about apps or other balancers; None: this is not."""
         if type(message) is Apps:
             return self._apps.told(message, time.monotonic())
-        if isinstance(message, Drain | Resume) and self._is_of_app(message):
-            return self._apps.maintain(message, time.monotonic())
-        return None
+        if not isinstance(message, Drain | Resume | Forget) or self._is_of_server(message):
+            return None
+        if isinstance(message, Forget):
+            return self.forget_balancer(message.server)
+        return self._apps.maintain(message, time.monotonic()) if self._apps.knows(message.server) else None
 
-    def _is_of_app(self, message: Drain | Resume) -> bool:
-        """An app may call itself what it likes: that must not keep a web server from being drained."""
+    def _is_of_server(self, message: Drain | Resume | Forget) -> bool:
+        """Apps and balancers may be called anything: that must not keep a web server from being meant."""
         assert isinstance(self.machine, Balancer)
         servers = self.machine.members.by_id.values()
-        is_server = message.number or any(server.name == message.server for server in servers)
-        return not is_server and self._apps.knows(message.server)
+        return bool(message.number) or any(server.name == message.server for server in servers)
 
     def _may_ask(self, message: Any) -> bool:
         """How a leader is that has lost touch with the others' log people want to know most of all."""

@@ -606,8 +606,8 @@ class Client:
         return self._maintain(Resume(server, number))
 
     def forget(self, server: str, number: int = 0, *, force: bool = False) -> messages.Maintained:
-        """A dead web server will not come back. force: though a page's last copy may lie there.
-        Raises Refused."""
+        """A dead web server will not come back, or a balancer that is away. force: though a page's last copy
+        may lie there. Raises Refused."""
         return self._maintain(Forget(server, number, force))
 
     def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:

@@ -150,6 +150,7 @@ class _Life:
         machine, recorder = make_machine(self._settings, self._store, time.monotonic(), self._standby.warm())
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
+        self._node.forget_balancer = lambda name: self._succession.forget(name, lease_clock())
         held = self._standby.held()
         self._node.replace(machine, recorder, head.cluster)
         _log.info("leads cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)

@@ -8,9 +8,11 @@ import pytest
 
 from dws.balancer.appending import AHEAD_MAX
 from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
+from dws.balancer.followers import AWAY_S
 from dws.balancer.log import ALIVE, CLUSTER, LEADER, LOG, Standing, decode_entry
 from dws.balancer.succession import ANSWERS_S, LEASE_S, LOST_S, SILENT_S, STUCK_S, Looked, Pace, Succession
 from dws.effects import Effects, Log
+from dws.messages import Error
 from dws.sim.shared_store import Items
 from dws.stores.interface import Decision, Place, Step
 from dws.stores.shared_log import Delete, Put, Read, Transacted, Transaction
@@ -411,3 +413,33 @@ def test_one_that_was_once_cut_off_from_the_store_can_take_over_later() -> None:
     lab["a"].is_up = False
     lab.run(2 * LEASE_S)
     assert lab["b"].leads
+
+
+def known_to(peer: Peer) -> list[str]:
+    return [each.name for each in peer.machine.status(peer.lab.now)]
+
+
+def forget(peer: Peer, name: str) -> str | None:
+    answer = peer.machine.forget(name, peer.lab.now)
+    return answer and (answer.code if isinstance(answer, Error) else answer.state)
+
+
+@pytest.mark.parametrize("name", ["c", "c:5600", "tcp://c:5600"])
+def test_a_balancer_that_is_away_is_forgotten_by_later_leaders_too_until_it_is_back(name: str) -> None:
+    lab = Lab("a", "b", "c").led_by("a")
+    assert [forget(lab["a"], each) for each in ("a", name, "d")] == ["refused", "refused", None]
+    lab["c"].is_up = False
+    lab.run(AWAY_S + 1)
+    # The first deletion does not reach the store.
+    for cut in ({"a"}, set()):
+        assert forget(lab["a"], name) == "try-again"
+        lab.cut = cut
+        lab.run(0.5)
+    assert forget(lab["a"], name) == forget(lab["a"], name) == "forgotten"
+    assert known_to(lab["a"]) == ["a", "b"]
+    lab["a"].is_up = False
+    lab.run(2 * LEASE_S)
+    assert lab["b"].leads and "c" not in known_to(lab["b"])
+    lab["c"].is_up = True
+    lab.run(2.0)
+    assert "c" in known_to(lab["b"])

@@ -1,0 +1,90 @@
+"""The balancers that do not lead, as the one that does knows them by their standings in the shared store.
+
+What lives here: which are there, which are away, and when one is forgotten. What must not: reading and
+deleting standings (succession.py).
+
+An operator is told that a balancer is forgotten only when its standing was seen to be gone, so no later
+leader misses it. One that writes its standing again is known again.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from dws.balancer.log import Standing, decode_standing
+from dws.errors import Refused, TryAgain
+from dws.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
+from dws.stores.shared_log import Item
+
+#: A balancer without a word for so long is away: the log does not wait for it.
+AWAY_S: Final = 10.0
+FORGET_S: Final = 86_400.0
+#: A leader has read the standings again by then.
+_ASK_AGAIN_S: Final = 0.3
+
+
+class _Follower(Struct):
+    """It is kept though forgotten: an older reading may yet come, and so may the same request."""
+
+    standing: Standing
+    revision: int
+    heard_at: float
+    is_given_up: bool = False
+    is_forgotten: bool = False
+
+
+class Followers:
+    def __init__(self, leader: Standing) -> None:
+        self._leader = leader
+        self._by_key: dict[str, _Follower] = {}
+
+    def read(self, standings: Sequence[Item], now: float) -> None:
+        """All that the store has, but the leader's own."""
+        for item in standings:
+            known = self._by_key.get(item.key)
+            if known is None or known.revision != item.revision:
+                self._by_key[item.key] = _Follower(decode_standing(item.value), item.revision, now)
+        for key in self._by_key.keys() - {item.key for item in standings}:
+            self._by_key[key].is_forgotten = self._by_key[key].is_given_up
+
+    def heard_within(self, age_s: float, now: float) -> list[Standing]:
+        return [each.standing for each in self._by_key.values() if now - each.heard_at < age_s]
+
+    def status(self, last_entry: int, now: float) -> list[BalancerStatus]:
+        told = [
+            BalancerStatus(
+                each.standing.name, each.standing.endpoint,
+                FOLLOWING if now - each.heard_at < AWAY_S else AWAY,
+                max(0, last_entry - each.standing.number), max(0.0, now - each.heard_at),
+            )
+            for each in self._by_key.values()
+            if not each.is_forgotten
+        ]  # fmt: skip
+        return sorted(told, key=lambda each: each.name)
+
+    def forget(self, name: str, now: float) -> Maintained | Error | None:
+        """Give up those of this name, or at this endpoint, that are away. None: no balancer is meant."""
+        meant = [each for each in self._by_key.values() if _is_called(each.standing, name)]
+        if not meant and not _is_called(self._leader, name):
+            return None
+        away = [each for each in meant if now - each.heard_at >= AWAY_S]
+        if not away:
+            text = f"the balancer {name} is not away: stop it first, and wait {AWAY_S:.0f} s"
+            return Error(Refused.code, text)
+        for each in away:
+            each.is_given_up = True
+        if not all(each.is_forgotten for each in away):
+            return Error(TryAgain.code, f"etcd has yet to forget the balancer {name}", _ASK_AGAIN_S)
+        return Maintained(0, away[0].standing.name, "forgotten", False, 0, 0)
+
+    def trim(self, now: float) -> list[str]:
+        """Drop those that have been away for long. The keys that are to be deleted in the store."""
+        old = [key for key, each in self._by_key.items() if now - each.heard_at >= FORGET_S]
+        for key in old:
+            del self._by_key[key]
+        return old + [key for key, each in self._by_key.items() if each.is_given_up and not each.is_forgotten]
+
+
+def _is_called(balancer: Standing, name: str) -> bool:
+    return name in (balancer.name, balancer.endpoint, balancer.endpoint.removeprefix("tcp://"))
