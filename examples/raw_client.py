@@ -29,7 +29,7 @@ except ImportError:
 
 HEAD, CHUNK, WAIT_S, GIVE_UP_S = struct.Struct(">4BQ16s"), 1 << 20, 1.0, 10.0
 PUT_WAIT_S, PUT_GIVE_UP_S = 5.0, 60.0
-#: Of a cluster with keys: what `dws keys show` prints.
+#: Of a cluster with keys: what `dws keys show ROLE` prints.
 KEY = urlsafe_b64decode(os.environ.get("DWS_KEY", "").partition("-")[2])
 context, dealers, ids = zmq.Context(), {}, itertools.count(random.getrandbits(63))
 

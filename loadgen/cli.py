@@ -105,7 +105,7 @@ def cli() -> None:
 @click.option(
     "--key",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A file with a key, as `dws keys show` prints it; DWS_KEY, the key itself, is taken too.",
+    help="A file with a key, as `dws keys show ROLE` prints it; DWS_KEY, the key itself, is taken too.",
 )
 @click.option(
     "--keys",

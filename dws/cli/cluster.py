@@ -16,7 +16,8 @@ import click
 from dws.cli import exits, output
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.client.apps import App, apps_of
-from dws.client.diagnosis import is_emptied, relay_text
+from dws.client.balancer_findings import relay_text
+from dws.client.diagnosis import is_emptied
 from dws.errors import DwsError
 from dws.messages import (
     AWAY,

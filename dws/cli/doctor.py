@@ -6,15 +6,19 @@ found. What must not: the rules (dws/client/diagnosis.py).
 
 import email.utils
 import http.client
+import ssl
 import time
+from collections.abc import Mapping
+from contextlib import closing
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 import click
 
-from dws.cli import exits, output
+from dws.cli import exits, output, site_checks
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.client.diagnosis import Answer, Finding, Seen, examine
+from dws.client.diagnosis import examine
+from dws.client.findings import Answer, Finding, Seen, notice
 from dws.errors import DwsError
 from dws.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 
@@ -25,6 +29,8 @@ if TYPE_CHECKING:
 _BETWEEN_S: Final = 1.5
 _SERVER_S: Final = 2.0
 _HTTP_S: Final = 2.0
+#: Servers that are asked though they count as dead: most take all of _SERVER_S.
+_DEAD_MAX: Final = 5
 #: Of apps, that are looked at for pages: each takes a request.
 _PREFIXES_MAX: Final = 100
 
@@ -45,15 +51,20 @@ Exit codes: 0 healthy, 1 problems, 4 the balancer does not answer.
 def doctor(session: Session, /) -> int:
     """Look at the whole cluster, and say what is wrong and what to do about it.
 
-    Asks the balancer twice, and each web server and its HTTP endpoint once, from here.
+    Asks the balancer twice, and each web server and its HTTP endpoint once, from here. Reads the
+    `_headers` and `_redirects` of sites.
     """
     with session.client() as client:
         first = client.status()
         answers = _ask_servers(session, first)
         time.sleep(_BETWEEN_S)
+        asked_at = time.time()
         last = client.status()
-        hidden = _hidden_pages(client, last)
-        seen = Seen(first, last, answers, session.balancer, session.key is not None, hidden, client.relay)
+        clock_s = _clock_s(last.counters, asked_at)
+        seen = Seen(
+            first, last, answers, session.balancer, session.key is not None, _hidden_pages(client, last),
+            client.relay, clock_s, _of_sites(session, last),
+        )  # fmt: skip
     found = examine(seen)
     problems = [finding for finding in found if finding.level == "problem"]
     if session.json:
@@ -72,17 +83,32 @@ def _hidden_pages(client: "Client", told: ClusterStatus) -> dict[str, str]:
     return {prefix: page.name for prefix, page in pages.items() if page is not None}
 
 
-def _ask_servers(session: Session, told: ClusterStatus) -> dict[int, Answer]:
-    answers = {}
+def _of_sites(session: Session, told: ClusterStatus) -> list[Finding]:
+    """A cluster that cannot list its pages needs the other findings most of all."""
+    if told.log or not told.pages:
+        return []
+    sites = session.settings.get("sites")
     with session.client(timeout_s=_SERVER_S) as client:
-        for server in told.servers:
-            if server.state != DEAD and server.endpoint:
-                answers[server.number] = _ask(client, server)
-    return answers
+        try:
+            return site_checks.check_cluster(client, sites)
+        except DwsError as error:
+            text = f"the rules of sites were not checked: {error}"
+            return [notice("rules-unread", "cluster", text, "run `dws doctor` again")]
+
+
+def _ask_servers(session: Session, told: ClusterStatus) -> dict[int, Answer]:
+    known = [server for server in told.servers if server.endpoint]
+    others = [server for server in known if server.state != DEAD]
+    # At an endpoint that another server has now, that one would answer.
+    taken = {server.endpoint for server in others}
+    dead = [server for server in known if server.endpoint not in taken]
+    dead.sort(key=lambda server: server.last_beat_age_s)
+    with session.client(timeout_s=_SERVER_S) as client:
+        return {server.number: _ask(client, server) for server in others + dead[:_DEAD_MAX]}
 
 
 def _ask(client: "Client", server: ServerStatus) -> Answer:
-    answer = Answer()
+    answer, asked_at = Answer(), time.time()
     try:
         counters = client.node_stats(server.name, 0, number=server.number).counters
     except DwsError as error:
@@ -90,28 +116,50 @@ def _ask(client: "Client", server: ServerStatus) -> Answer:
     else:
         answer.files = int(counters.get("process open files", 0))
         answer.files_max = int(counters.get("process open files at most", 0))
-    if server.http_endpoint:
+        answer.clock_s = _clock_s(counters, asked_at)
+    if server.http_endpoint and server.state != DEAD:
         _ask_http(server.http_endpoint, answer)
     return answer
 
 
+def _clock_s(counters: Mapping[str, float], asked_at: float) -> float | None:
+    """How far the clock of a node that has just answered is ahead at least: a slow answer adds nothing."""
+    if (clock_ms := counters.get("process clock ms")) is None:
+        return None
+    theirs = clock_ms / 1000
+    return theirs - min(max(theirs, asked_at), time.time())
+
+
 def _ask_http(url: str, answer: Answer) -> None:
-    """Whatever it answers, it is there; and its Date tells its clock."""
-    place = urlsplit(url)
-    connection = http.client.HTTPConnection(place.hostname or "", place.port or 80, timeout=_HTTP_S)
+    """Whatever it answers, it is there; and its Date tells the clock of a release that tells no other."""
     try:
-        connection.request("HEAD", "/")
-        date = connection.getresponse().getheader("Date")
+        with closing(_connection(url)) as connection:
+            connection.request("HEAD", "/")
+            if isinstance(connection.sock, ssl.SSLSocket) and (shown := connection.sock.getpeercert()):
+                answer.certificate_s = ssl.cert_time_to_seconds(str(shown["notAfter"])) - time.time()
+            date = email.utils.parsedate_tz(connection.getresponse().getheader("Date"))
+    except ssl.SSLCertVerificationError as error:
+        answer.certificate_fault = error.verify_message
     except (OSError, http.client.HTTPException) as error:
         answer.http_fault = str(error) or type(error).__name__
-        return
-    finally:
-        connection.close()
-    if date:
-        try:
-            answer.clock_s = email.utils.parsedate_to_datetime(date).timestamp() - time.time()
-        except ValueError:
-            answer.clock_s = 0.0
+    else:
+        if date and answer.clock_s is None:
+            answer.clock_s = email.utils.mktime_tz(date) - time.time()
+
+
+def _connection(url: str) -> http.client.HTTPConnection:
+    """By HTTPS the certificate that is shown is trusted, since Python tells the dates of no other. Who has
+    signed it, and for which name, is for browsers to judge: nothing secret is sent."""
+    place = urlsplit(url)
+    host = place.hostname or ""
+    if place.scheme != "https":
+        return http.client.HTTPConnection(host, place.port, timeout=_HTTP_S)
+    port = place.port or http.client.HTTPS_PORT
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_verify_locations(cadata=ssl.get_server_certificate((host, port), timeout=_HTTP_S))
+    return http.client.HTTPSConnection(host, port, timeout=_HTTP_S, context=context)
 
 
 def _text(told: ClusterStatus, found: list[Finding]) -> str:

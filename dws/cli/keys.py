@@ -104,7 +104,7 @@ def rotate(session: Session, /, for_s: float) -> None:
     ClusterKeys.load(path).rotated(now, overlap).save(path)
     copied, ended = (f"{time:%Y-%m-%d %H:%M:%S} UTC" for time in (now + overlap / 2, now + overlap))
     output.say(f"{path} has new keys. Copy it to the cluster's other hosts before {copied};")
-    output.say(f"clients need theirs, by `dws keys show`, before {ended}")
+    output.say(f"clients need theirs, by `dws keys show ROLE`, before {ended}")
 
 
 def _file(session: Session) -> Path:

@@ -154,7 +154,7 @@ def client_options(command: _Command) -> _Command:
     """-b, --timeout, --place and keys: for every command that talks to the cluster."""
     key = click.option(
         "--key", metavar="FILE", expose_value=False, callback=_remember,
-        help="A file with a client's key, as `dws keys show` prints it.  [env DWS_KEY: the key itself]",
+        help="A file with a client's key, as `dws keys show ROLE` prints it.  [env DWS_KEY: the key itself]",
     )  # fmt: skip
     timeout = click.option(
         "--timeout", "timeout_s", metavar="SECONDS", expose_value=False, callback=_remember,

@@ -145,7 +145,8 @@ def connect(
     seed: makes request ids and batch ids repeatable, for tests.
     observer: told of every message as it is sent or received; `dws trace` is one.
     on_silence: called once, with the seconds a call may take, if nothing has answered for the first two.
-    key: what `dws keys show` prints, if the cluster has keys. Without the right one calls raise NotAllowed.
+    key: what `dws keys show ROLE` prints, if the cluster has keys. Without the right one calls raise
+        NotAllowed.
     max_stale_s: reads may give pages as they were up to so long before the call. Then a page that was read a
         moment ago is read again without asking the balancer where it is. What this client has seen or written
         itself it never sees older.

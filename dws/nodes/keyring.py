@@ -76,7 +76,7 @@ class Keyring:
         role = self._roles.get(user.encode())
         takes = TAKES[type(message)]
         if role is None:
-            text = "this key has ended; `dws keys show` on a host of the cluster prints a new one"
+            text = "this key has ended; `dws keys show ROLE` on a host of the cluster prints a new one"
         else:
             text = f"this takes a key for {takes}, and yours is for {role}"
         return Error(NotAllowed.code, text)

@@ -37,7 +37,7 @@ _PURPOSE: Final = "dws cluster keys 1: "
 _ALWAYS: Final = datetime(9999, 1, 1, tzinfo=UTC)
 _HEADING: Final = """\
 # The keys of a dws cluster. Whoever has this file can do everything: bring it to the hosts of its nodes, for
-# the user that they run as, and to nobody else. `dws keys show` has the line that a client needs.
+# the user that they run as, and to nobody else. `dws keys show ROLE` has the line that a client needs.
 """
 
 

@@ -1,4 +1,4 @@
-"""What this process uses of the machine, as counts beside those of its sockets.
+"""What this process uses of the machine, and its clock, as counts beside those of its sockets.
 
 What lives here: readings of the operating system, taken when somebody asks. What
 must not: their names in Prometheus (http/metrics.py knows the keys).
@@ -22,6 +22,7 @@ class OwnProcess(Mapping[str, int]):
         process = psutil.Process()
         self._read: dict[str, Callable[[], int]] = {
             "cpu ms": lambda: int(1000 * time.process_time()),
+            "clock ms": lambda: int(1000 * time.time()),
             "resident bytes": lambda: int(process.memory_info().rss),
             "open files": process.num_fds,
             "open files at most": lambda: int(resource.getrlimit(resource.RLIMIT_NOFILE)[0]),

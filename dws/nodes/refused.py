@@ -55,7 +55,7 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
     """Empty if it is no refusal."""
     role = key.role if key else ""
     where = f"the cluster at {endpoint}"
-    ask = "`dws keys show` on one of its hosts prints one"
+    ask = "`dws keys show ROLE` on one of its hosts prints one"
     return {
         Handshake.WANTS_KEY: f"{where} has keys, and no key was given; {ask}",
         Handshake.HAS_NO_KEYS: f"{where} has no keys, and a {role} key was given: leave it out",

@@ -1,7 +1,12 @@
 """`dws doctor` against a client that only pretends: what it prints, and its exit codes."""
 
 import json
+import ssl
+import time
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from threading import Thread
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -12,9 +17,11 @@ from dws import errors
 from dws.cli import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
+from dws.client import host_findings
 from dws.messages import ClusterStatus, NodeStatsAre
 from tests.app_processes import app
 from tests.client.test_diagnosis import server, status
+from tests.http.certificates import made
 
 
 class FakeClient:
@@ -40,7 +47,16 @@ class FakeClient:
             raise told
         return told
 
-    def list(self, prefix: str) -> Iterator[SimpleNamespace]:
+    def stat(self, names: list[str]) -> list[SimpleNamespace]:
+        if "balancer" in self.silent:
+            raise errors.TimedOut("not in time")
+        records = [SimpleNamespace(name=name, size=9) for name in names if name in self.pages]
+        return [SimpleNamespace(record=record) for record in records]
+
+    def get_many(self, names: list[str]) -> dict[str, bytes]:
+        return dict.fromkeys(names, b"/a /b\n/c\n")
+
+    def list(self, prefix: str = "/") -> Iterator[SimpleNamespace]:
         return (SimpleNamespace(name=name) for name in self.pages if name.startswith(prefix))
 
     def node_stats(self, name: str, top: int, number: int) -> NodeStatsAre:
@@ -67,9 +83,14 @@ def test_a_healthy_cluster_is_0() -> None:
 
 def test_problems_are_1_and_say_what_to_do() -> None:
     told = status(server(1), server(2), server(3, "dead"))
-    result = run(FakeClient(told, told))
+    client = FakeClient(told, told)
+    client.silent.add("web-3")
+    result = run(client)
     assert result.exit_code == 1
-    assert "problem  web-3: is dead, last heard 0 s ago\n         next: " in result.stdout
+    assert result.stdout.startswith(
+        "problem  web-3: counts as dead: the balancer last heard it 0 s ago, and it does not answer from here"
+        " either\n         next: "
+    )
     assert "dws node forget web-3" in result.stdout
     assert result.stdout.endswith("1 problem; 3 web servers, 10 pages\n")
 
@@ -111,3 +132,47 @@ def test_an_http_endpoint_where_nobody_listens_is_told() -> None:
     result = run(FakeClient(told, told))
     assert result.exit_code == 1
     assert "its HTTP endpoint http://127.0.0.1:1 does not answer from here" in result.stdout
+
+
+def test_nobody_is_told_to_forget_a_server_that_answers_from_here() -> None:
+    told = status(server(1), server(2), server(3, "dead", last_beat_age_s=30.0))
+    result = run(FakeClient(told, told))
+    assert result.exit_code == 1 and "but it runs" in result.stdout and "forget" not in result.stdout
+
+
+def test_the_clock_of_the_balancer_is_compared() -> None:
+    told = status(counters={"process clock ms": int(1000 * (time.time() + 10_800))})
+    result = run(FakeClient(told, told))
+    assert result.exit_code == 1 and "s ahead of the one here" in result.stdout and "--keep" in result.stdout
+
+
+@pytest.mark.parametrize(("silent", "said"), [("", "/_redirects: line 2"), ("balancer", "were not checked")])
+def test_the_rules_of_sites_are_checked_if_they_can_be(silent: str, said: str) -> None:
+    client = FakeClient(status(), status())
+    client.pages, client.silent = ["/_redirects"], {silent}
+    result = run(client)
+    assert result.exit_code == 0 and said in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("name", "warn_days", "codes"),
+    [("one", 3649, []), ("one", 3651, ["certificate-ends"]), ("expired", 21, ["certificate"])],
+)
+def test_https_is_asked_by_https(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, warn_days: int, codes: list[str]
+) -> None:
+    monkeypatch.setattr(host_findings, "CERTIFICATE_DAYS", warn_days)
+    monkeypatch.setattr(command, "_HTTP_S", 60.0)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(made(tmp_path) / f"{name}.pem", tmp_path / "one.key")
+    with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:
+        web.socket = context.wrap_socket(web.socket, server_side=True)
+        told = status(server(1, http_endpoint=f"https://127.0.0.1:{web.server_port}"), server(2))
+        serving = Thread(target=web.serve_forever, args=(0.01,))
+        serving.start()
+        try:
+            plain = json.loads(run(FakeClient(told, told), "--json").stdout)
+        finally:
+            web.shutdown()
+            serving.join()
+    assert [each["code"] for each in plain["problems"] + plain["notices"] if each["code"] != "clock"] == codes

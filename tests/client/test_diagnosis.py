@@ -429,3 +429,34 @@ def test_web_servers_that_are_not_found_for_want_of_a_leader_are_not_blamed() ->
     assert found(told, s1=Answer(fault="not in time", http_fault="timed out")) == [
         ("problem", "shared-log", "balancers")
     ]
+
+
+@pytest.mark.parametrize(
+    ("leader_s", "server_s", "keyed", "level", "where", "harm"),
+    [
+        (0, 10_800, False, "notice", "web-1", "dates"),
+        (0, 10_800, True, "problem", "web-1", "valid ones are refused"),
+        (0, -10_800, True, "problem", "web-1", "have ended are taken"),
+        (60, 0, False, "notice", "b-1", "too early"),
+        (-10_800, 0, False, "problem", "b-1", "too late"),
+        (10_800, 10_801, True, "notice", "cluster", "set the one here"),
+    ],
+)
+def test_what_a_wrong_clock_does(
+    leader_s: float, server_s: float, keyed: bool, level: str, where: str, harm: str
+) -> None:
+    told = status(balancers=balancers("following"))
+    [finding] = examine(Seen(told, told, {1: Answer(clock_s=server_s)}, keyed=keyed, clock_s=leader_s))
+    assert (finding.level, finding.where) == (level, where) and harm in finding.next
+
+
+@pytest.mark.parametrize("disk_full", [False, True])
+def test_no_quota_helps_a_full_disk(disk_full: bool) -> None:
+    told = status(server(1), server(2, bytes_free=0, disk_full=disk_full))
+    assert ["quota" in each.next for each in examine(Seen(told, told))] == [not disk_full] * 2
+
+
+@pytest.mark.parametrize(("name", "called"), [("b-2", "b-2"), ("web-1", "tcp://b-2:5600")])
+def test_a_balancer_is_forgotten_by_its_address_if_a_web_server_has_its_name(name: str, called: str) -> None:
+    told = status(balancers=balancers("away", name=name))
+    assert examine(Seen(told, told))[0].next.endswith(f"dws node forget {called}")
