@@ -455,3 +455,10 @@ def test_a_port_that_is_taken_is_one_line(tmp_path: Path) -> None:
 def test_what_a_page_shows_is_text() -> None:
     assert code("<a>\u202e") == "<code>&lt;a&gt;\\u202e</code>"
     assert len(not_found("/" + "x" * 9000)) < 2000
+
+
+def test_no_page_is_shown_while_its_passwords_cannot_be_read(site: Site) -> None:
+    site.balancer.pages["/a/page"] = [1]
+    assert site.ask("/a/page")[0] == 302
+    site.balancer.pages["/a/_headers"] = []
+    assert [site.ask(path)[0] for path in ("/a/page", "/page")] == [503, 302]

@@ -161,7 +161,7 @@ def test_all_of_it_in_a_browser(cluster, browser: Browser, tmp_path):  # noqa: F
         file.write_bytes(body)
     told = command(cluster, "put", str(tmp_path / "site"), "--to", "/", "--delete", "-y")
     assert ".env" in told and "--no-hidden" in told
-    for output in (told,):
+    for output in (told, command(cluster, "doctor")):
         assert "_headers" in output and "line 10" in output and "ann:secret" not in output
     servers = list(cluster.http_endpoints().values())
     for front in (cluster.gateway, *servers):
