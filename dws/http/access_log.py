@@ -49,10 +49,10 @@ class AccessLog:
         """fields: the request's header fields. size_bytes: of the body; "-" if it is not known."""
         if (second := time() // 1) != self._second:
             self._second, self._time = second, time_field(second)
-        method = scope.method
+        method, peer = scope.method, scope.client.rpartition(":")[0]
         forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._proxies else ""
         self._append(
-            f"{self._visitor(scope.client, forwarded)} - - [{self._time}]"
+            f"{self._visitor(peer, forwarded)} - - [{self._time}]"
             f" {_exchange(method, scope.path, scope.query_string, scope.http_version, status, size_bytes)}"
             f' "{_shown(fields.get("referer"))}" "{_shown(fields.get("user-agent"))}"\n'
         )
