@@ -38,6 +38,8 @@ from dws.places import nearness
 _JOB_PAGES: Final = 256
 #: Groups looked at for the next order: the time of one look, however many servers there are.
 _LOOK_MAX: Final = 64
+#: Orders made in one go. Each looks at all servers, and lookups wait meanwhile; each report brings more.
+_ORDERS_MAX: Final = 16
 #: A page that could not be copied is tried alone, after this, doubling up to the second figure.
 _RETRY_S: Final = 1.0
 _RETRY_MAX_S: Final = 60.0
@@ -108,6 +110,8 @@ class Repair:
         self.uneven = Lane(urgent)
         self.shortage = Shortage(catalog, members, self._missing, config, now)
         self._jobs: dict[int, _Job] = {}
+        self._jobs_from: Counter[int] = Counter()
+        self._jobs_to: Counter[int] = Counter()
         self._moving: dict[str, int] = {}  # page → the job that copies it
         self._serial = 0
         self._failed: dict[str, _Failure] = {}
@@ -167,7 +171,9 @@ class Repair:
     def _go_on(self, now: float) -> None:
         """Order what may be ordered now."""
         for lane in () if self._settling else self._lanes:
-            while lane.queues and lane.budget.left_bytes > 0 and (job := self._next_job(lane, now)):
+            for _ in range(_ORDERS_MAX):
+                if lane.budget.left_bytes <= 0 or (job := self._next_job(lane, now)) is None:
+                    break
                 self._order(job)
 
     def _next_job(self, lane: Lane, now: float) -> _Job | None:
@@ -192,7 +198,7 @@ class Repair:
 
     def _sources(self, holders: tuple[int, ...]) -> list[int]:
         """Live holders that may be asked for more, best first."""
-        out = Counter(job.source for job in self._jobs.values())
+        out = self._jobs_from
         free = [number for number in self.shortage.live(holders) if out[number] < self._config.repair_jobs]
         by_number, loads = self._members.by_number, self._loads.download
         return sorted(free, key=lambda number: (not by_number[number].sure, out[number], loads[number]))
@@ -282,14 +288,18 @@ class Repair:
             candidates = [number for number in candidates if self._pairs.reaches(number, sources)]
         elif lane is not self._missing:
             return None
-        coming = Counter(job.target for job in self._jobs.values())
-        free = [number for number in candidates if coming[number] < self._config.repair_jobs]
+        free = [number for number in candidates if self._jobs_to[number] < self._config.repair_jobs]
         return next(self._replication.by_upload_load(free), None)
+
+    def _count(self, job: _Job, change: int) -> None:
+        job.lane.jobs += change
+        self._jobs_from[job.source] += change
+        self._jobs_to[job.target] += change
 
     def _order(self, job: _Job) -> None:
         self._jobs[job.serial] = job
         self._moving |= dict.fromkeys(job.missing, job.serial)
-        job.lane.jobs += 1
+        self._count(job, 1)
         job.lane.budget.left_bytes -= job.size_bytes
         self._loads.reserve(job.target, job.size_bytes)
         records = [entry.record(name) for name, entry in job.pages.items()]
@@ -345,7 +355,7 @@ class Repair:
     def _end(self, job: _Job) -> None:
         """It is done, or of no use any more."""
         del self._jobs[job.serial]
-        job.lane.jobs -= 1
+        self._count(job, -1)
         for name in job.missing:
             del self._moving[name]
         self._orders.done(job.target, ("repair", job.serial))
