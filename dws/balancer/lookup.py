@@ -134,8 +134,10 @@ class Lookup:
         if None in found and (doubt := self._members.doubt()) is not None:
             # A newer catalog may name it.
             return doubt
-        if now >= self.choices.due and found and found[-1]:
-            self.choices.note(request.names[-1], found[-1], holders, avoid, self._loads, now, detours)
+        if now >= self.choices.due and any(found):
+            # The last one that there is: gateways also ask for files of rules, which most folders lack.
+            last = max(index for index, each in enumerate(found) if each)
+            self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, detours)
         self._counters["lookups"] += 1
         self._counters["names looked up"] += len(found)
         table = self._members.table
