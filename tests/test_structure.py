@@ -35,7 +35,10 @@ PURE_IN_SHELLS = (
     "patterns.easy.backlog", "patterns.easy.history", "patterns.easy.values",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
-ROOMS = (("stores",), ("client", "balancer", "webserver"), ("sim",), ("nodes",), ("http", "apps"), ("cli",))
+ROOMS = (
+    ("stores",), ("client", "balancer", "webserver"), ("recording",), ("sim", "nodes"), ("http", "apps"),
+    ("cli",),
+)  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 
 # By what it would let in. A dotted entry forbids that submodule alone.

@@ -52,11 +52,11 @@ from dws.messages import (
     Error,
     encode,
 )
+from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoints import advertised, bind, endpoints_of
 from dws.nodes.guard import Guard
 from dws.nodes.keyring import NODES
-from dws.nodes.refusals import refuse
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM, Replier, Requester

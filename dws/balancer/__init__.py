@@ -1,7 +1,7 @@
 """The balancer: who holds what, what is visible, whom to choose, what to repair. Pure.
 
 Start with balancer.py, which hands each event to the part that it concerns. A put
-is decided in placement.py, a reader's server is chosen in policy.py, what a server's
+is decided in batches.py, a reader's server is chosen in policy.py, what a server's
 state allows is in membership.py, and lost copies are made again in repair.py.
 What it does, told step by step without code: tests/balancer/transcripts/.
 """

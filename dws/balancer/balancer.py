@@ -15,6 +15,7 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
+from dws.balancer.batches import Batches
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
 from dws.balancer.effects import Connect, Disconnect
@@ -44,9 +45,8 @@ from dws.balancer.pairs import Pairs, Reaching
 from dws.balancer.placement import Placement
 from dws.balancer.plausibility import NO_ORDER, OUT_OF_PLACE, Plausibility
 from dws.balancer.rebalance import Rebalancer
-from dws.balancer.refusals import Refusals
+from dws.balancer.rejected_hellos import RejectedHellos
 from dws.balancer.repair import Repair, SecondLook
-from dws.balancer.replication import Replication
 from dws.balancer.report import Report
 from dws.balancer.separation import Separation
 from dws.balancer.server import Server
@@ -133,13 +133,13 @@ class Balancer:
         self.decisions = Decisions(head)
         self.pairs = Pairs(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.orders, self.pairs)
-        replication = Replication(*parts, config.copies, rng)
+        placement = Placement(*parts, config.copies, rng)
         self.expiry = Expiry(self.catalog, self.members, self.decisions)
-        self.placement = Placement(
-            self.catalog, self.members, replication, self.decisions, self.expiry, head, config, outcome_of
+        self.batches = Batches(
+            self.catalog, self.members, placement, self.decisions, self.expiry, head, config, outcome_of
         )
-        self.garbage = Garbage(self.catalog, self.orders, head, config, self.placement.is_open)
-        self.repair = Repair(*parts, replication, self.decisions, config, now)
+        self.garbage = Garbage(self.catalog, self.orders, head, config, self.batches.is_open)
+        self.repair = Repair(*parts, placement, self.decisions, config, now)
         shortage = self.repair.shortage
         self.hot = Hot(self.catalog, self.members, self.loads, self.repair, config, now)
         self.separation = Separation(self.catalog, self.members, self.repair, now)
@@ -151,12 +151,12 @@ class Balancer:
             self.catalog, self.members, self.loads, self.pairs, self.repair, self.surplus, now
         )
         self.maintenance = Maintenance(
-            self.catalog, self.members, shortage, self.decisions, config.copies, replication,
-            self.placement.open_batches, lambda server, now: self._changed([server], now), self._forgotten,
+            self.catalog, self.members, shortage, self.decisions, config.copies, placement,
+            self.batches.open_batches, lambda server, now: self._changed([server], now), self._forgotten,
         )  # fmt: skip
-        self.plausibility = Plausibility(self.catalog, self.placement, self.loads, self.counters)
+        self.plausibility = Plausibility(self.catalog, self.batches, self.loads, self.counters)
         self.health = Health(config, now)
-        self.refusals = Refusals()
+        self.rejected = RejectedHellos()
         self.lookup = Lookup(
             self.catalog, self.members, self.loads, self.health, head.epoch, config, self.counters, self.rng
         )
@@ -199,13 +199,13 @@ class Balancer:
             return [Answer(token, self.members.behind)]
         match message:
             case Reserve():
-                return self.placement.reserve(token, message, now)
+                return self.batches.reserve(token, message, now)
             case Await():
-                return self.placement.await_(token, message, now)
+                return self.batches.await_(token, message, now)
             case Abort():
-                return self.placement.abort(token, message, now)
+                return self.batches.abort(token, message, now)
             case Remove():
-                return self.placement.remove(token, message, now)
+                return self.batches.remove(token, message, now)
             case Locate():
                 return [Answer(token, self.locate(message, now))]
             case List():
@@ -242,7 +242,7 @@ class Balancer:
             for change in fresh:
                 effects += self._holds(server.number, change.added, now)
                 if change.dropped:
-                    self.placement.dropped(server.number, change.dropped)
+                    self.batches.dropped(server.number, change.dropped)
                     self._drops(server.number)
             return effects
         assert isinstance(message, CopyFailed)
@@ -251,9 +251,9 @@ class Balancer:
         if message.job:
             failed = self.repair.copy_failed(server.number, message, now)
         else:
-            failed = self.placement.copy_failed(server.number, message.version, message.source, text, now)
+            failed = self.batches.copy_failed(server.number, message.version, message.source, text, now)
         if silence:
-            failed += silence + self.placement.servers_changed(now)
+            failed += silence + self.batches.servers_changed(now)
         if not failed:
             # Late, most often: it was ordered from another source since, or decided.
             failed = self.plausibility.refuse(server, NO_ORDER, message.text)
@@ -264,12 +264,12 @@ class Balancer:
         refusal = self.members.examine(hello, knows, self.decisions.durable)
         if refusal is not None:
             self.counters[f"hello refused: {refusal.code}"] += 1
-            self.refusals.refused(hello, refusal, now)
+            self.rejected.refused(hello, refusal, now)
             refused: Effects = [Answer(token, Error(refusal.code, str(refusal), 1.0))]
             if self.members.behind is None and self.members.is_proof(hello, refusal):
                 refused += self._renounce(refusal, now)
             return [*refused, Log("error", str(refusal))]
-        self.refusals.let_in(hello.server)
+        self.rejected.let_in(hello.server)
         effects: Effects = []
         unknown = self.members.know(hello)
         if unknown is not None:
@@ -378,7 +378,7 @@ class Balancer:
                 return []
             case Reaching():
                 found = self.pairs.answered(purpose, answer, now)
-                return found + self.placement.servers_changed(now) if found else []
+                return found + self.batches.servers_changed(now) if found else []
         raise AssertionError(f"nothing is asked for a {type(purpose).__name__}")
 
     def _probed(self, server: Server, asked_at: float, answer: Any, now: float) -> Effects:
@@ -401,7 +401,7 @@ class Balancer:
         """Records that a server was reported to hold."""
         doubted = self.plausibility.records(self.members.by_number[number], records)
         self.repair.stored(number, records, now)
-        return doubted + self.placement.stored(number, records, now)
+        return doubted + self.batches.stored(number, records, now)
 
     def _forgotten(self, number: int) -> None:
         """Nothing of a forgotten server is left in the picture, and no order for it matters."""
@@ -415,7 +415,7 @@ class Balancer:
 
     def _persisted(self, event: Persisted, now: float) -> Effects:
         effects = self.decisions.persisted(event.number, now)
-        return effects + self.placement.decided(event.number)
+        return effects + self.batches.decided(event.number)
 
     def _link_up(self, event: LinkUp, now: float) -> Effects:
         self.members.link_up(event.server)
@@ -438,7 +438,7 @@ class Balancer:
         self.loads.settle(now)
         effects = listed + self._changed(self.members.poll(now), now)
         effects += self.pairs.tick(now)
-        effects += self.placement.tick(now)
+        effects += self.batches.tick(now)
         effects += self.expiry.tick(event.wall, now)
         for server in self.members.by_id.values():
             effects += self.sync.retry(server, now)
@@ -477,11 +477,11 @@ class Balancer:
             if self._told.get(server.number) != server.state:
                 self._told[server.number] = server.state
                 self.surplus.disturbed(now)
-                why = f": {server.ailing}" if server.ailing and server.state == SUSPECT else ""
+                why = f": {server.unhealthy}" if server.unhealthy and server.state == SUSPECT else ""
                 level = "warning" if server.state in (DEAD, CONTESTED) else "info"
                 effects.append(Log(level, f"{server.name} is {server.state}{why}"))
             self.loads.open(server.number, server.live, now)
-        return effects + self.placement.servers_changed(now)
+        return effects + self.batches.servers_changed(now)
 
     def _add(self, server: Server) -> None:
         self.catalog.add_server(server.number)
@@ -490,7 +490,7 @@ class Balancer:
         self.sync.add_server(server.number)
 
     def check(self) -> None:
-        for part in (self.decisions, self.placement, self.orders, self.sync, self.pairs):
+        for part in (self.decisions, self.batches, self.orders, self.sync, self.pairs):
             part.check()
         for work in (self.repair, self.surplus):
             work.check()

@@ -2,7 +2,7 @@
 
 What lives here: the record of a batch, the table of its transitions, and faults
 that show in the request for one alone. What must not: who stores it
-(replication.py), its conditions, and when it is decided (placement.py).
+(placement.py), its conditions, and when it is decided (batches.py).
 """
 
 import itertools

@@ -127,10 +127,10 @@ class Health:
         return self._judge(server, evidence, now)
 
     def _judge(self, server: Server, evidence: _Evidence, now: float) -> bool:
-        ailing = evidence.disk
+        unhealthy = evidence.disk
         if evidence.failed >= _FAILED_MAX:
-            ailing = f"{evidence.failed} probes in a row were not answered"
-        return server.ail(ailing, now)
+            unhealthy = f"{evidence.failed} probes in a row were not answered"
+        return server.set_health(unhealthy, now)
 
 
 def is_from(server: Server, pong: Pong) -> bool:

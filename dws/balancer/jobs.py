@@ -2,7 +2,7 @@
 
 What lives here: which server has which order open, and the stamps that every
 order carries against a wrong catalog. What must not: why a job is ordered
-(replication.py, repair.py, garbage.py, surplus.py).
+(placement.py, repair.py, garbage.py, surplus.py).
 """
 
 from dws.balancer.effects import Push

@@ -17,7 +17,7 @@ from dws.balancer.batch import Batch
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
 from dws.balancer.membership import Members
-from dws.balancer.replication import Replication
+from dws.balancer.placement import Placement
 from dws.balancer.server import Server
 from dws.balancer.shortage import Shortage
 from dws.effects import Answer, Effects, Log
@@ -43,7 +43,7 @@ class Maintenance:
         shortage: Shortage,
         decisions: Decisions,
         default_copies: int,
-        replication: Replication,
+        placement: Placement,
         open_batches: Collection[Batch],
         changed: Callable[[Server, float], Effects],
         forgotten: Callable[[int], None],
@@ -53,7 +53,7 @@ class Maintenance:
         self._shortage = shortage
         self._decisions = decisions
         self._default_copies = default_copies
-        self._replication = replication
+        self._placement = placement
         self._open_batches = open_batches
         self._changed = changed
         self._tell_forgotten = forgotten
@@ -160,7 +160,7 @@ class Maintenance:
             return 0, 0
         visible = self._shortage.on_server(server.number)
         found = self._shortage.found
-        undecided = self._replication.undecided_on(server.number, self._open_batches, found)
+        undecided = self._placement.undecided_on(server.number, self._open_batches, found)
         return visible[0] + undecided[0], visible[1] + undecided[1]
 
     def tick(self, now: float) -> None:

@@ -142,7 +142,7 @@ class Members:
         self.behind = Error(BehindCatalog.code, f"the balancer serves nothing: {proof}")
         followers = [server for server in self.by_id.values() if server.incarnation]
         for server in followers:
-            server.part()
+            server.end_membership()
         return followers
 
     def _is_namesake(self, server: Server, hello: Hello) -> bool:

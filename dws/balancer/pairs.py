@@ -1,7 +1,7 @@
 """Pairs of web servers that cannot talk, though the balancer reaches both: a firewall's mistake does that.
 
 What lives here: which pairs rest, who found that out, and when it is tried again. What must not: what
-is placed and copied meanwhile, which is for those who ask `apart` (replication.py, repair.py, rebalance.py,
+is placed and copied meanwhile, which is for those who ask `apart` (placement.py, repair.py, rebalance.py,
 surplus.py); and servers that nobody reaches, which are the watcher's and the probes'.
 
 A pair rests as soon as one of the two reports that a copy failed since the other was silent. Besides, the

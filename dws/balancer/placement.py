@@ -1,529 +1,335 @@
-"""Batches from Reserve to their decision.
+"""Which servers store a batch, and who must still copy it.
 
-What lives here: requests about batches, when one is decided, and the answers
-that are owed. What must not: sockets, the order of decisions and the writer
-(decisions.py), who stores a batch (replication.py).
-
-A batch is decided when enough live servers have stored it: conditions are
-checked against the catalog *and* the decisions already handed to the writer,
-its entries go to the writer, and with their fsync it is visible. What was told
-never stays never: ids that ended otherwise are refused for this epoch.
-
-An abandoned batch never replaces what came after its client was gone. If others
-decided on one of its pages since the batch was opened, it is decided only after
-its client has shown that it outlived the last such decision: it is asked by an
-Outcome, and answers by its next Await. Any other batch is decided without its
-client.
-
-A put gives all its pages their end, or takes it away: also those that need no
-bytes, which keep their version.
+What lives here: the choice of primary and backups, the live holders of an open
+batch, and copy orders. What must not: conditions, decisions, answers to clients
+(batches.py).
 """
 
-from collections import OrderedDict
-from collections.abc import Callable, Collection
-from functools import partial
-from math import inf
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import islice
+from random import Random
 from typing import Final
 
-from msgspec.structs import replace
+from msgspec import Struct
 
-from dws.balancer.batch import (
-    CONFLICT,
-    DECIDING,
-    DOOMED,
-    NEVER,
-    OPEN,
-    VISIBLE,
-    Batch,
-    conflict_text,
-    fault_of_names,
-    fault_of_pages,
-)
+from dws.balancer.batch import Batch
 from dws.balancer.catalog import Catalog
-from dws.balancer.decisions import Decisions
-from dws.balancer.expiry import Expiry
+from dws.balancer.jobs import Orders
+from dws.balancer.load import Loads
 from dws.balancer.membership import Members
-from dws.balancer.replication import Replication
-from dws.config import Config
-from dws.effects import Answer, Effect, Effects, Log
-from dws.errors import Conflict, NeverStored, Stale, TryAgain
-from dws.limits import COUNTER_BITS
-from dws.messages import ANY, Abort, Await, Dropped, Error, Outcome, Record, Remove, Reserve, Reserved
-from dws.names import make_version
-from dws.stores.interface import CatalogHead, Decision, RememberedBatch
+from dws.balancer.pairs import Pairs
+from dws.balancer.policy import draw_targets
+from dws.balancer.server import Server
+from dws.errors import Full, TooFewServers, TryAgain
+from dws.messages import DEAD, Dropped, Error, PutPage, Record, ServerRef
+from dws.places import nearness
 
-#: Ids that ended as conflict or never, remembered in memory; the oldest go first.
-_REFUSED_MAX: Final = 100_000
-_REFUSED_NAMES: Final = 3  # enough to say why, few enough to remember
 _RETRY_S: Final = 0.1
-#: A client that does not answer for so long whether it still waits is gone. One that is there asks for the
-#: outcome every second.
-_ANSWER_S: Final = 60.0
-#: After so many answers in vain, since others changed its pages again each time, a batch has its turn: they
-#: wait for its next answer, for so long at the most.
-_ANSWERS_MAX: Final = 8
-_TURN_S: Final = 1.0
-#: Copies seen and patience of one who waits for the last word, however long a write takes.
-_THE_END: Final = (1 << 30, inf)
+#: How long a backup that could not copy a batch is not asked again: its trouble may pass.
+_FAILED_REST_S: Final = 1.0
+#: How long after its Reserve a client is expected to bring a small batch to all its targets; then those that
+#: lack it copy it. Longer than that takes on a slow disk, or it would be stored twice.
+_DIRECT_S: Final = 1.0
+#: How many small batches in a row go to the same servers, and for how long at most. Those that come to a
+#: server at one time are synced and reported together, which takes a quarter less CPU. Longer runs would gain
+#: little, and leave the work to few servers.
+_RUN_BATCHES: Final = 32
+_RUN_S: Final = 0.05
+
+
+class _Run(Struct):
+    """Where the small batches of a moment go."""
+
+    targets: list[int]
+    left: int
+    until: float
 
 
 class Placement:
-    """outcome_of: the decision that the catalog's store remembers of a batch id."""
+    """default_copies: of pages whose put asked for no number."""
 
     def __init__(
         self,
         catalog: Catalog,
         members: Members,
-        replication: Replication,
-        decisions: Decisions,
-        expiry: Expiry,
-        head: CatalogHead,
-        config: Config,
-        outcome_of: Callable[[bytes], RememberedBatch | None],
+        loads: Loads,
+        orders: Orders,
+        pairs: Pairs,
+        default_copies: int,
+        rng: Random,
     ) -> None:
+        self._default_copies = default_copies
         self._catalog = catalog
         self._members = members
-        self._replication = replication
-        self._decisions = decisions
-        self._expiry = expiry
-        self._head = head
-        self._config = config
-        self._outcome_of = outcome_of
-        self._counter = 0
-        self._batches: dict[bytes, Batch] = {}
-        self._by_version: dict[int, Batch] = {}
-        self._names_bytes = 0  # of open batches: what their names and records take in memory, about
-        self._turn: Batch | None = None
-        self._turn_until = 0.0
-        self._in_line: dict[int, Batch] = {}  # complete, while another one has its turn
-        self._renewing: dict[str, Record] = {}  # as the last decision that is being written has them
-        self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
-        self._effects: Effects = []
+        self._loads = loads
+        self._orders = orders
+        self._pairs = pairs
+        self._rng = rng
+        self._run = _Run([], 0, 0.0)
 
-    # -- requests --------------------------------------------------------------------
+    def holders(self, batch: Batch) -> list[int]:
+        """Live servers that hold the whole batch, as far as the picture shows now."""
+        wanted = len(batch.pages)
+        return [
+            number
+            for number, names in batch.found.items()
+            if len(names) == wanted
+            and self._members.by_number[number].live
+            and self._catalog.holds(number, next(iter(names)), batch.version)
+        ]
 
-    def reserve(self, token: int, request: Reserve, now: float) -> Effects:
-        return self._collect(Answer(token, self._reserve(request, now)))
-
-    def _reserve(self, request: Reserve, now: float) -> Reserved | Error:
-        batch = self._batches.get(request.batch)
-        if batch is not None:
-            return self._reserve_again(batch, request, now)
-        ended = self._ended(request.batch)
-        if ended is not None:
-            return self._reserve_ended(request, ended)
-        fault = self._fault_of(request)
-        if fault is not None:
-            return fault
-        copies = request.copies or self._config.copies
-        conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
-        failing = self._failing(conditions, visible_only=True)
-        if failing:
-            text = conflict_text(failing)
-            self._remember(request.batch, Outcome(CONFLICT, 0, 0, copies, text=text, names=failing))
-            return Error(Conflict.code, text, names=failing)
-        is_held = self._replication.has_already
-        skip = [index for index, page in enumerate(request.pages) if is_held(page, copies)]
-        for index in skip:
-            name = request.pages[index].name
-            conditions[name] = self._catalog.pages[name].version
-        pages = {page.name: page for index, page in enumerate(request.pages) if index not in set(skip)}
-        deadline = now + request.deadline_s
-        version = self._next_version()
-        batch = Batch(
-            request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
-            keep_s=request.keep_s, skipped=[request.pages[index] for index in skip],
-        )  # fmt: skip
-        if pages:
-            targets = self._replication.place(batch, set(request.avoid), now)
-            if isinstance(targets, Error):
-                return targets
-            if request.place:
-                targets = self._replication.nearest_first(targets, request.place, request.avoid)
-            batch.targets = targets
-        self._open(batch)
-        self._review(batch, now)
-        return self._reserved(batch, request, skip, now)
-
-    def await_(self, token: int, request: Await, now: float) -> Effects:
-        batch = self._batches.get(request.batch)
-        if batch is None:
-            return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
-        batch.waiters.append((token, request.seen, now + request.patience_s))
-        batch.is_awaited = True
-        if batch.asked:
-            # A client that does not know the question would not have asked again if it were gone.
-            answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
-            if answered > batch.alive:
-                batch.alive = answered
-                batch.answers += 1
-        if batch.asked or batch.renewed:
-            self._review(batch, now)
-        self._tell(batch)
-        return self._collect()
-
-    def abort(self, token: int, request: Abort, now: float) -> Effects:
-        batch = self._batches.get(request.batch)
-        if batch is None:
-            return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
-        batch.waiters.append((token, *_THE_END))
-        if batch.state == OPEN:
-            stored = len(self._replication.holders(batch))
-            why = self._replication.hindrance(batch)
-            batch.text = f"{stored} of {batch.copies} copies were stored when the client gave up{why}"
-            self._end(batch, "abort")
-        return self._collect()
-
-    def remove(self, token: int, request: Remove, now: float) -> Effects:
-        batch = self._batches.get(request.batch)
-        if batch is not None:
-            batch.waiters.append((token, *_THE_END))
-            self._review(batch, now)
-            return self._collect()
-        refusal: Outcome | Error | None = self._ended(request.batch)
-        if refusal is None and request.epoch != self._head.epoch:
-            refusal = self._stale()
-        refusal = refusal or fault_of_names([page.name for page in request.pages]) or self._members.doubt()
-        if refusal is not None:
-            return self._collect(Answer(token, refusal))
-        names = list(dict.fromkeys(page.name for page in request.pages))
-        conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
-        deadline = now + request.deadline_s
-        batch = Batch(request.batch, self._next_version(), {}, conditions, names, 0, deadline)
-        # It may have been on its way for long: alive is who knew of the last decision when it was sent.
-        batch.alive = min(request.decision, self._decisions.handed)
-        batch.waiters.append((token, *_THE_END))
-        self._open(batch)
-        self._review(batch, now)
-        return self._collect()
-
-    # -- what servers report -------------------------------------------------------------
-
-    def stored(self, number: int, records: list[Record], now: float) -> Effects:
-        """Records that a server holds: of open batches they count, all others are no news."""
-        touched: dict[int, Batch] = {}
-        differing: dict[int, str] = {}  # version of a batch → a page of it whose copies are not the same
-        for record in records:
-            batch = self._by_version.get(record.version)
-            if batch is not None and record.name in batch.pages:
-                touched[batch.version] = batch
-                if not self._replication.found(batch, number, record):
-                    differing[batch.version] = record.name
-        for batch in touched.values():
-            if batch.state == OPEN and batch.version in differing:
-                batch.text = f"copies of {differing[batch.version]} differ"
-                self._end(batch, "copies differ")
-            else:
-                self._review(batch, now)
-        return self._collect()
-
-    def dropped(self, number: int, records: list[Dropped]) -> None:
-        """Records that a server holds no longer: a damaged one of an open batch is not stored there."""
-        self._replication.lost(self._by_version, number, records)
-
-    def copy_failed(self, number: int, version: int, source: int, text: str, now: float) -> Effects:
-        batch = self._by_version.get(version)
-        if batch is not None and self._replication.copy_failed(batch, number, source, now):
-            self._effects.append(Log("warning", f"copy of batch {batch.id.hex()[:8]} failed: {text}"))
-            self._review(batch, now)
-        return self._collect()
-
-    def servers_changed(self, now: float) -> Effects:
-        """Some server's copies began or ceased to count."""
-        for batch in list(self._batches.values()):
-            self._review(batch, now)
-        return self._collect()
-
-    def _persisted(self, batch: Batch, number: int, now: float) -> Effects:
-        """The batch's decision is durable: with that it is visible."""
-        for record in batch.records.values():
-            # Whoever reported it, dead or alive by now: presence is the disks' word.
-            self._catalog.show(record, batch.found, now)
-        for name, record in batch.renewed.items():
-            self._catalog.renew(record)
-            if self._renewing[name] is record:
-                del self._renewing[name]
-        for name in batch.removes:
-            if not self._catalog.hide(name, now):
-                batch.names.append(name)
-        self._end(batch, "persisted")
-        return self._collect()
-
-    def decided(self, number: int) -> Effects:
-        """Decisions up to this number are durable: conflicts that rest on them can be told."""
-        for doomed in list(self._batches.values()):
-            if doomed.state == DOOMED and doomed.after <= number:
-                self._end(doomed, "persisted")
-        oldest = next(iter(self._batches.values()), None)
-        self._decisions.forget(number if oldest is None else oldest.opened)
-        return self._collect()
-
-    # -- time -----------------------------------------------------------------------------
-
-    def tick(self, now: float) -> Effects:
-        in_line, self._in_line = self._in_line, {}
-        for batch in in_line.values():
-            self._review(batch, now)
-        for batch in list(self._batches.values()):
-            if batch.state == OPEN and batch.is_unanswered and now >= min(batch.answer_until, batch.deadline):
-                batch.text = "others have changed its pages since, and its client did not say that it waits"
-                self._end(batch, "client gone")
-                continue
-            if batch.state == OPEN and now >= batch.deadline:
-                stored = len(self._replication.holders(batch))
-                why = self._replication.hindrance(batch)
-                batch.text = f"{stored} of {batch.copies} copies were stored by the deadline{why}"
-                self._end(batch, "deadline")
-                continue
-            if 0 < batch.direct_until <= now:
-                batch.direct_until = 0.0
-                self._review(batch, now)
-            elif batch.failed:
-                self._review(batch, now)
-            due = [waiter for waiter in batch.waiters if now >= waiter[2]]
-            if due:
-                batch.waiters = [waiter for waiter in batch.waiters if now < waiter[2]]
-                for token, _, _ in due:
-                    self._effects.append(Answer(token, self._outcome(batch)))
-        return self._collect()
-
-    def is_open(self, version: int) -> bool:
-        return version in self._by_version
-
-    @property
-    def newest_version(self) -> int:
-        """The last one that was given to a batch."""
-        return make_version(self._head.epoch, self._counter)
-
-    @property
-    def open_batches(self) -> Collection[Batch]:
-        return self._batches.values()
-
-    # -- a batch's life --------------------------------------------------------------------
-
-    def _open(self, batch: Batch) -> None:
-        batch.opened = self._decisions.handed
-        if batch.alive < 0:
-            batch.alive = batch.opened
-        self._batches[batch.id] = batch
-        self._by_version[batch.version] = batch
-        self._names_bytes += batch.memory_bytes
-
-    def _review(self, batch: Batch, now: float) -> None:
-        """Order missing copies, tell who waits, decide if it can be decided."""
-        if batch.state != OPEN:
-            return
-        holders = self._replication.holders(batch)
-        if len(holders) < batch.copies and batch.pages:
-            self._replication.order_copies(batch, holders, self._decisions.durable, now)
-            self._tell(batch)
-        else:
-            self._decide(batch, now)
-            self._tell(batch)
-
-    def _decide(self, batch: Batch, now: float) -> None:
-        failing = self._failing(batch.conditions, visible_only=False)
-        if failing:
-            batch.names = failing
-            batch.text = conflict_text(failing)
-            unwritten = [handed for name in failing if (handed := self._decisions.unwritten(name))]
-            batch.after = max((number for number, _ in unwritten), default=0)
-            if unwritten:
-                batch.step("condition fails on an unwritten decision")
-            else:
-                self._end(batch, "condition fails")
-            return
-        expires = self._expiry.end_after(batch.keep_s, now) if batch.keep_s else 0
-        batch.renewed = self._renewed(batch, expires)
-        if batch.renewed and not batch.pages and not batch.is_awaited:
-            # A Reserve alone changes nothing: it may come long after its client gave up.
-            return
-        if not batch.removes and self._gives_way(batch, now):
-            self._in_line[batch.version] = batch
-            return
-        if self._decisions.decided_since(batch.changes, batch.alive):
-            self._ask(batch, now)
-            return
-        self._hand(batch, expires, now)
-
-    def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
-        """Its skipped pages whose end is to be another one. Only while its conditions hold."""
-        renewed = {}
-        for page in batch.skipped:
-            name, wanted = page.name, page.expires or expires
-            unwritten = self._renewing.get(name)
-            if wanted != (unwritten.expires if unwritten else self._catalog.ends.by_name.get(name, 0)):
-                renewed[name] = replace(self._catalog.pages[name].record(name), expires=wanted)
-        return renewed
-
-    def _hand(self, batch: Batch, expires: int, now: float) -> None:
-        """Give its decision to the writer. expires: of pages that name no end of their own."""
-        batch.step("enough copies")
-        memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
-        for name, record in batch.records.items():
-            # How many copies to keep, and how long, is the catalog's to remember.
-            end = batch.pages[name].expires or expires
-            if batch.copies_asked or end != record.expires:
-                batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
-        self._renewing |= batch.renewed
-        puts = [*batch.records.values(), *batch.renewed.values()]
-        decision = Decision(0, batch.id, batch.version, puts, batch.removes, memory_s)
-        done = partial(self._persisted, batch)
-        batch.after, effects = self._decisions.hand(decision, done, batch.conditions)
-        self._effects += effects
-
-    def _gives_way(self, batch: Batch, now: float) -> bool:
-        """Whether another batch that changes one of the same pages has its turn. (Removals do not ask:
-        their clients may not know how to wait.)"""
-        other = self._turn
-        if other is None or other is batch or other.state != OPEN or now >= self._turn_until:
+    def found(self, batch: Batch, number: int, record: Record) -> bool:
+        """A server reported this record of the batch. False if its bytes are not those of the others."""
+        first = batch.records.setdefault(record.name, record)
+        asked = batch.pages[record.name]
+        if not _is_copy(first, record) or (asked.digest and asked.digest != record.digest):
             return False
-        return not set(other.changes).isdisjoint(batch.changes)
+        batch.found.setdefault(number, set()).add(record.name)
+        return True
 
-    def _ask(self, batch: Batch, now: float) -> None:
-        """Whoever waits for it is asked to say so once more; who comes later, then."""
-        if not batch.is_unanswered:
-            batch.answer_until = now + _ANSWER_S
-        batch.asked = self._decisions.handed
-        if batch.answers >= _ANSWERS_MAX and now >= self._turn_until:
-            self._turn, self._turn_until = batch, now + _TURN_S
-            batch.answers = 0
-        waiters, batch.waiters = batch.waiters, []
-        outcome = self._outcome(batch)
-        self._effects += [Answer(token, outcome) for token, _, _ in waiters]
+    def lost(self, batches: dict[int, Batch], number: int, records: list[Dropped]) -> None:
+        """A server reported that it holds these no longer. batches: the open ones, by version."""
+        for record in records:
+            batch = batches.get(record.version)
+            if batch is not None:
+                batch.found.get(number, set()).discard(record.name)
 
-    def _end(self, batch: Batch, event: str) -> None:
-        """The batch reached a last state: tell who waits, forget it."""
-        batch.step(event)
-        outcome = self._outcome(batch)
-        for token, _, _ in batch.waiters:
-            self._effects.append(Answer(token, outcome))
-        for number in list(batch.ordered):
-            self._replication.cancel(batch, number)
-        del self._batches[batch.id]
-        del self._by_version[batch.version]
-        self._names_bytes -= batch.memory_bytes
-        if batch.state != VISIBLE:
-            self._remember(batch.id, outcome)
+    def has_already(self, page: PutPage, copies: int) -> bool:
+        """Whether the visible version has these bytes and this type, on enough live servers, and is to stay
+        on as many."""
+        visible = self._catalog.visible(page.name)
+        if visible is None or not page.digest or page.digest != visible[1]:
+            return False
+        entry = self._catalog.pages[page.name]
+        if page.content_type != entry.content_type or (entry.copies or self._default_copies) < copies:
+            return False
+        return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
-    # -- checks of a request ----------------------------------------------------------------------
+    def bring(self, batch: Batch, now: float) -> list[ServerRef]:
+        """The backups that the client is to bring it to beside the primary; none if it is not small."""
+        if not batch.may_be_direct:
+            return []
+        batch.direct_until = now + _DIRECT_S
+        return [self._members.by_number[number].ref() for number in batch.targets[1:]]
 
-    def _fault_of(self, request: Reserve) -> Error | None:
-        if request.epoch != self._head.epoch:
-            return self._stale()
-        if len(self._batches) >= self._config.open_batches_max:
-            return Error(TryAgain.code, f"{len(self._batches)} batches are open, the bound", _RETRY_S)
-        if self._names_bytes >= self._config.open_batches_bytes:
-            bound = f"{self._names_bytes:,} bytes, over the bound"
-            return Error(TryAgain.code, f"the names of open batches take {bound}", _RETRY_S)
-        if request.keep_s and not self._expiry.knows_time:
-            return Error(TryAgain.code, "the balancer has yet to read its clock", _RETRY_S)
-        return fault_of_pages(request)
-
-    def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
-        """Names whose visible version is not the wanted one."""
-        failing = []
-        for name, wanted in conditions.items():
-            visible = self._catalog.visible(name)
-            version = visible[0] if visible else 0
-            unwritten = None if visible_only else self._decisions.unwritten(name)
-            if unwritten is not None:
-                version = unwritten[1]
-            if version != wanted:
-                failing.append(name)
-        return failing
-
-    # -- answers -------------------------------------------------------------------------------------
-
-    def _reserve_again(self, batch: Batch, request: Reserve, now: float) -> Reserved | Error:
-        """The same Reserve once more: the same version, and a new primary if the old one is of no use."""
-        if batch.state == OPEN and batch.pages:
-            refusal = self._replication.place_again(batch, set(request.avoid))
-            if refusal is not None:
-                return refusal
-            # It is about to stage again, which may take long.
-            batch.answer_until = batch.deadline
-        skip = [index for index, page in enumerate(request.pages) if page.name not in batch.pages]
-        return self._reserved(batch, request, skip, now)
-
-    def _reserve_ended(self, request: Reserve, ended: Outcome) -> Reserved | Error:
-        if ended.state == VISIBLE:
-            skip = list(range(len(request.pages)))
-            return Reserved(self._head.epoch, ended.version, None, skip, 0.0, knows_ends=True)
-        code = Conflict.code if ended.state == CONFLICT else NeverStored.code
-        return Error(code, ended.text, names=ended.names)
-
-    def _reserved(self, batch: Batch, request: Reserve, skip: list[int], now: float) -> Reserved:
-        primary = self._members.by_number[batch.targets[0]].ref() if batch.targets else None
-        left_s = max(0.0, batch.deadline - now)
-        backups = self._replication.bring(batch, now) if request.direct else []
-        return Reserved(
-            self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True
+    def order_copies(self, batch: Batch, holders: list[int], decision: int, now: float) -> None:
+        """Have the copies made that are missing; orders to or from servers that died are replaced, and where
+        one is suspect, or cannot talk with its source, another is asked as well: what comes first counts."""
+        by_number, pairs = self._members.by_number, self._pairs
+        sources = [number for number in holders if by_number[number].sure] or holders
+        for number, source_number in list(batch.ordered.items()):
+            is_better = pairs.apart(number, source_number) and pairs.reaches(number, sources)
+            if number in holders or not by_number[number].stays or source_number not in sources or is_better:
+                self.cancel(batch, number)
+        resting = {number for number, until in batch.failed.items() if now < until}
+        taken = {*holders, *batch.ordered, *resting}
+        direct = self._direct(batch, taken, now)
+        slow = sum(
+            not by_number[number].sure or pairs.apart(number, source_number)
+            for number, source_number in batch.ordered.items()
         )
-
-    def _outcome(self, batch: Batch) -> Outcome:
-        holders = self._replication.holders(batch)
-        stored = batch.copies if batch.state == VISIBLE else len(holders)
-        state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state
-        lost = batch.state == OPEN and self._replication.is_lost(batch)
-        asked = batch.asked if batch.state == OPEN and batch.is_unanswered else 0
-        copying = batch.state == OPEN and self._replication.is_copying(batch, holders)
-        return Outcome(
-            state, batch.version, stored, batch.copies, lost, batch.text, batch.names, asked, copying
-        )
-
-    def _ended(self, batch_id: bytes) -> Outcome | None:
-        """The outcome of a batch that is not open: refused in this epoch, or in the catalog."""
-        refused = self._refused.get(batch_id)
-        if refused is not None:
-            return refused
-        remembered = self._outcome_of(batch_id)
-        return Outcome(VISIBLE, remembered.version, 0, 0) if remembered else None
-
-    def _refuse(self, batch_id: bytes) -> Outcome:
-        """First heard of in Await: it is not to be, and stays so."""
-        outcome = Outcome(NEVER, 0, 0, 0, text="no such batch in this epoch; nothing of it is visible")
-        self._remember(batch_id, outcome)
-        return outcome
-
-    def _remember(self, batch_id: bytes, outcome: Outcome) -> None:
-        self._refused[batch_id] = replace(outcome, names=outcome.names[:_REFUSED_NAMES])
-        if len(self._refused) > _REFUSED_MAX:
-            self._refused.popitem(last=False)
-
-    def _tell(self, batch: Batch) -> None:
-        """Answer those who wait for more copies, or who should know that the primary is lost."""
-        if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
+        missing = batch.copies - len(holders) - len(batch.ordered) + slow - len(direct)
+        if not holders or missing <= 0:
             return
-        outcome = self._outcome(batch)
-        for waiter in list(batch.waiters):
-            if outcome.stored > waiter[1] or outcome.lost:
-                batch.waiters.remove(waiter)
-                self._effects.append(Answer(waiter[0], outcome))
+        for number in self._backups(batch, sources, taken | set(direct), missing, slow):
+            reached = (each for each in sources if not pairs.apart(number, each))
+            source = by_number[next(reached, sources[0])]
+            batch.ordered[number] = source.number
+            records = list(batch.records.values())
+            self._orders.copy(number, batch.version, source.ref(), records, decision)
 
-    def _stale(self) -> Error:
-        text = f"the balancer's epoch is {self._head.epoch}: ask for the outcome, then reserve anew"
-        return Error(Stale.code, text)
+    def _backups(
+        self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
+    ) -> list[int]:
+        """Who is to copy it: its own targets, then others that may take it, then targets that are suspect,
+        then who reaches no source, as far as is known. The last two are not asked only because others are
+        slow, who make up `slow` of the missing."""
+        by_number, reaches = self._members.by_number, self._pairs.reaches
+        targets = [number for number in batch.targets if by_number[number].stays]
+        unasked = [number for number in targets if number not in taken]
+        good = [number for number in unasked if by_number[number].sure and reaches(number, sources)]
+        backups = good[:missing]
+        unreached: list[int] = []
+        if len(backups) < missing:
+            spare = [n for n in self.candidates(batch.size_bytes) if n not in taken and n not in targets]
+            unreached = [number for number in spare if not reaches(number, sources)]
+            beside = [n for n in (*taken, *backups) if by_number[n].sure and n not in batch.failed]
+            reached = [number for number in spare if reaches(number, sources)]
+            count = missing - len(backups)
+            backups += islice(self._in_order(reached, count, beside, set()), count)
+        if len(backups) < missing - slow:
+            suspects = [number for number in unasked if number not in backups]
+            suspects.sort(key=lambda number: not reaches(number, sources))
+            backups += islice((*suspects, *unreached), missing - slow - len(backups))
+        return backups
 
-    def _next_version(self) -> int:
-        self._counter += 1
-        if self._counter >= 1 << COUNTER_BITS:
-            raise OverflowError("all versions of this epoch are used: restart the balancer")
-        return make_version(self._head.epoch, self._counter)
+    def copy_failed(self, batch: Batch, number: int, source: int, now: float) -> bool:
+        """A backup could not copy it from this source (0: it did not say): for a while others are asked.
+        False if that was not ordered, or is not any more."""
+        if number not in batch.ordered or source not in (0, batch.ordered[number]):
+            return False
+        self.cancel(batch, number)
+        batch.failed[number] = now + _FAILED_REST_S
+        return True
 
-    def _collect(self, *more: Effect) -> Effects:
-        effects = [*self._effects, *more]
-        self._effects.clear()
-        return effects
+    def undecided_on(
+        self, number: int, batches: Iterable[Batch], counting: Callable[[Iterable[int]], int]
+    ) -> tuple[int, int]:
+        """(pages, bytes) of batches that would have too few copies without this server, or are staged there.
 
-    def check(self) -> None:
-        """Open batches are indexed and accounted for, a decision that is waited for is still to come, and
-        batches are in the order in which they were opened."""
-        assert {batch.version for batch in self._batches.values()} == set(self._by_version)
-        assert self._names_bytes == sum(batch.memory_bytes for batch in self._batches.values())
-        for batch in self._batches.values():
-            assert batch.state in (OPEN, DECIDING, DOOMED)
-            assert batch.state == OPEN or batch.after > self._decisions.durable
-            assert max(batch.opened, batch.alive, batch.asked) <= self._decisions.handed
-        opened = [batch.opened for batch in self._batches.values()]
-        assert opened == sorted(opened)  # or `decided` would forget what the oldest needs
+        batches: those that are not visible yet; counting: how many of some holders' copies count."""
+        pages = size_bytes = 0
+        for batch in batches:
+            holders = self.holders(batch)
+            others = [each for each in holders if each != number]
+            needed = number in holders and counting(others) < batch.copies
+            staged = not holders and batch.targets[:1] == [number]
+            if needed or staged:
+                pages += len(batch.pages)
+                size_bytes += batch.size_bytes
+        return pages, size_bytes
+
+    def cancel(self, batch: Batch, number: int) -> None:
+        del batch.ordered[number]
+        self._orders.done(number, ("copy", batch.version))
+
+    def is_copying(self, batch: Batch, holders: list[int]) -> bool:
+        """Whether a server that is well has the order to copy it: it does, or reports why it cannot."""
+        ordered = (number for number in batch.ordered if number not in holders)
+        return any(self._members.by_number[number].sure for number in ordered)
+
+    def is_lost(self, batch: Batch) -> bool:
+        """Nobody holds it and its primary will not: the client must stage it again elsewhere."""
+        if not batch.pages or self.holders(batch):
+            return False
+        return not self._members.by_number[batch.targets[0]].stays
+
+    def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
+        """To whom the client is bringing it yet. One that is suspect is not waited for."""
+        if now >= batch.direct_until:
+            return []
+        by_number = self._members.by_number
+        targets = (number for number in batch.targets if number not in taken)
+        return [number for number in targets if by_number[number].stays and by_number[number].sure]
+
+    def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
+        """Primary and backups for a new batch, or why there are none. A small one goes where the last one
+        went, if that was a moment ago."""
+        run, size_bytes = self._run, batch.size_bytes
+        if not batch.may_be_direct:
+            return self.targets(size_bytes, batch.copies, avoid)
+        if now < run.until and run.left and self._may_go_on(run, size_bytes, batch.copies, avoid):
+            run.left -= 1
+            self._reserve(run.targets, size_bytes)
+            return run.targets
+        targets = self.targets(size_bytes, batch.copies, avoid)
+        if not isinstance(targets, Error):
+            self._run = _Run(targets, _RUN_BATCHES - 1, now + _RUN_S)
+        return targets
+
+    def _may_go_on(self, run: _Run, size_bytes: int, copies: int, avoid: set[int]) -> bool:
+        by_number = self._members.by_number
+        return (
+            len(run.targets) == copies
+            and avoid.isdisjoint(run.targets)
+            and not self._pairs.torn(run.targets)
+            and all(self._may_take(by_number[number], size_bytes) for number in run.targets)
+        )
+
+    def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
+        """Primary and backups for an upload, or why there are none. Who is to be avoided is no primary, and
+        a backup only where no other lies as far away."""
+        candidates = self.candidates(size_bytes)
+        targets = self._pairs.choose(self._in_order(candidates, copies, [], avoid), copies)
+        if targets and targets[0] in avoid:
+            targets = list(islice(self._in_order(candidates, copies, [], avoid), copies))
+        if len(targets) < copies or targets[0] in avoid:
+            return self._no_targets(copies, size_bytes)
+        self._reserve(targets, size_bytes)
+        return targets
+
+    def _in_order(self, numbers: list[int], count: int, beside: list[int], avoid: set[int]) -> Iterator[int]:
+        """These servers by upload load. The first `count` lie as far from `beside`, and from one another, as
+        servers do that can talk."""
+        loads, pairs, chosen = self._loads.upload(numbers), self._pairs, list(beside)
+        while loads:
+            best = list(loads)
+            if 0 < len(chosen) < len(beside) + count:
+                if pairs.resting:
+                    best = [number for number in best if not pairs.torn([*chosen, number])] or best
+                best = self._members.spread.next(chosen, best)
+            best = [number for number in best if number not in avoid] or best
+            chosen.append(next(draw_targets({number: loads[number] for number in best}, self._rng)))
+            del loads[chosen[-1]]
+            yield chosen[-1]
+
+    def nearest_first(self, targets: list[int], place: str, avoid: Collection[int]) -> list[int]:
+        """For a writer that has a place: with the near one as primary its bytes cross over only once."""
+        by_number = self._members.by_number
+        return sorted(targets, key=lambda each: (each in avoid, -nearness(by_number[each].place, place)))
+
+    def hindrance(self, batch: Batch) -> str:
+        """Why copies of it may be missing though servers are there, to be added to a text; empty if nobody
+        knows."""
+        torn = self._pairs.text({*batch.targets, *self.holders(batch), *batch.failed, *batch.ordered})
+        return f": {torn}" if torn else ""
+
+    def _reserve(self, targets: list[int], size_bytes: int) -> None:
+        for number in targets:
+            self._loads.reserve(number, size_bytes)
+
+    def place_again(self, batch: Batch, avoid: set[int]) -> Error | None:
+        """New targets if the primary, which does not have it yet, is of no use; or why there are none. Who
+        has it is the primary then: it answers for what it has at once."""
+        primary, holders = batch.targets[0], self.holders(batch)
+        if primary in holders or (primary not in avoid and self._members.by_number[primary].stays):
+            return None
+        targets = self.targets(batch.size_bytes, batch.copies, avoid)
+        if not isinstance(targets, Error):
+            others = [number for number in targets if number not in holders]
+            far = self._members.spread.next(holders, others)
+            batch.targets = list(dict.fromkeys((*holders, *far, *others)))[: batch.copies]
+        elif holders:
+            batch.targets = holders
+        else:
+            return targets
+        return None
+
+    def candidates(self, size_bytes: int) -> list[int]:
+        """Servers that may take this much."""
+        servers = self._members.by_number.values()
+        return [server.number for server in servers if self._may_take(server, size_bytes)]
+
+    def _may_take(self, server: Server, size_bytes: int) -> bool:
+        number = server.number
+        return server.takes and self._orders.has_room(number) and self._loads.bytes_free(number) >= size_bytes
+
+    def by_upload_load(self, numbers: list[int]) -> Iterator[int]:
+        """The same servers as an upload should take them; each is drawn when it is asked for."""
+        return draw_targets(self._loads.upload(numbers), self._rng)
+
+    def _no_targets(self, copies: int, size_bytes: int) -> Error:
+        servers = self._members.by_number.values()
+        alive = [server for server in servers if server.takes]
+        if len(alive) >= copies:
+            if any(self._loads.servers[server.number].beat is None for server in alive):
+                text = "servers that have just joined have yet to tell their room"
+                return Error(TryAgain.code, text, _RETRY_S)
+            room = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
+            if room[copies - 1] < size_bytes:
+                text = f"{size_bytes:,} bytes wanted on {copies} servers, room for "
+                return Error(Full.code, f"{text}{max(0, room[copies - 1]):,}: remove pages, or add a server")
+            return Error(TryAgain.code, "the servers that have room are the ones to avoid", _RETRY_S)
+        # Whoever is not dead may yet be of use: a server that the catalog knows and that has still to come,
+        # after a start, or one that is silent for the moment.
+        if sum(server.heard != DEAD and not server.draining for server in servers) >= copies:
+            text = f"{len(alive)} of the {copies} servers that {copies} copies need are in sync"
+            return Error(TryAgain.code, text, _RETRY_S)
+        text = f"{copies} copies need {copies} live servers, there are {len(alive)}. "
+        return Error(TooFewServers.code, text + "Start more web servers, or ask for fewer copies")
+
+
+def _is_copy(first: Record, record: Record) -> bool:
+    """Of one page of one batch: whoever serves it must say the same of it."""
+    told = (record.size, record.digest, record.content_type, record.modified)
+    return told == (first.size, first.digest, first.content_type, first.modified)

@@ -8,9 +8,9 @@ dropped, and no state changes, for what is refused here.
 from collections import Counter
 from typing import Final
 
+from dws.balancer.batches import Batches
 from dws.balancer.catalog import Catalog
 from dws.balancer.load import Loads
-from dws.balancer.placement import Placement
 from dws.balancer.server import Server
 from dws.effects import Effects, Log
 from dws.messages import Beat, Record
@@ -24,9 +24,9 @@ NO_ORDER: Final = "failures of copies that nobody ordered"
 
 
 class Plausibility:
-    def __init__(self, catalog: Catalog, placement: Placement, loads: Loads, counters: Counter[str]) -> None:
+    def __init__(self, catalog: Catalog, batches: Batches, loads: Loads, counters: Counter[str]) -> None:
         self._catalog = catalog
-        self._placement = placement
+        self._batches = batches
         self._loads = loads
         self._counters = counters
         self._told: dict[tuple[int, str], int] = {}  # server, what → the incarnation that it was logged of
@@ -39,7 +39,7 @@ class Plausibility:
     def records(self, server: Server, records: list[Record]) -> Effects:
         """They are taken for what lies on that disk, as always; but somebody should know."""
         effects: Effects = []
-        newest = self._placement.newest_version
+        newest = self._batches.newest_version
         for record in records:
             visible = self._catalog.visible(record.name)
             if record.version > newest:

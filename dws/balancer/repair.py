@@ -2,7 +2,7 @@
 
 What lives here: from where to where, how much at once, and how far it has got.
 What must not: what is missing and what is most urgent (shortage.py), copies too
-many (surplus.py), open batches (replication.py), how a job travels (jobs.py).
+many (surplus.py), open batches (placement.py), how a job travels (jobs.py).
 
 Bounds: repair_jobs orders of repair_job_bytes to and from each server, and
 repair_bytes_s in all; spread_bytes_s for pages that are hot or lie too near. An
@@ -25,7 +25,7 @@ from dws.balancer.lanes import Budget, Lane, Queue
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Pairs
-from dws.balancer.replication import Replication
+from dws.balancer.placement import Placement
 from dws.balancer.shortage import Shortage
 from dws.config import Config
 from dws.effects import Effects, Log, Purpose
@@ -87,7 +87,7 @@ class Repair:
         loads: Loads,
         orders: Orders,
         pairs: Pairs,
-        replication: Replication,
+        placement: Placement,
         decisions: Decisions,
         config: Config,
         now: float,
@@ -97,7 +97,7 @@ class Repair:
         self._loads = loads
         self._orders = orders
         self._pairs = pairs
-        self._replication = replication
+        self._placement = placement
         self._decisions = decisions
         self._config = config
         urgent = Budget(config.repair_bytes_s, config.repair_job_bytes)
@@ -262,7 +262,7 @@ class Repair:
         pictures = self._catalog.pictures
         candidates = [
             number
-            for number in self._replication.candidates(entry.size)
+            for number in self._placement.candidates(entry.size)
             # What lies there already and does not count, or is named by a drop, must be gone first.
             if to in (0, number)
             and number not in entry.holders
@@ -289,7 +289,7 @@ class Repair:
         elif lane is not self._missing:
             return None
         free = [number for number in candidates if self._jobs_to[number] < self._config.repair_jobs]
-        return next(self._replication.by_upload_load(free), None)
+        return next(self._placement.by_upload_load(free), None)
 
     def _count(self, job: _Job, change: int) -> None:
         job.lane.jobs += change

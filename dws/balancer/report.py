@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
+from dws.balancer.batches import Batches
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
 from dws.balancer.garbage import Garbage
@@ -18,9 +19,8 @@ from dws.balancer.lookup import Lookup
 from dws.balancer.maintenance import Maintenance
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Pairs
-from dws.balancer.placement import Placement
 from dws.balancer.rebalance import Rebalancer
-from dws.balancer.refusals import Refusals
+from dws.balancer.rejected_hellos import RejectedHellos
 from dws.balancer.repair import Repair
 from dws.balancer.separation import Separation
 from dws.balancer.server import Server
@@ -53,10 +53,10 @@ class Parts(Protocol):
     orders: Orders
     pairs: Pairs
     decisions: Decisions
-    placement: Placement
+    batches: Batches
     garbage: Garbage
     health: Health
-    refusals: Refusals
+    rejected: RejectedHellos
     repair: Repair
     hot: Hot
     separation: Separation
@@ -115,7 +115,7 @@ class Report:
             reason = "does not hold this version"
         else:
             reason = f"is {server.state}"
-        troubles = [server.ailing, "its disk is full" if server.disk_full else ""]
+        troubles = [server.unhealthy, "its disk is full" if server.disk_full else ""]
         reason = "; ".join([reason, *filter(None, troubles)])
         waiting, assigned = loads.pages_left(server.number, now)
         return Choice(
@@ -136,11 +136,11 @@ class Report:
         return ClusterStatus(
             self._head.cluster, self._head.epoch, parts.decisions.durable, self._config.policy,
             self._config.copies, len(parts.catalog.pages), parts.catalog.bytes_visible, copies,
-            len(parts.placement.open_batches), parts.garbage.count(), now - self._started,
+            len(parts.batches.open_batches), parts.garbage.count(), now - self._started,
             parts.counters["names looked up"],
             [self._server_status(server, uploads, now) for server in servers], self._counters(),
             parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
-            self._repair(now), parts.rebalancer.status(now), parts.refusals.recent(now), *parts.standing(),
+            self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
             parts.apps(now), parts.pairs.status(now), parts.separation.status(now), parts.hot.status(),
         )  # fmt: skip
 
@@ -173,7 +173,7 @@ class Report:
         load = parts.loads.servers[server.number]
         beat = load.beat
         spared = parts.garbage.spared.get(server.number, 0)
-        notes = [server.ailing] if server.ailing else []
+        notes = [server.unhealthy] if server.unhealthy else []
         notes += [f"keeps {spared} records that no catalog of this cluster explains"] if spared else []
         to_move = parts.maintenance.to_move(server)
         return ServerStatus(

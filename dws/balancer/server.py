@@ -2,7 +2,7 @@
 
 What lives here: the facts of a server, the table of what they allow, and all code that
 changes them. What must not: how they are found out (membership.py, health.py, sync.py),
-and who is chosen among the servers that may be (policy.py, replication.py).
+and who is chosen among the servers that may be (policy.py, placement.py).
 
 A server is *joining* from the moment it is known until the picture of its copies is that
 of its disk; then it is what the watcher says: alive, suspect or dead. One that beats and
@@ -47,8 +47,8 @@ MATTERS: Final = (
     Matter(lambda server: server.heard == DEAD, DEAD, frozenset()),
     Matter(lambda server: not server.synced, JOINING, frozenset()),
     Matter(lambda server: server.heard == SUSPECT, SUSPECT, frozenset({LIVE, STAYS, COUNTS})),
-    Matter(lambda server: bool(server.ailing), SUSPECT, frozenset({LIVE, STAYS, COUNTS})),
-    Matter(lambda server: server.ailed_for_long, SUSPECT, frozenset({LIVE, STAYS})),
+    Matter(lambda server: bool(server.unhealthy), SUSPECT, frozenset({LIVE, STAYS, COUNTS})),
+    Matter(lambda server: server.long_unhealthy, SUSPECT, frozenset({LIVE, STAYS})),
     Matter(lambda server: server.draining, DRAINING, frozenset({LIVE, SURE, STAYS})),
 )
 _HISTORY: Final = 32
@@ -78,10 +78,10 @@ class Server(Struct, eq=False):
     draining: bool = False
     paused_until: float = 0.0
     """Until then an operator expects it to be away now and then."""
-    ailing: str = ""
+    unhealthy: str = ""
     """Why it is suspect though it beats."""
-    ailing_since: float = 0.0
-    ailed_for_long: bool = False
+    unhealthy_since: float = 0.0
+    long_unhealthy: bool = False
     disk_full: bool = False
     """That changes no state: it has no bytes free, so it gets no new pages, and serves those it has."""
 
@@ -105,8 +105,8 @@ class Server(Struct, eq=False):
         """It follows this start of the balancer, perhaps in a new life."""
         if hello.incarnation != self.incarnation:
             self.synced = self.contested = False
-            self.ailing = ""
-            self.ailed_for_long = False
+            self.unhealthy = ""
+            self.long_unhealthy = False
         self.name = hello.name
         self.incarnation = hello.incarnation
         self.pages_endpoint = hello.pages_endpoint
@@ -139,14 +139,14 @@ class Server(Struct, eq=False):
         self.contested = True
         self._settle("contested")
 
-    def ail(self, why: str, now: float) -> bool:
+    def set_health(self, why: str, now: float) -> bool:
         """What is wrong with it though it beats; empty: nothing. True if that began or ended."""
-        changed = bool(why) != bool(self.ailing)
-        self.ailing = why
+        changed = bool(why) != bool(self.unhealthy)
+        self.unhealthy = why
         if changed:
-            self.ailing_since = now
-            self.ailed_for_long = False
-            self._settle(f"ails: {why}" if why else "is well")
+            self.unhealthy_since = now
+            self.long_unhealthy = False
+            self._settle(f"unhealthy: {why}" if why else "is well")
         return changed
 
     def fill_up(self, disk_full: bool) -> bool:
@@ -154,12 +154,12 @@ class Server(Struct, eq=False):
         changed, self.disk_full = disk_full != self.disk_full, disk_full
         return changed
 
-    def grow_old(self, long_s: float, now: float) -> None:
-        """Time passes: what it ails from may have lasted for long."""
-        for_long = bool(self.ailing) and now - self.ailing_since >= long_s
-        if for_long != self.ailed_for_long:
-            self.ailed_for_long = for_long
-            self._settle("has ailed for long")
+    def expire(self, long_s: float, now: float) -> None:
+        """Time passes: after long_s the copies of an unhealthy server count no more."""
+        for_long = bool(self.unhealthy) and now - self.unhealthy_since >= long_s
+        if for_long != self.long_unhealthy:
+            self.long_unhealthy = for_long
+            self._settle("is long unhealthy")
 
     def drain(self, draining: bool) -> None:
         self.draining = draining
@@ -173,7 +173,7 @@ class Server(Struct, eq=False):
         """What is left of a pause."""
         return max(0.0, self.paused_until - now)
 
-    def part(self) -> None:
+    def end_membership(self) -> None:
         """It is counted on no more, as before its hello."""
         self.incarnation = 0
         self.heard, self.synced = ALIVE, False

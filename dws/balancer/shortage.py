@@ -6,7 +6,7 @@ What must not: from where to where anything is copied (repair.py).
 What is missing is never noted down: it is read off the catalog's groups of pages
 with the same holders, again and again, so that nothing is forgotten however
 servers come and go. A copy counts on a live server that is not being drained and
-has not been ailing for long. One on a server that died does not, but is awaited for
+has not been unhealthy for long. One on a server that died does not, but is awaited for
 repair_after_s, or until the end of a pause: meanwhile no other is made. Pages with
 the fewest live copies come first, the most visited of them before the rest; which
 those are is known to those who serve them, so they are asked.
@@ -110,8 +110,8 @@ class Shortage:
         before = self.counting
         servers = self._members.by_number.values()
         for server in servers:
-            if server.ailing:
-                server.grow_old(self._config.dead_s, now)
+            if server.unhealthy:
+                server.expire(self._config.dead_s, now)
         self.counting = frozenset(server.number for server in servers if server.counts)
         awaited = self._await_those_gone(before, now)
         if (self.counting, awaited) != (before, self.awaited):

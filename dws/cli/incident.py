@@ -17,8 +17,8 @@ from dws.errors import ConfigError
 from dws.nodes.source_digest import source_digest
 
 if TYPE_CHECKING:
+    from dws.recording.frames import BalancerStart, WebServerStart
     from dws.sim.incident import Player, Step, Verdict
-    from dws.sim.recording import BalancerStart, WebServerStart
 
 CRASHED: Final = 12
 DIFFERS: Final = 13

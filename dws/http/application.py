@@ -21,8 +21,8 @@ from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import Permission, Refused, send_refusal
 from dws.http.site import Site, send_page
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
+from dws.nodes.key_mismatch import RefusalLog
 from dws.nodes.keyring import Keyring
-from dws.nodes.refused import RefusalLog
 
 if TYPE_CHECKING:
     from dws.http.uploads import Uploads

@@ -11,7 +11,7 @@ the thread that puts it. Nothing of a body is asked for before the head was foun
 right and its conditions hold, so a client that waits for 100 Continue sends none in vain.
 
 Who leaves before the answer waits for nothing any more: what he sent never undoes what
-others stored or removed since (dws/balancer/placement.py).
+others stored or removed since (dws/balancer/batches.py).
 """
 
 import asyncio

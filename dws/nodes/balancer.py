@@ -58,6 +58,7 @@ from dws.messages import (
     Status,
     encode,
 )
+from dws.nodes.bad_frames import refuse
 from dws.nodes.decision_log import DecisionLog, Handle, OwnLog, Used
 from dws.nodes.endpoints import (
     SERVERS_OFFSET,
@@ -70,7 +71,6 @@ from dws.nodes.endpoints import (
 from dws.nodes.guard import Guard
 from dws.nodes.keyring import ALL, NODES
 from dws.nodes.own_process import OwnProcess
-from dws.nodes.refusals import refuse
 from dws.stores.catalog_rebuild import write_rebuilt
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.etcd import NO_PEERS
@@ -86,7 +86,7 @@ from patterns.zeromq.sockets import Monitor, make_socket
 
 if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings
-    from dws.sim.recorder import Recorder
+    from dws.recording.recorder import Recorder
 
 _log = logging.getLogger("dws.balancer")
 

@@ -14,8 +14,8 @@ import zmq
 
 from dws.nodes.endpoints import BEATS_OFFSET, SERVERS_OFFSET, with_offset
 from dws.nodes.host_names import Addresses
+from dws.nodes.key_mismatch import RefusalLog
 from dws.nodes.keys import ClientKey
-from dws.nodes.refused import RefusalLog
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor

@@ -1,7 +1,7 @@
 """Recordings of nodes as files: what --record asks for.
 
 What lives here: where a recording goes, its bound, and the making of a machine
-that is recorded. What must not: the format (dws/sim/recording.py).
+that is recorded. What must not: the format (dws/recording/frames.py).
 
 --record names a file, which must not exist, or a directory, which gets a file for
 each start of a node: `web-2-7.rec` is the seventh of web-2. A recording holds what
@@ -29,8 +29,8 @@ from dws.config import Config
 from dws.errors import ConfigError
 from dws.limits import GIB, MIB
 from dws.nodes.source_digest import source_digest
-from dws.sim.recorder import Recorder
-from dws.sim.recording import VERSION, BalancerStart, WebServerStart
+from dws.recording.frames import VERSION, BalancerStart, WebServerStart
+from dws.recording.recorder import Recorder
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.page_store import LmdbPageStore
 from dws.webserver.following import Endpoints
@@ -54,7 +54,7 @@ class RecordSettings(Struct, frozen=True):
 
 
 class RecordingFile:
-    """A dws.sim.recorder.Sink. Raises ConfigError, OSError if the file cannot be made."""
+    """A dws.recording.recorder.Sink. Raises ConfigError, OSError if the file cannot be made."""
 
     def __init__(self, path: Path, max_bytes: int) -> None:
         if max_bytes < BYTES_LEAST:

@@ -250,7 +250,7 @@ class Runner:
     def _look_for_refusal(self) -> None:
         """libzmq does not tell of one: it looks as if nobody was there. An operation that has heard of the
         balancer already may have taken effect, and goes on until its deadline."""
-        from dws.nodes.refused import refusal
+        from dws.nodes.key_mismatch import refusal
 
         key = self._key() if self._key else None
         endpoints = [self._balancers.endpoint, *self._balancers.others]

@@ -27,6 +27,7 @@ from dws.effects import Answer, Effects, Log
 from dws.errors import BadRequest, Full, TryAgain
 from dws.limits import FRAME_MAX_BYTES
 from dws.messages import Dropped, Error, Fetch, Read, encode
+from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
 from dws.nodes.endpoints import (
@@ -42,7 +43,6 @@ from dws.nodes.guard import Guard
 from dws.nodes.http_extra import how_to_install, is_installed
 from dws.nodes.keyring import ALL, NODES
 from dws.nodes.own_process import OwnProcess
-from dws.nodes.refusals import refuse
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
@@ -86,7 +86,7 @@ from patterns.zeromq.writer import Writer
 
 if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings
-    from dws.sim.recorder import Recorder
+    from dws.recording.recorder import Recorder
 
 _log = logging.getLogger("dws.webserver")
 

@@ -144,8 +144,8 @@ def unrest(world: World) -> str:
         return "the catalog is being rebuilt"
     if any(len(service.replier) for service in world.balancer.services):
         return "the balancer owes answers"
-    if balancer.placement.open_batches:
-        return f"{len(balancer.placement.open_batches)} batches are open"
+    if balancer.batches.open_batches:
+        return f"{len(balancer.batches.open_batches)} batches are open"
     for server in world.servers:
         if len(server.service.replier):
             return f"{server.name} owes answers"
@@ -153,7 +153,7 @@ def unrest(world: World) -> str:
         if known is None or not known.live:
             return f"{server.name} is not live"
         if not known.counts:
-            return f"the copies on {server.name} do not count: {known.ailing or 'it is drained'}"
+            return f"the copies on {server.name} do not count: {known.unhealthy or 'it is drained'}"
         picture = balancer.catalog.pictures[known.number]
         if picture.sums != server.disk.summary()[1]:
             return f"the balancer's picture of {server.name} is not what its disk has"

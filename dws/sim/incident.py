@@ -23,7 +23,7 @@ from dws.balancer.balancer import Balancer
 from dws.effects import Effects
 from dws.errors import ConfigError
 from dws.messages import Locate, Record
-from dws.sim.recording import (
+from dws.recording.frames import (
     BALANCER_EVENTS,
     COMPLAINT,
     FRAME_MAX_BYTES,

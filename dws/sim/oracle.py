@@ -239,7 +239,7 @@ class Oracle(Observer):
             text = f"{name} {version} of an open batch is dropped from {server.server_name}"
             # One that does not lead any more may not know yet that its batches never will be decided.
             may_be_decided = epoch_of(version) == world.catalog.epoch
-            require(not (may_be_decided and machine.placement.is_open(version)), "drop-open", text)
+            require(not (may_be_decided and machine.batches.is_open(version)), "drop-open", text)
         if world.truth.get(name) == version:
             copies = sum(
                 (name, version) in each.disk.held and (name, version) not in each.disk.rotten

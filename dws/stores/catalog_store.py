@@ -1,7 +1,7 @@
 """The catalog on disk (interface.py's CatalogStore), on LMDB and a journal.
 
 What lives here: starts and decisions. What must not: the layout on disk
-(catalog_tables.py, journal.py), what a decision means (dws/balancer/placement.py), and
+(catalog_tables.py, journal.py), what a decision means (dws/balancer/batches.py), and
 making a catalog anew (catalog_rebuild.py).
 
 A commit of LMDB writes some ten pages here and there, and syncs twice. So decisions are

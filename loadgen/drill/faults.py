@@ -95,7 +95,7 @@ class Partition(Fault):
         if away:
             stage.await_dead(name)
         else:
-            # It beats, so it is not dead; its copies count no more when it has been ailing for so long.
+            # It beats, so it is not dead; its copies count no more when it has been unhealthy for so long.
             stage.await_time(stage.cluster.config.dead_s)
         stage.await_repaired(goal=away)
         began = stage.workload.now()

@@ -62,12 +62,12 @@ class Bench:
 
 def test_two_probes_in_a_row_make_a_server_suspect_and_one_answer_ends_it() -> None:
     bench = Bench()
-    assert not bench.fail() and not bench.server.ailing
-    assert bench.fail() and "2 probes" in bench.server.ailing
+    assert not bench.fail() and not bench.server.unhealthy
+    assert bench.fail() and "2 probes" in bench.server.unhealthy
     assert bench.server.state == "suspect"
     assert not bench.fail(), "no news"
     bench.probe()
-    assert bench.health.answered(bench.server, bench.now) and not bench.server.ailing
+    assert bench.health.answered(bench.server, bench.now) and not bench.server.unhealthy
 
 
 def test_a_failed_probe_is_followed_at_once_by_another() -> None:
@@ -82,7 +82,7 @@ def test_an_answer_in_between_begins_the_count_anew() -> None:
     bench.fail()
     bench.probe()
     bench.health.answered(bench.server, bench.now)
-    assert not bench.fail() and not bench.server.ailing
+    assert not bench.fail() and not bench.server.unhealthy
 
 
 def test_probes_that_fell_into_the_balancers_own_sleep_count_for_nothing() -> None:
@@ -92,7 +92,7 @@ def test_probes_that_fell_into_the_balancers_own_sleep_count_for_nothing() -> No
         bench.now += 2.0  # nobody ticked
         bench.health.probes(bench.now)
         assert not bench.health.unanswered(bench.server, asked_at, bench.now)
-    assert not bench.server.ailing
+    assert not bench.server.unhealthy
 
 
 def test_a_probe_of_a_life_before_is_no_evidence() -> None:
@@ -101,7 +101,7 @@ def test_a_probe_of_a_life_before_is_no_evidence() -> None:
     bench.now += 1.0
     bench.health.watch(1, bench.now)
     bench.health.unanswered(bench.server, asked_at, bench.now)
-    assert not bench.fail() and not bench.server.ailing
+    assert not bench.fail() and not bench.server.unhealthy
 
 
 def test_a_complaint_brings_the_next_probe_forward_and_no_more() -> None:
@@ -111,7 +111,7 @@ def test_a_complaint_brings_the_next_probe_forward_and_no_more() -> None:
     before = bench.now
     assert bench.health.complaint(1, bench.now) and not bench.health.complaint(2, bench.now)
     assert bench.probe() - before < 0.1
-    assert not bench.server.ailing
+    assert not bench.server.unhealthy
 
 
 # -- in a balancer -----------------------------------------------------------------------------------
@@ -177,15 +177,15 @@ def test_what_lies_on_a_disk_that_fails_for_long_is_copied_elsewhere() -> None:
     desk.take_jobs()
     figure = desk.figures["web-1"]
     whole = desk.beat
-    ailing = partial(whole, write_wait_s=HASTY.sick_s)
-    desk.beat = lambda each, **changed: (ailing if each is figure else whole)(each, **changed)  # type: ignore
+    unhealthy = partial(whole, write_wait_s=HASTY.sick_s)
+    desk.beat = lambda each, **changed: (unhealthy if each is figure else whole)(each, **changed)  # type: ignore
     desk.wait(HASTY.dead_s - 0.5)
     assert not desk.take_jobs(Copy)
     desk.wait(2.0)
     assert {desk.figure(job.server).name for job in desk.take_jobs(Copy)} == {"web-3"}
 
 
-def test_the_only_holder_is_named_though_it_is_ailing(desk: Desk) -> None:
+def test_the_only_holder_is_named_though_it_is_unhealthy(desk: Desk) -> None:
     desk.put(1, "/a", on=("web-1",))
     stuck(desk, desk.figures["web-1"], 99.0)
     assert holders(desk) == [desk.figures["web-1"].no]

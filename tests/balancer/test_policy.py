@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws import config
+from dws.balancer.placement import Placement
 from dws.balancer.policy import NEAR_LEAST, POLICIES, REASONS, choose_targets, draw_targets, gather
-from dws.balancer.replication import Replication
 from dws.limits import MIB
 from tests.balancer.desk import Desk
 from tests.balancer.test_load import MS, loads
@@ -113,10 +113,10 @@ def test_an_uploads_targets_are_those_of_a_model_that_draws_all(avoid: set[str])
     for seed in range(200):
         rng = CountingRandom(seed)
         parts = (machine.catalog, machine.members, machine.loads, machine.orders, machine.pairs)
-        replication = Replication(*parts, 2, rng)
-        order = slow_order(machine.loads.upload(replication.candidates(1)), Random(seed))
+        placement = Placement(*parts, 2, rng)
+        order = slow_order(machine.loads.upload(placement.candidates(1)), Random(seed))
         wanted = sorted(order, key=shunned.__contains__)[:3]
-        assert replication.targets(1, 3, shunned) == wanted
+        assert placement.targets(1, 3, shunned) == wanted
         assert rng.drawn <= 3 + len(shunned), "each draw looks at all servers: no more of them than needed"
 
 

@@ -32,12 +32,12 @@ def uses(server: Server) -> set[str]:
         (lambda server: server.sync(False), JOINING, ""),
         (lambda server: server.hear(SUSPECT), SUSPECT, "live stays counts"),
         (lambda server: server.hear(DEAD), DEAD, ""),
-        (lambda server: server.ail("its disk is slow", 6.0), SUSPECT, "live stays counts"),
+        (lambda server: server.set_health("its disk is slow", 6.0), SUSPECT, "live stays counts"),
         (lambda server: server.contest(), CONTESTED, "live sure counts"),
         (lambda server: server.drain(True), DRAINING, "live sure stays"),
         (lambda server: server.leave(), DEAD, ""),
     ],
-    ids=["nothing", "not compared", "silent", "dead", "ailing", "contested", "drained", "forgotten"],
+    ids=["nothing", "not compared", "silent", "dead", "unhealthy", "contested", "drained", "forgotten"],
 )
 def test_what_is_the_matter_decides_what_it_is_good_for(
     server: Server, befalls: Callable[[Server], object], state: str, good_for: str
@@ -54,19 +54,19 @@ def test_of_several_matters_the_first_names_the_state_and_all_must_allow_a_use(s
     assert (server.state, uses(server)) == (CONTESTED, {"live"})
 
 
-def test_copies_on_a_server_that_ails_for_long_do_not_count(server: Server) -> None:
-    server.ail("its disk is slow", 10.0)
-    server.grow_old(15.0, 24.9)
+def test_copies_on_a_server_that_is_unhealthy_for_long_do_not_count(server: Server) -> None:
+    server.set_health("its disk is slow", 10.0)
+    server.expire(15.0, 24.9)
     assert server.counts
-    server.grow_old(15.0, 25.0)
+    server.expire(15.0, 25.0)
     assert server.live and not server.counts
-    server.ail("", 26.0)
+    server.set_health("", 26.0)
     assert (server.state, uses(server)) == (ALIVE, set(USES))
 
 
 def test_a_new_life_has_nothing_the_matter_with_it_but_that_it_is_to_be_compared(server: Server) -> None:
     server.contest()
-    server.ail("its disk is slow", 10.0)
+    server.set_health("its disk is slow", 10.0)
     server.join(hello(2), 20.0)
     assert (server.state, uses(server)) == (JOINING, set())
     server.sync(True)

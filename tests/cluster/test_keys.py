@@ -23,8 +23,8 @@ from dws.errors import NotAllowed
 from dws.limits import FRAME_MAX_BYTES
 from dws.messages import ClientRequest, Error, PageRequest, Ping, Relayed
 from dws.nodes.endpoints import SERVERS_OFFSET, with_offset
+from dws.nodes.key_mismatch import refusal
 from dws.nodes.keys import ClientKey, ClusterKeys, Secret
-from dws.nodes.refused import refusal
 from dws.roles import ALLOWED, CLIENT_ROLES, NODE, ROLES
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket

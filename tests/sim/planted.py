@@ -59,7 +59,7 @@ PLANTED = [
     Planted(
         name="acknowledge-before-fsync",
         breaks="what is told to be visible is durable",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state",
         new="state = {DECIDING: VISIBLE, DOOMED: OPEN}.get(batch.state, batch.state)",
         found_by={"acknowledged"},
@@ -67,7 +67,7 @@ PLANTED = [
     Planted(
         name="told-never-while-it-is-written",
         breaks="a deadline that falls into the write waits for its result",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state",
         new="state = {DECIDING: NEVER, DOOMED: OPEN}.get(batch.state, batch.state)",
         found_by={"told-failed", "decided-once"},
@@ -84,7 +84,7 @@ PLANTED = [
     Planted(
         name="decide-with-one-copy",
         breaks="a batch is decided when as many servers have stored it as it asked for",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        if len(holders) < batch.copies and batch.pages:",
         new="        if len(holders) < 1 and batch.pages:",
         found_by={"copies"},
@@ -92,7 +92,7 @@ PLANTED = [
     Planted(
         name="conditions-only-at-reserve",
         breaks="conditions are checked when the batch is decided",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        failing = self._failing(batch.conditions, visible_only=False)",
         new="        failing: list[str] = []",
         found_by={"condition", "skipped"},
@@ -100,7 +100,7 @@ PLANTED = [
     Planted(
         name="conditions-overlook-what-is-being-written",
         breaks="conditions see the decisions already handed to the writer",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        failing = self._failing(batch.conditions, visible_only=False)",
         new="        failing = self._failing(batch.conditions, visible_only=True)",
         found_by={"condition", "skipped"},
@@ -109,7 +109,7 @@ PLANTED = [
     Planted(
         name="conflict-before-its-cause-is-durable",
         breaks="a conflict that rests on a handed decision is told only after its fsync",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="            if unwritten:",
         new="            if not failing:",
         found_by={"conflict"},
@@ -118,7 +118,7 @@ PLANTED = [
     Planted(
         name="a-skip-is-no-condition",
         breaks="that a skipped page stays as it is is a condition of the batch",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="            conditions[name] = self._catalog.pages[name].version",
         new="            assert name in self._catalog.pages",
         found_by={"skipped"},
@@ -126,7 +126,7 @@ PLANTED = [
     Planted(
         name="versions-begin-anew",
         breaks="a version is never used again, whatever happens to the balancer",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="restart the balancer\")\n        return make_version(self._head.epoch, self._counter)",
         new="restart the balancer\")\n        return make_version(1, self._counter)",
         found_by={"version-reused", "earlier-epoch"},
@@ -135,7 +135,7 @@ PLANTED = [
     Planted(
         name="a-visible-batch-is-forgotten",
         breaks="the catalog remembers decided batch ids beyond a restart",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        remembered = self._outcome_of(batch_id)",
         new="        remembered = None",
         found_by={"told-failed", "decided-once"},
@@ -144,7 +144,7 @@ PLANTED = [
     Planted(
         name="a-removal-is-not-looked-up",
         breaks="a request that is sent twice is decided once",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        refusal: Outcome | Error | None = self._ended(request.batch)",
         new="        refusal: Outcome | Error | None = None",
         found_by={"decided-once", "told-failed", "version-reused"},
@@ -153,7 +153,7 @@ PLANTED = [
     Planted(
         name="never-is-not-remembered",
         breaks="an id once told never stays refused",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        self._remember(batch_id, outcome)\n        return outcome",
         new="        return outcome",
         found_by={"told-failed"},
@@ -162,7 +162,7 @@ PLANTED = [
     Planted(
         name="an-earlier-epoch-is-decided",
         breaks="a removal of an earlier epoch is refused",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        if refusal is None and request.epoch != self._head.epoch:",
         new="        if refusal is None and request.epoch > self._head.epoch:",
         found_by={"told-failed"},
@@ -172,7 +172,7 @@ PLANTED = [
     Planted(
         name="half-a-batch-is-shown",
         breaks="a batch becomes visible whole",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        for record in batch.records.values():\n            # Whoever",
         new="        for record in list(batch.records.values())[:1]:\n            # Whoever",
         found_by={"located", "batch-whole"},
@@ -180,7 +180,7 @@ PLANTED = [
     Planted(
         name="a-removed-page-stays",
         breaks="with its decision a removed page is gone",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="            if not self._catalog.hide(name, now):",
         new="            if name not in self._catalog.pages:",
         found_by={"revived"},
@@ -237,7 +237,7 @@ PLANTED = [
     Planted(
         name="an-abandoned-batch-comes-last",
         breaks="what nobody waits for any more never replaces what was decided since",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        if self._decisions.decided_since(batch.changes, batch.alive):",
         new="        if self._decisions.decided_since(batch.changes, batch.alive) and batch.removes:",
         found_by={"abandoned"},
@@ -246,7 +246,7 @@ PLANTED = [
     Planted(
         name="what-was-there-already-was-not-put",
         breaks="who put the bytes that a page had already has put them after what was abandoned before",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        batch.after, effects = self._decisions.hand(decision, done, batch.conditions)",
         new="        batch.after, effects = self._decisions.hand(decision, done)",
         found_by={"abandoned"},
@@ -255,7 +255,7 @@ PLANTED = [
     Planted(
         name="an-old-sign-of-life-counts",
         breaks="a client shows that it outlived the last decision on its pages, not an earlier one",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="            answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)",
         new="            answered = batch.asked",
         found_by={"abandoned"},
@@ -264,7 +264,7 @@ PLANTED = [
     Planted(
         name="a-removal-comes-late",
         breaks="a removal that was long on its way is decided only if its client is still there",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        batch.alive = min(request.decision, self._decisions.handed)",
         new="        batch.alive = self._decisions.handed",
         found_by={"abandoned"},
@@ -273,7 +273,7 @@ PLANTED = [
     Planted(
         name="a-deadline-is-forgotten",
         breaks="a batch that is not decided by its deadline ends",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="            if batch.state == OPEN and now >= batch.deadline:",
         new="            if batch.state == OPEN and now < 0:",
         found_by={RESTLESS, "deadline"},
@@ -291,7 +291,7 @@ PLANTED = [
     Planted(
         name="a-backup-copies-from-itself",
         breaks="the copies of a page are on different servers",
-        module="dws/balancer/replication.py",
+        module="dws/balancer/placement.py",
         old="        taken = {*holders, *batch.ordered, *resting}",
         new="        taken = {*batch.ordered, *resting}",
         found_by={"twice"},
@@ -488,7 +488,7 @@ PLANTED = [
     Planted(
         name="an-answer-is-given-twice",
         breaks="a request gets one reply",
-        module="dws/balancer/placement.py",
+        module="dws/balancer/batches.py",
         old="        batch.waiters.append((token, request.seen, now + request.patience_s))",
         new="        batch.waiters += [(token, request.seen, now + request.patience_s)] * 2",
         found_by={CRASH},

@@ -21,11 +21,7 @@ from dws.config import Config
 from dws.effects import Effects
 from dws.errors import ConfigError
 from dws.messages import Locate
-from dws.sim import fuzz, options
-from dws.sim.disks import CatalogDisk, PageDisk
-from dws.sim.incident import Player, Verdict
-from dws.sim.recorder import Recorder
-from dws.sim.recording import (
+from dws.recording.frames import (
     NOTHING,
     PREFIX,
     VERSION,
@@ -37,6 +33,10 @@ from dws.sim.recording import (
     decode_frame,
     encode,
 )
+from dws.recording.recorder import Recorder
+from dws.sim import fuzz, options
+from dws.sim.disks import CatalogDisk, PageDisk
+from dws.sim.incident import Player, Verdict
 from dws.webserver.webserver import WebServer
 
 STOPPED = "stopped by the test"

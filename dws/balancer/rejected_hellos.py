@@ -16,7 +16,7 @@ from dws.messages import Hello, RefusedServer
 _GONE_S: Final = 30.0
 
 
-class _Refusal(Struct):
+class _Rejection(Struct):
     name: str
     pages: int
     code: str
@@ -24,15 +24,15 @@ class _Refusal(Struct):
     at: float
 
 
-class Refusals:
+class RejectedHellos:
     def __init__(self) -> None:
-        self._last: dict[bytes, _Refusal] = {}  # by the server's id, the latest last
+        self._last: dict[bytes, _Rejection] = {}  # by the server's id, the latest last
 
     def refused(self, hello: Hello, why: DwsError, now: float) -> None:
         self._last.pop(hello.server, None)
         if len(self._last) == REFUSED_MAX:
             del self._last[next(iter(self._last))]
-        self._last[hello.server] = _Refusal(hello.name, hello.pages, why.code, str(why), now)
+        self._last[hello.server] = _Rejection(hello.name, hello.pages, why.code, str(why), now)
 
     def let_in(self, server: bytes) -> None:
         self._last.pop(server, None)

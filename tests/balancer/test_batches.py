@@ -1,4 +1,4 @@
-"""Placement: a batch from Reserve to what becomes of it, request by request.
+"""Batches: a batch from Reserve to what becomes of it, request by request.
 
 The balancer is whole (desk.py), its servers are figures. The desk keeps what was handed to the writer
 until the test says `fsync`, so each test chooses what happens before, during and after a write.
@@ -103,7 +103,7 @@ def test_reserve_sent_twice_is_one_batch(desk: Desk) -> None:
     again = desk.reserve(1, page("/a"))
     assert (again.version, again.primary) == (first.version, first.primary)
     assert desk.reserve(2, page("/a")).version != first.version
-    assert len(desk.balancer.placement.open_batches) == 2
+    assert len(desk.balancer.batches.open_batches) == 2
 
 
 def test_reserve_after_the_decision_says_the_same_version(desk: Desk) -> None:
@@ -116,7 +116,7 @@ def test_reserve_after_the_decision_says_the_same_version(desk: Desk) -> None:
 def test_reserve_of_an_earlier_epoch_is_refused(desk: Desk) -> None:
     request = Reserve(batch_id(1), desk.epoch - 1, [page("/a")], 2, 30.0)
     assert desk.get(request).code == "stale"
-    assert len(desk.balancer.placement.open_batches) == 0
+    assert len(desk.balancer.batches.open_batches) == 0
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_reserve_of_an_earlier_epoch_is_refused(desk: Desk) -> None:
 )
 def test_a_faulty_reserve_is_refused(desk: Desk, pages: list[PutPage], code: str) -> None:
     assert desk.reserve(1, *pages).code == code
-    assert len(desk.balancer.placement.open_batches) == 0
+    assert len(desk.balancer.batches.open_batches) == 0
 
 
 def test_one_page_may_be_larger_than_a_batch() -> None:
@@ -856,9 +856,9 @@ def test_a_client_that_does_not_answer_for_a_minute_is_gone(desk: Desk) -> None:
     race.others_put()
     race.arrive()
     desk.wait(59.0)
-    assert desk.balancer.placement.open_batches
+    assert desk.balancer.batches.open_batches
     desk.wait(2.0)
-    assert not desk.balancer.placement.open_batches
+    assert not desk.balancer.batches.open_batches
     outcome = desk.outcome(1)
     assert outcome.state == "never" and "did not say that it waits" in outcome.text
 

@@ -1,6 +1,6 @@
 """What stands between a shell and its machine while what happens is recorded.
 
-What lives here: `Recorder`. What must not: the format (recording.py), and files:
+What lives here: `Recorder`. What must not: the format (frames.py), and files:
 frames go to a `Sink` (nodes/recording.py).
 """
 
@@ -13,7 +13,7 @@ from msgspec import Raw, Struct
 from dws.balancer.balancer import Balancer
 from dws.effects import Effects
 from dws.messages import Locate, Located, Record
-from dws.sim.recording import (
+from dws.recording.frames import (
     COMPLAINT,
     FRAME_MAX_BYTES,
     NOTHING,
