@@ -44,7 +44,7 @@ Examples:
 """
 )
 def node() -> None:
-    """Take a web server or an app out of service, or back; give up a web server or a balancer."""
+    """Take a node out of service, bring it back, or give it up."""
 
 
 @node.command(

@@ -32,7 +32,7 @@ COMMANDS: Final = {
     "why": ("cluster", "Show which server would serve a page, and why."),
     "trace": ("trace", "Run an operation and show each message that it sends and receives."),
     "status": ("cluster", "Show the cluster's pages, copies and servers."),
-    "node": ("maintenance", "Take a web server or an app out of service, or back."),
+    "node": ("maintenance", "Take a node out of service, bring it back, or give it up."),
     "rebalance": ("rebalance", "Spread pages over all web servers, as after some were added."),
     "doctor": (
         "doctor",
