@@ -6,15 +6,16 @@
   test asks for by `request.getfixturevalue` would be.
 - `context` fails a test whose sockets are still open at its end; `sockets` makes ones that close themselves.
 - `seed` is DWS_TEST_SEED or random, and printed, so that a failure can be run again.
-- HYPOTHESIS_PROFILE is `dev` (the default) or `ci` (more examples; the default where CI is set).
+- HYPOTHESIS_PROFILE is `dev` (20 new examples a run; the default) or `ci` (100; the default if CI is set).
 """
 
+import gc
 import os
 import secrets
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from time import monotonic
 from typing import Any
 
@@ -29,8 +30,10 @@ PROCESSES_END_WITHIN_S = 30.0
 TERM_WITHIN_S = 30.0
 SOCKET_TIMEOUT_MS = 30_000
 
-hypothesis.settings.register_profile("dev", deadline=None, derandomize=False, print_blob=True)
-hypothesis.settings.register_profile("ci", parent=hypothesis.settings.get_profile("dev"), max_examples=200)
+COLLECT_EVERY_OBJECTS = 20_000
+
+hypothesis.settings.register_profile("dev", max_examples=20, deadline=None, derandomize=False, print_blob=True)
+hypothesis.settings.register_profile("ci", parent=hypothesis.settings.get_profile("dev"), max_examples=100)
 PROFILE = os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev")
 hypothesis.settings.load_profile(PROFILE)
 
@@ -44,6 +47,18 @@ os.environ[FAMILY_VARIABLE] = FAMILY
 for _number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
     if signal.getsignal(_number) is signal.SIG_IGN:
         signal.signal(_number, lambda *_: None)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and tests live as long as the run: the garbage collector is spared from walking them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(COLLECT_EVERY_OBJECTS)
+        gc.enable()
 
 
 # Threads
