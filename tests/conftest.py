@@ -32,7 +32,9 @@ SOCKET_TIMEOUT_MS = 30_000
 
 COLLECT_EVERY_OBJECTS = 20_000
 
-hypothesis.settings.register_profile("dev", max_examples=20, deadline=None, derandomize=False, print_blob=True)
+hypothesis.settings.register_profile(
+    "dev", max_examples=20, deadline=None, derandomize=False, print_blob=True
+)
 hypothesis.settings.register_profile("ci", parent=hypothesis.settings.get_profile("dev"), max_examples=100)
 PROFILE = os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") else "dev")
 hypothesis.settings.load_profile(PROFILE)
