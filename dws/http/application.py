@@ -3,6 +3,16 @@
 What lives here: methods, the routes that gateways and the processes beside web servers share,
 and the life of what serves them. What must not: how a page is found (site.py) or stored
 (uploads.py), and what only one of the two has.
+
+To add a route, give it a path below /_dws/ and a branch: in `Application._shared_route` if every process
+has it, else in `reserved` of gateway.py or endpoint.py. `_admit` has checked the request by then:
+
+- Any method but GET and HEAD counts as a write. It is refused if another web site sent it, and in a cluster
+  with keys it takes a token that may write its path: `dws token --write /_dws/NAME`.
+- Reading takes a token where the operator has made the path private. A route that is never public calls
+  `self.permission.check_read(scope, ["/_dws/"], path)` first.
+
+To end a request with an error, raise HttpError. Apps get their requests unguarded, forms of other sites too.
 """
 
 import asyncio
@@ -18,7 +28,7 @@ from dws.http.access_log import AccessLog, Logged
 from dws.http.apps import AppFront
 from dws.http.leading import LeaderCalls
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
-from dws.http.permission import Permission, Refused, send_refusal
+from dws.http.permission import HttpError, Permission, send_refusal
 from dws.http.site import Site, send_page
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
 from dws.nodes.key_mismatch import RefusalLog
@@ -51,7 +61,7 @@ class Application:
     ) -> None:
         self.name = name
         self.balancer = balancer
-        self.permission = Permission(keyring)
+        self.permission = Permission(keyring, own_hosts)
         self.access_log: AccessLog | None = None
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
@@ -83,7 +93,7 @@ class Application:
         return ""
 
     async def reserved(self, path: str, scope: Any, proto: Any) -> bool:
-        """Answer a route of its own below /_dws/; False if there is none."""
+        """Answer a route of its own below /_dws/; False if there is none. The request has been admitted."""
         return False
 
     # -- life ------------------------------------------------------------------------------------
@@ -152,8 +162,8 @@ class Application:
             proto = Logged(self.access_log, scope, scope.headers, proto)
         try:
             await self._answer(scope.method, scope, proto)
-        except Refused as error:
-            send_refusal(proto, scope.method, error.refusal)
+        except HttpError as error:
+            send_refusal(proto, scope.method, error)
         except DwsError as error:
             self.site.not_now(proto, error)
         except Exception:
@@ -174,7 +184,9 @@ class Application:
         if method == "OPTIONS":
             proto.response_empty(204, PREFLIGHT)
         elif is_reserved(path):
-            await self._reserved(path, method, scope, proto)
+            await self._admit(path, method, scope)
+            if not await self.reserved(path, scope, proto):
+                await self._shared_route(path, method, scope, proto)
         elif method in ("GET", "HEAD"):
             await self.site.answer(scope, proto)
         elif method in ("PUT", "DELETE"):
@@ -207,7 +219,6 @@ class Application:
             self._uploads = Uploads(
                 self.balancer,
                 self.name,
-                own_hosts=self._own_hosts,
                 key=key,
                 place=self.place,
                 permission=self.permission,
@@ -215,11 +226,14 @@ class Application:
             )
         return self._uploads
 
-    async def _reserved(self, path: str, method: str, scope: Any, proto: Any) -> None:
+    async def _admit(self, path: str, method: str, scope: Any) -> None:
+        """Before every route below /_dws/, so that none can forget it. Raises HttpError."""
         if path not in HEALTH_PATHS:
             await self.site.check_read(scope, *read_by(path))
-        if await self.reserved(path, scope, proto):
-            return
+        if method not in ("GET", "HEAD"):
+            self.permission.check_write(scope, path)
+
+    async def _shared_route(self, path: str, method: str, scope: Any, proto: Any) -> None:
         if method not in ("GET", "HEAD"):
             allow = ("allow", "GET, HEAD, OPTIONS")
             proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} can be read only\n")

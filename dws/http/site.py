@@ -31,7 +31,7 @@ from dws.http.lookups import Lookups
 from dws.http.outlet import ClientGone
 from dws.http.pages import ANY_ORIGIN, NO_STORE, PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS, Headers
 from dws.http.passwords import Guard, files_above, lock_of
-from dws.http.permission import Permission, Refused, authorization, send_refusal
+from dws.http.permission import HttpError, Permission, authorization, send_refusal
 from dws.http.rules import NO_RULES, Redirect
 from dws.http.serving import may_be_old, private_headers
 from dws.http.site_passwords import SitePasswords
@@ -233,8 +233,8 @@ class Site:
                         raise
         except ClientGone:
             pass
-        except Refused as error:
-            send_refusal(proto, scope.method, error.refusal)
+        except HttpError as error:
+            send_refusal(proto, scope.method, error)
         except DwsError as error:
             self.not_now(proto, error)
         except Exception:
@@ -384,7 +384,7 @@ class Site:
             await self.lookups.learn_private()
 
     async def check_read(self, scope: Any, *names: str) -> None:
-        """Raises Refused, or DwsError where nobody says what is private."""
+        """Raises HttpError, or DwsError where nobody says what is private."""
         if self._permission.has_keys:
             await self.lookups.learn_private()
         self._check(scope, *names)
@@ -394,14 +394,14 @@ class Site:
                 self._admit(scope, name, await self._passwords.guard(name))
 
     def _admit(self, scope: Any, name: str, guard: Guard) -> bool:
-        """Whether the page is for some readers only. Raises Refused if this is none of them."""
+        """Whether the page is for some readers only. Raises HttpError if this is none of them."""
         # A request has one Authorization: the operator's token goes before the site's password.
         if self._takes_token(name):
             self._check(scope, name)
             return True
         lock = lock_of(name, guard)
         if lock is not None and (refusal := lock.refusal(authorization(scope))):
-            raise Refused(refusal)
+            raise HttpError.of(refusal)
         return lock is not None
 
     def _check(self, scope: Any, *names: str) -> None:

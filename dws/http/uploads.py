@@ -10,7 +10,7 @@ and a slow client holds no thread. A longer one streams through a bounded pipe i
 the thread that puts it. Nothing of a body is asked for before the head was found
 right and its conditions hold, so a client that waits for 100 Continue sends none in vain.
 
-Who leaves before the answer waits for nothing any more: what he sent never undoes what
+If a client leaves before the answer, what it sent never undoes what
 others stored or removed since (dws/balancer/batches.py).
 """
 
@@ -41,12 +41,10 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
-from dws.http.access import is_bearer
 from dws.http.bodies import NO_TRAILERS, BodyBounds, BodyFailed, BodyPipe, BodyReader, too_large
 from dws.http.client_threads import ClientThreads, Run, ThreadBounds
 from dws.http.joining import SMALL_MAX_BYTES, WAITING_MAX, Joining
-from dws.http.origins import refusal
-from dws.http.permission import Permission, Refused, authorization
+from dws.http.permission import HttpError, Permission
 from dws.http.serving import lists_page, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
@@ -62,8 +60,6 @@ _PUT_S: Final = 45.0
 _LEAST_S: Final = 1.0
 _PIPE_BYTES: Final = 2 * MIB
 _RETRY_AFTER_S: Final = "2"
-#: Pages are sent compressed in these, with the coding's name after the digest in their ETag.
-_CODINGS: Final = ("br", "gzip", "zstd")
 
 _STATUS: Final[dict[type[DwsError], int]] = {
     BadName: 400, BadRequest: 400, OverBound: 413, Full: 507, TryAgain: 503, TooFewServers: 503,
@@ -79,15 +75,6 @@ class UploadBounds(ThreadBounds, frozen=True, kw_only=True):
     """Bytes of bodies that are collected in memory, over all requests."""
 
     body: BodyBounds = BodyBounds()
-
-
-class _Refused(Exception):
-    """The request ends with this answer."""
-
-    def __init__(self, status: int, text: str) -> None:
-        super().__init__(text)
-        self.status = status
-        self.text = text
 
 
 class _Head(Struct):
@@ -138,8 +125,8 @@ class _Done(Struct):
 
 class Uploads:
     """balancer: where the cluster's balancer is for clients. name: of this process, for texts.
-    own_hosts: what browsers may call it, by `origins.own_hosts`. key: as a node connects, if there are keys.
-    permission: says who may write what. changed: told the name of each page that was put or removed, or may
+    key: as a node connects, if there are keys.
+    permission: checks each request. changed: told the name of each page that was put or removed, or may
     have been, before the request is answered. place: where this process runs.
 
     Made and used in the event loop's thread; `close` joins the threads.
@@ -150,14 +137,12 @@ class Uploads:
         balancer: str,
         name: str,
         bounds: UploadBounds | None = None,
-        own_hosts: frozenset[str] = frozenset(),
         key: Key = None,
         permission: Permission | None = None,
         changed: Callable[[str], None] = lambda name: None,
         place: str = "",
     ) -> None:
         self._name = name
-        self._own_hosts = own_hosts
         self._permission = permission or Permission()
         self._changed = changed
         self._bounds = bounds or UploadBounds()
@@ -186,7 +171,7 @@ class Uploads:
         self._bodies.add(reader)
         try:
             self._threads.check()
-            self._check_sender(scope, name or scope.path)
+            self._permission.check_write(scope, name or scope.path)
             head = _read_head(scope, name or scope.path, self._bounds.body)
             reader.length = head.length
             left = asyncio.ensure_future(proto.client_disconnect())
@@ -198,10 +183,10 @@ class Uploads:
             finally:
                 left.cancel()
             return
-        except (_Refused, BodyFailed) as error:
+        except BodyFailed as error:
             status, text = error.status, error.text
-        except Refused as error:
-            status, text, challenges = error.refusal.status, error.refusal.text, error.refusal.challenges
+        except HttpError as error:
+            status, text, challenges = error.status, error.text, error.challenges
         except DwsError as error:
             status, text = _STATUS.get(type(error), 500), str(error)
         except Exception:
@@ -213,15 +198,6 @@ class Uploads:
             await reader.drain()
         _say(proto, status, text, challenges)
 
-    def _check_sender(self, scope: Any, name: str) -> None:
-        """Raises Refused or _Refused."""
-        self._permission.check_write(scope, name)
-        if self._permission.has_keys and is_bearer(authorization(scope)):
-            # No browser sends it by itself, so whoever wrote the page has the token.
-            return
-        if refused := refusal(scope.headers, self._own_hosts):
-            raise _Refused(403, refused)
-
     # -- DELETE ----------------------------------------------------------------------------
 
     async def _remove(self, head: _Head, is_wanted: Callable[[], bool], proto: Any) -> None:
@@ -231,7 +207,7 @@ class Uploads:
         finally:
             self._changed(head.name)
         if not removed:
-            raise _Refused(404, f"no such page: {head.name}")
+            raise HttpError(404, f"no such page: {head.name}")
         proto.response_empty(204, [("cache-control", "no-store")])
 
     def _remove_now(self, head: _Head, is_wanted: Callable[[], bool]) -> int:
@@ -378,7 +354,7 @@ class Uploads:
 
 class _Collected:
     """What one request has of the memory for bodies that are collected: as much as came of its own, so
-    that those who promise much and send little take nothing from others."""
+    that requests that promise much and send little take nothing from others."""
 
     def __init__(self, uploads: Uploads) -> None:
         self._uploads = uploads
@@ -422,23 +398,23 @@ def _say(proto: Any, status: int, text: str, more: tuple[tuple[str, str], ...] =
     proto.response_str(status, headers, text + "\n")
 
 
-def _changed(name: str) -> _Refused:
-    return _Refused(412, f"{name} is not as the request's conditions want it; nothing was changed")
+def _changed(name: str) -> HttpError:
+    return HttpError(412, f"{name} is not as the request's conditions want it; nothing was changed")
 
 
 def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
-    """Raises _Refused if anything in it rules the request out."""
+    """Raises HttpError if anything in it rules the request out."""
     headers = scope.headers
     if len(name.encode()) > NAME_MAX_BYTES:
-        raise _Refused(414, f"a page's name has at most {NAME_MAX_BYTES:,} bytes")
+        raise HttpError(414, f"a page's name has at most {NAME_MAX_BYTES:,} bytes")
     if name.endswith("/"):
-        raise _Refused(400, f"{name!r} ends with a slash: name a page below it, such as {name}index.html")
+        raise HttpError(400, f"{name!r} ends with a slash: name a page below it, such as {name}index.html")
     fault = name_fault(name)
     if fault is None and "\ufffd" in name:
         # What is no UTF-8 comes here as this character.
         fault = "is not valid UTF-8"
     if fault is not None:
-        raise _Refused(400, f"page name {name[:80]!r}: {fault}")
+        raise HttpError(400, f"page name {name[:80]!r}: {fault}")
     head = _Head(
         name,
         quote(scope.path),
@@ -453,24 +429,24 @@ def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
 
 def _read_put_head(head: _Head, headers: Any, bounds: BodyBounds) -> None:
     if "content-range" in headers:
-        raise _Refused(400, "a part of a page cannot be put: leave Content-Range away and send all of it")
+        raise HttpError(400, "a part of a page cannot be put: leave Content-Range away and send all of it")
     encoding = headers.get("content-encoding", "identity").strip().lower()
     if encoding not in ("", "identity"):
-        raise _Refused(415, f"pages are served as they were put, and not as {encoding}: send it decoded")
+        raise HttpError(415, f"pages are served as they were put, and not as {encoding}: send it decoded")
     if "trailer" in headers:
-        raise _Refused(400, f"trailer fields cannot be told from a body that broke off: {NO_TRAILERS}")
+        raise HttpError(400, f"trailer fields cannot be told from a body that broke off: {NO_TRAILERS}")
     length = headers.get("content-length")
     if length is None and "transfer-encoding" not in headers:
-        raise _Refused(411, "say how long the page is, by Content-Length, or send it chunked")
+        raise HttpError(411, "say how long the page is, by Content-Length, or send it chunked")
     if length is not None:
         if not (length.isascii() and length.isdigit() and len(length) < 20):
-            raise _Refused(400, "Content-Length is no number of bytes")
+            raise HttpError(400, "Content-Length is no number of bytes")
         head.length = int(length)
         if head.length > bounds.page_max_bytes:
             raise too_large(bounds.page_max_bytes)
     kind = headers.get("content-type", "").strip()
     if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
-        raise _Refused(400, f"Content-Type: at most {CONTENT_TYPE_MAX} characters of printable ASCII")
+        raise HttpError(400, f"Content-Type: at most {CONTENT_TYPE_MAX} characters of printable ASCII")
     head.content_type = _page_type(kind) or content_type(head.name)
 
 
@@ -479,7 +455,7 @@ def _page_type(field: str) -> str:
     kind = field.partition(";")[0].strip().lower()
     if kind == "multipart/form-data":
         text = "a form is no page: send the file itself as the body, as `curl -T FILE URL` does"
-        raise _Refused(415, f"{kind}: {text}")
+        raise HttpError(415, f"{kind}: {text}")
     # What curl says of any data that it is given, unasked.
     return "" if kind == "application/x-www-form-urlencoded" else field
 
@@ -487,7 +463,7 @@ def _page_type(field: str) -> str:
 def _condition(head: _Head, record: Record | None) -> int:
     """The condition that the cluster is to check when it decides: that what was seen here still holds.
 
-    Raises _Refused if the request's conditions do not hold now. The order is RFC 9110's (13.2.2).
+    Raises HttpError if the request's conditions do not hold now. The order is RFC 9110's (13.2.2).
     """
     if head.if_match:
         # Of strong tags alone: to compare weakly would let a write pass over another.

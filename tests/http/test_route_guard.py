@@ -1,0 +1,65 @@
+"""A route that checks nothing itself is guarded all the same."""
+
+import asyncio
+import time
+from base64 import b64encode
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from dws.http.application import Application
+from dws.http.tokens import Grant, issue
+from dws.nodes.keyring import Keyring
+from dws.nodes.keys import ClusterKeys
+
+HOST = "127.0.0.1:8080"
+OWN, FOREIGN = f"http://{HOST}", "http://other.test"
+
+
+class Careless(Application):
+    """Its route answers whatever reaches it."""
+
+    async def reserved(self, path: str, scope: Any, proto: Any) -> bool:
+        proto.response_str(200, [], "done\n")
+        return True
+
+
+class Fields(dict[str, str]):
+    def get_all(self, name: str) -> list[str]:
+        return [self[name]] if name in self else []
+
+
+def status_of(method: str, keyring: Keyring | None = None, **fields: str) -> int:
+    application, proto = Careless("gateway", "", frozenset(), keyring), Mock()
+    application.site, application.apps = AsyncMock(), Mock()
+    scope = SimpleNamespace(method=method, path="/_dws/new", headers=Fields(host=HOST, **fields))
+    asyncio.run(application.__rsgi__(scope, proto))
+    [answer] = proto.response_str.call_args_list
+    return answer.args[0]
+
+
+@pytest.mark.parametrize(
+    ("method", "foreign"), [("GET", 200), ("POST", 403), ("PUT", 403), ("DELETE", 403), ("PURGE", 403)]
+)
+def test_another_site_may_only_read(method: str, foreign: int) -> None:
+    assert status_of(method, origin=FOREIGN) == foreign
+    assert status_of(method, origin=OWN) == status_of(method) == 200
+
+
+def test_with_keys_a_write_takes_a_token_that_no_other_site_has_borrowed(tmp_path: Path) -> None:
+    ClusterKeys.new(datetime.now(UTC)).save(tmp_path / "keys")
+    keyring = Keyring(tmp_path / "keys")
+    secret, until = keyring.secrets()[0], time.time() + 3600
+    writer = issue(Grant(write=("/_dws/new/",), read=(), until=until), secret)
+    reader = issue(Grant(write=(), read=("/",), until=until), secret)
+    remembered = "Basic " + b64encode(f"name:{writer}".encode()).decode()
+
+    assert status_of("POST", keyring) == 401
+    assert status_of("POST", keyring, authorization=f"Bearer {reader}") == 403
+    assert status_of("POST", keyring, authorization=f"Bearer {writer}", origin=FOREIGN) == 200
+    assert status_of("POST", keyring, authorization=remembered, origin=OWN) == 200
+    assert status_of("POST", keyring, authorization=remembered, origin=FOREIGN) == 403
