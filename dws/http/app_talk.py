@@ -17,7 +17,7 @@ from dws.http.calls import LoopCalls
 from dws.limits import MIB
 from dws.messages import AppTalk, AppTold
 
-#: An answer comes within a fraction of this, if there is nobody who hangs and no message was lost.
+#: An answer comes within a fraction of this, unless a process hangs or a message was lost.
 _ANSWER_S: Final = 3.0
 #: With so much a message goes out at once: so many requests stay below the bound of a frame, headers and all.
 _FULL_BYTES: Final = 2 * MIB

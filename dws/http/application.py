@@ -147,10 +147,10 @@ class Application:
         if self.access_log is not None:
             proto = Logged(self.access_log, scope, fields, proto)
         if self.apps:
-            if (place := self.apps.place(self.site.root_of(scope), scope.path)) is not None:
+            if (route := self.apps.route(self.site.root_of(scope), scope.path)) is not None:
                 # What is private, or may be, and paths that are not in order are looked at more closely.
                 if self.site.is_open and is_in_order(scope.path):
-                    self.apps.serve(scope, proto, place)
+                    self.apps.serve(scope, proto, route)
                     return True
                 return False
             if scope.path.startswith(VERSIONS):
@@ -197,18 +197,18 @@ class Application:
     async def _to_app(self, path: str, scope: Any, proto: Any) -> bool:
         """Whether it lies below an app's prefix, which then answers."""
         site = self.site.root_of(scope)
-        place = self.apps.place(site, path)
-        if place is not None:
+        route = self.apps.route(site, path)
+        if route is not None:
             await self.site.check_read(scope, site + path)
-            await self.apps.answer(scope, proto, place)
-        return place is not None
+            await self.apps.answer(scope, proto, route)
+        return route is not None
 
     async def _by_app(self, scope: Any, proto: Any, path: str) -> bool:
         """Whether there is an app at the root of the site, which answers what no page does."""
-        place = self.apps.rest(self.site.root_of(scope), path)
-        if place is not None:
-            await self.apps.answer(scope, proto, place)
-        return place is not None
+        route = self.apps.rest(self.site.root_of(scope), path)
+        if route is not None:
+            await self.apps.answer(scope, proto, route)
+        return route is not None
 
     def _made_uploads(self) -> "Uploads":
         if self._uploads is None:
@@ -237,7 +237,7 @@ class Application:
         if method not in ("GET", "HEAD"):
             allow = ("allow", "GET, HEAD, OPTIONS")
             proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} can be read only\n")
-        elif path.startswith(VERSIONS) and self.apps.place("", read_by(path)[-1]) is None:
+        elif path.startswith(VERSIONS) and self.apps.route("", read_by(path)[-1]) is None:
             # Below an app's prefix it alone shows pages: it may keep its data there.
             await self.site.version(scope, proto, path)
         elif path == HEALTH and (why := await self.trouble()):

@@ -64,7 +64,7 @@ _REMEMBERED_S: Final = 600.0
 _WATCHED_AFTER_S: Final = 1.0
 #: Answers that stream at once: each takes a thread of Granian's while the visitor is slower than the app.
 _STREAMS_MAX: Final = 512
-_PLACES_MAX: Final = 8192
+_ROUTES_MAX: Final = 8192
 #: Of a body, on the way to an app that has not taken it yet.
 _UNTAKEN_BYTES: Final = 1 << 20
 #: What answers get to end once this process is told to.
@@ -141,7 +141,7 @@ class AppFront:
         self._table = 0
         self._is_asking = False
         self._asked_once = asyncio.Event()
-        self._places: dict[str, tuple[_App, str, str] | None] = {}
+        self._routes: dict[str, tuple[_App, str, str] | None] = {}
         self._visits: dict[int, _Visit] = {}
         """Those that a process has, by the number that they have there."""
         self._number = 0
@@ -178,7 +178,7 @@ class AppFront:
         for app in [each for each in self._apps.values() if not each.processes]:
             if now - app.gone_at >= _REMEMBERED_S:
                 del self._apps[app.prefix]
-                self._places.clear()
+                self._routes.clear()
         if not self._is_asking:
             self._is_asking = True
             try:
@@ -208,7 +208,7 @@ class AppFront:
         for ref in refs:
             if ref.prefix not in self._apps:
                 self._apps[ref.prefix] = _App(ref.prefix)
-                self._places.clear()
+                self._routes.clear()
             app = self._apps[ref.prefix]
             process = app.processes.get(ref.endpoint) or self._made(app, ref.endpoint)
             if ref.draining:
@@ -223,25 +223,25 @@ class AppFront:
         )  # fmt: skip
         return process
 
-    def place(self, site: str, path: str) -> tuple[_App, str, str] | None:
+    def route(self, site: str, path: str) -> tuple[_App, str, str] | None:
         """(app, its prefix as visitors see it, what follows) for a path below one; None: it is the site's.
         site: the prefix of the site that it is for. path: without dot segments.
 
         An app at the root of a site gets what no page answers: see `rest`.
         """
         name = site + path
-        if name in self._places:
-            return self._places[name]
+        if name in self._routes:
+            return self._routes[name]
         found = None
         for prefix in sorted(self._apps, key=len, reverse=True):
             if len(prefix) > len(site) + 1 and (name + "/").startswith(prefix):
                 root = prefix[len(site) : -1]
                 found = self._apps[prefix], root, path[len(root) :]
                 break
-        if len(self._places) >= _PLACES_MAX:
-            self._places.clear()
+        if len(self._routes) >= _ROUTES_MAX:
+            self._routes.clear()
         if len(name) <= NAME_MAX_BYTES:
-            self._places[name] = found
+            self._routes[name] = found
         return found
 
     def rest(self, site: str, path: str) -> tuple[_App, str, str] | None:
@@ -251,21 +251,21 @@ class AppFront:
 
     # -- a request's way -----------------------------------------------------------------------------
 
-    async def answer(self, scope: Any, proto: Any, place: tuple[_App, str, str]) -> None:
+    async def answer(self, scope: Any, proto: Any, route: tuple[_App, str, str]) -> None:
         """Until it is answered: Granian answers by itself what a task has left open."""
         answered = self._loop.create_future()
-        self.serve(scope, proto, place, answered)
+        self.serve(scope, proto, route, answered)
         await answered
 
     def serve(
         self,
         scope: Any,
         proto: Any,
-        place: tuple[_App, str, str],
+        route: tuple[_App, str, str],
         answered: "asyncio.Future[None] | None" = None,
     ) -> None:
         """Answer it, later. answered: is done then."""
-        app, root, path = place
+        app, root, path = route
         visit = _Visit(app, proto, app_request(scope, root, path, self._own_origins), answered)
         if is_simple(visit.request):
             self._submit(visit)

@@ -1,6 +1,6 @@
 """Threads that block, for a loop that must not: each with a client of the cluster.
 
-What lives here: how many work at once, who waits for one, and their clients. What must not: HTTP, and what is
+What lives here: how many work at once, their queue, and their clients. What must not: HTTP, and what is
 done there (uploads.py).
 """
 

@@ -1,7 +1,7 @@
 """The HTTP process beside a web server: the site, served from the store that the server has open.
 
 What lives here: what such a process has that a gateway has not: the store, and reports to its
-server; and its main. What must not: how a page is found and sent (site.py), and who starts it
+server; and its main. What must not: how a page is found and sent (site.py), and what starts it
 (dws/nodes/endpoint_process.py).
 """
 

@@ -1,6 +1,6 @@
 """Pages from the web servers that hold them, read on an event loop.
 
-Each chunk is fetched once for all who read the page at about the same time, checked, and kept for
+Each chunk is fetched once for all readers of the page at about the same time, checked, and kept for
 a moment. A reader holds one chunk, and one more is on its way to it: so a slow one costs little, and
 slows its source. Only a quick reader of a server that is far away has as many on the way as the line holds.
 
@@ -95,7 +95,7 @@ class Fetching:
         """The page's chunk at `offset`, checked. Raises DwsError where no holder has it."""
         key = (page.name, page.version, offset)
         kept = self._kept.get(key)
-        # Whoever hangs up must not take the chunk from the others.
+        # A client that hangs up must not take the chunk from the others.
         return kept if kept is not None else await asyncio.shield(self.begin(page, offset))
 
     def begin(self, page: Page, offset: int) -> "asyncio.Task[Chunk]":
@@ -149,7 +149,7 @@ class Fetching:
 
     def _came(self, key: _Key, done: "asyncio.Task[Chunk]") -> None:
         del self._coming[key]
-        # An error is told to those who wait; to look at it here says that it was not overlooked.
+        # The waiting requests get the error. Reading it here keeps asyncio from logging it as lost.
         if not done.cancelled() and done.exception() is None:
             self._kept[key] = done.result()
             if len(self._kept) > _KEPT_CHUNKS:

@@ -73,7 +73,7 @@ class Taken(Struct):
 
 
 class Figures:
-    """is_private: whether a page's name is left out, for whoever may look may not read everything."""
+    """is_private: whether a page's name is left out, since not every viewer may read every page."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class Figures:
             return self._taken
         if self._asking is None or self._asking.done():
             self._asking = asyncio.create_task(self._take_all())
-        # Whoever hangs up must not take the answer from the others.
+        # A client that hangs up must not take the answer from the others.
         return await asyncio.shield(self._asking)
 
     async def _take_all(self) -> Taken:

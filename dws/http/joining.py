@@ -4,7 +4,7 @@ What lives here: when a batch begins, and which uploads are in it. What must not
 what becomes of those whose batch fails (uploads.py).
 
 A batch takes the cluster little more than a page alone. So two are under way at once, with half of the
-uploads each: while one is stored, requests of the other come in. Who uploads one page after the other is back
+uploads each: while one is stored, requests of the other come in. A client that uploads page by page is back
 a moment after the answer, and is waited for, or batches would become small by turns.
 
 Nobody waits long for others: a batch may be held up by a server that hangs.
@@ -23,7 +23,7 @@ Upload = TypeVar("Upload")
 _AT_ONCE: Final = 2
 #: The longest wait for the end of a batch.
 HELD_UP_S: Final = 0.1
-#: The longest wait for those who were answered.
+#: The longest wait for clients that were answered.
 BACK_S: Final = 0.010
 #: Larger ones are put alone: it is their bytes that take time.
 SMALL_MAX_BYTES: Final = DIRECT_MAX_BYTES
@@ -46,7 +46,7 @@ class Joining(Generic[Upload]):
         self._batches = self._uploads = 0  # under way
         self._ended_at = -inf
         self._answered = 0
-        """Uploads that ended lately, less those who came since."""
+        """Uploads that ended lately, less those that came since."""
 
     def __len__(self) -> int:
         """Uploads that wait for their batch to begin."""
@@ -82,7 +82,7 @@ class Joining(Generic[Upload]):
         self._batches -= 1
         self._uploads -= uploads
         if now >= self._ended_at + BACK_S:
-            self._answered = 0  # who is not back yet will not come
+            self._answered = 0  # a client that is not back yet will not come
         self._answered += uploads
         self._ended_at = now
 

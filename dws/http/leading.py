@@ -1,7 +1,7 @@
 """An HTTP process's requests, of which those to the balancer go to the one that leads.
 
-What lives here: what an event loop adds to dws/client/balancers.py: a question that is kept until somebody
-who leads has answered it, or its time is over. What must not: which balancer is asked next, and what the
+What lives here: what an event loop adds to dws/client/balancers.py: a question that is kept until the
+leader has answered it, or its time is over. What must not: which balancer is asked next, and what the
 questions are.
 """
 
@@ -157,7 +157,7 @@ class LeaderCalls(LoopCalls):
         message = self._balancers.wrapped(question.message, left_s)
         super().send(question.endpoint, message, left_s, question)
 
-    # -- who leads -----------------------------------------------------------------------------------
+    # -- the leader ----------------------------------------------------------------------------------
 
     def _expire(self) -> None:
         now = time.monotonic()
@@ -182,7 +182,7 @@ class LeaderCalls(LoopCalls):
             super().send(endpoint, look, PING_S, answered)
 
     def _told(self, endpoint: str, body: memoryview, look: Ping | Relay | None = None) -> float:
-        """Take in what a balancer says of who leads. If it may be answered better soon: when to ask again."""
+        """Take in which balancer is said to lead. Returns when to ask again, if a better answer is near."""
         try:
             answer = messages.decode_reply(body)
         except messages.MalformedMessage:

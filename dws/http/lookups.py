@@ -27,13 +27,13 @@ _STATUS_AGE_S: Final = 1.0
 _PRIVATE_AGE_S: Final = 2.0
 
 
-#: Called with those who asked, in order; the names that were looked up behind theirs; and the answer of
+#: Called with the requests, in order; the names that were looked up behind theirs; and the answer of
 #: their Locate, or the error instead.
 Answered = Callable[[list[Any], list[str], "Located | DwsError"], None]
 
 
 class _Batch:
-    """Names of one Locate, and who waits for each."""
+    """Names of one Locate, and the requests that wait for each."""
 
     __slots__ = ("askers", "beside", "names")
 
@@ -69,7 +69,7 @@ class Lookups:
 
     def locate(self, name: str, asker: Any, beside: tuple[str, ...] = ()) -> None:
         """Look the name up together with all others that wait; `answered` is told the asker, later.
-        beside: a few names to be looked up in the same moment, once for all who want them."""
+        beside: a few names to be looked up in the same moment, once for all requests."""
         batch = self._batch
         if batch is None:
             batch = self._batch = _Batch()
@@ -98,7 +98,7 @@ class Lookups:
         return checked
 
     async def learn_private(self) -> None:
-        """Have `private` known, and as the balancer says it now, for those who have no page looked up. While
+        """Have `private` known, and as the balancer says it now, for requests that look up no page. While
         it is away what it said before holds."""
         now = self._loop.time()
         if self.private is not None and now - self._private_at < _PRIVATE_AGE_S:
@@ -115,13 +115,13 @@ class Lookups:
         return await self._calls.ask(self._balancer, message, self._calls.patience_s)
 
     async def status(self) -> ClusterStatus:
-        """At most a second old; those who wait for it wait for the same answer."""
+        """At most a second old; concurrent callers share one answer."""
         if self._status is not None and self._loop.time() - self._status_at < _STATUS_AGE_S:
             return self._status
         if self._asked_status is None:
             self._asked_status = self._calls.ask(self._balancer, Status(), self._calls.patience_s)
             self._asked_status.add_done_callback(self._keep_status)
-        # Shielded: one of those who wait may be cancelled, and the others still want the answer.
+        # Shielded: one caller may be cancelled, and the others still want the answer.
         status: ClusterStatus = await asyncio.shield(self._asked_status)
         return status
 
@@ -158,7 +158,7 @@ class Lookups:
 
         def answered(answer: Any) -> None:
             self._on_the_way -= 1
-            # Whoever waits behind this one is sent first: the balancer works while these are answered.
+            # The next lookup is sent first: the balancer works while these are answered.
             if self._batch is not None or self._full:
                 self._flush()
             try:
@@ -174,7 +174,7 @@ class Lookups:
             request = self._request(names)
             self._calls.call(self._balancer, request, self._calls.patience_s, answered)
         except DwsError as error:
-            # Told later, as any answer is: who looks up has not begun to wait yet.
+            # Told later, as any answer is: the caller has not begun to wait yet.
             self._loop.call_soon(answered, error)
 
     def _begin(self) -> Asked | None:

@@ -1,7 +1,7 @@
 """Small pages in memory, by version, ready to be sent.
 
 What lives here: what is held of a page, in which encodings, and the bound of it all. What
-must not: which version is visible: whoever asks has been told so by the balancer, a
+must not: which version is visible: the caller has been told so by the balancer, a
 moment ago.
 """
 
@@ -35,7 +35,7 @@ def is_small(record: Record) -> bool:
 class HeldPage:
     """One version of a page, its bytes checked.
 
-    answers: (path, Accept-Encoding) → headers and body of a plain 200, for those who ask so again.
+    answers: (path, Accept-Encoding) → headers and body of a plain 200, for the same request again.
     bodies: by encoding, "" for none; empty where it was no shorter.
     siblings: by encoding, as the site has compressed it; None: they were not looked for yet.
     """
@@ -49,7 +49,7 @@ class HeldPage:
         self.is_utf8 = is_utf8(body[:CHUNK_BYTES], len(body) <= CHUNK_BYTES, page_type(record))
         self.answers: dict[tuple[str, str | None], tuple[Headers, bytes]] = {}
         self.encoding = asyncio.Lock()
-        """Held while an encoding is made: who wants it meanwhile waits."""
+        """Held while an encoding is made: other requests for it wait."""
         self.size_bytes = 0
 
     def encodings(self, accept: str | None) -> tuple[str, ...]:

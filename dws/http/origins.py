@@ -52,11 +52,11 @@ def refusal(fields: Fields, own_hosts: frozenset[str]) -> str | None:
     host, origin = fields.get("host", "").lower(), fields.get("origin", "").lower()
     if fields.get("sec-fetch-site", "none").lower() not in ("none", "same-origin"):
         return f"a page of {_told(origin)} must not write to {_told(host)}"
-    scheme, _, place = origin.partition("://")
-    if place and origin_of(scheme, place) in own_hosts:
+    scheme, _, netloc = origin.partition("://")
+    if netloc and origin_of(scheme, netloc) in own_hosts:
         # Whatever a proxy in front makes of Host.
         return None
-    if "origin" in fields and (not place or origin_of(scheme, place) != origin_of(scheme, host)):
+    if "origin" in fields and (not netloc or origin_of(scheme, netloc) != origin_of(scheme, host)):
         return (
             f"a page of {_told(origin)} must not write to {_told(host)}. If both are the same site, let the"
             f" proxy in front of the gateway pass Host on, or start the gateway with --public-url"
@@ -79,4 +79,4 @@ def _leads_here(name: str) -> bool:
 
 
 def _told(field: str) -> str:
-    return ascii(field[:_TOLD_MAX])[1:-1] or "an unknown place"
+    return ascii(field[:_TOLD_MAX])[1:-1] or "an unknown origin"

@@ -44,7 +44,7 @@ class Passwords:
 
     def __init__(self, locks: Sequence[tuple[Pattern, Lock | None]] = ()) -> None:
         self._locks = Index(
-            (pattern, (len(pattern.folder), place, lock)) for place, (pattern, lock) in enumerate(locks)
+            (pattern, (len(pattern.folder), index, lock)) for index, (pattern, lock) in enumerate(locks)
         )
 
     @classmethod

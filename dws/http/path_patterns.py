@@ -50,7 +50,7 @@ class Pattern:
 
     def __init__(self, text: str, used: Collection[str] = ()) -> None:
         segments = _ENCODED_SLASH.sub("/", text).removeprefix("/").split("/")
-        starred = [place for place, segment in enumerate(segments) if "*" in segment]
+        starred = [index for index, segment in enumerate(segments) if "*" in segment]
         first, last = (starred[0], starred[-1] + 1) if starred else (len(segments), len(segments))
         self._before = _parse(segments[:first], used)
         self._after = _parse(segments[last:], used)
@@ -99,8 +99,8 @@ class Index(Generic[Rule]):
 
     def __init__(self, rules: Iterable[tuple[Pattern, Rule]] = ()) -> None:
         self._by_folder: dict[str, list[tuple[int, Pattern, Rule]]] = defaultdict(list)
-        for place, (pattern, rule) in enumerate(rules):
-            self._by_folder[pattern.folder].append((place, pattern, rule))
+        for index, (pattern, rule) in enumerate(rules):
+            self._by_folder[pattern.folder].append((index, pattern, rule))
         self._longest = max(map(len, self._by_folder), default=-1)
 
     def matching(self, path: str) -> Iterator[tuple[Rule, dict[str, str]]]:

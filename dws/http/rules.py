@@ -11,7 +11,7 @@ differ, this holds:
   Cloudflare joins these too, and `! Name` first takes away what was said before: that works here as well).
 
 Guarantees: whoever may upload a page may write these files, so no rule makes a server fetch anything from
-elsewhere, leads to or holds below `/_dws/`, or breaks a header line. A page served in place of another is
+elsewhere, leads to or holds below `/_dws/`, or breaks a header line. A page served instead of another is
 not looked up in the rules again, and a redirect that would lead round in circles by itself does not hold.
 A line that means nothing is passed over, with a fault that says why; the others hold. But a password
 that cannot be used closes its pages, or all if it is unclear which were meant; no fault or header quotes it.
@@ -79,7 +79,7 @@ class Redirect(NamedTuple):
 
 
 class Rewrite(NamedTuple):
-    """This page of the same site is served in its place. `path` is decoded, as names of pages are."""
+    """This page of the same site is served instead. `path` is decoded, as names of pages are."""
 
     status: int
     path: str
@@ -248,10 +248,10 @@ def _redirection(line: str) -> _Redirection:
     source, *words = takewhile(lambda word: not word.startswith("#"), line.split())
     if source.endswith("*") and words and words[0].startswith("200"):
         words.insert(0, "/" + source.removeprefix("/")[:-1] + ":splat")  # these pages, and no later rule
-    place = next((place for place, word in enumerate(words) if _TARGET.match(word)), None)
-    if place is None:
+    index = next((index for index, word in enumerate(words) if _TARGET.match(word)), None)
+    if index is None:
         raise ValueError("there is no target: a path begins with /, a URL with https://")
-    target, *rest = words[place:]
+    target, *rest = words[index:]
     for word in rest:
         if "=" in word:
             raise ValueError(f"{_shown(word)}: a rule is for all visitors or for none")
@@ -263,7 +263,7 @@ def _redirection(line: str) -> _Redirection:
         raise ValueError(f"no page is sent with status {code}")
 
     source, _, query = source.partition("#")[0].partition("?")
-    asked = words[:place] + [word for word in query.split("&") if word]
+    asked = words[:index] + [word for word in query.split("&") if word]
     for word in asked:
         if "=" not in word:
             raise ValueError(f"{_shown(word)} is no parameter (name=value); a space in a path is written %20")

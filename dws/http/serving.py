@@ -25,7 +25,7 @@ Headers = list[tuple[str, str]]
 #: Header fields whose absence means: the whole page, unconditionally.
 CONDITIONS: Final = ("range", "if-none-match", "if-modified-since", "if-match", "if-unmodified-since")
 
-#: Fields of one who has a version of the page already, besides If-None-Match.
+#: Fields of a client that has a version of the page already, besides If-None-Match.
 _OF_A_VERSION: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")
 
 # RFC 3986's pchar, and "/": what a path may hold as it is.
@@ -188,8 +188,8 @@ def lists_page(field: str, digest: str, *, weakly: bool) -> bool:
 
 
 def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
-    """Whether a page as it was a moment ago, with this digest, will do for a request. Not for one who reloads
-    it; and not for one who has another version, since that may be the newer one."""
+    """Whether a page as it was a moment ago, with this digest, will do for a request. Not for a reload,
+    and not for a client that has another version, since that may be the newer one."""
     if "cache-control" in fields:
         return False
     if (listed := fields.get("if-none-match")) is not None:
@@ -296,7 +296,7 @@ def answer_headers(
 
 
 def stand_in_headers(of_path: Headers, of_page: Headers, is_html: bool) -> Headers:
-    """What a site says of a page that is sent in place of another: what it says for the path that was asked
+    """What a site says of a page that is sent instead of another: what it says for the path that was asked
     for, but for leave to keep it, and for what describes bytes that are not there."""
     of_bytes = ("content-encoding", *(("content-type", "content-disposition") if is_html else ()))
     said = {name: value for name, value in of_page if name in ("content-encoding", "content-type")}

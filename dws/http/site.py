@@ -70,7 +70,7 @@ Leads = Callable[[str, str, list[int]], "Headers | None"]
 
 
 class Books(Protocol):
-    """Whoever counts what was answered. seconds: from the request to the answer's first byte, or its end."""
+    """Counts what was answered. seconds: from the request to the answer's first byte, or its end."""
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
         """A page, from memory or the store beside. holder: of the copy that the balancer chose for it.
@@ -254,27 +254,27 @@ class Site:
         names = own if is_directory else own + candidates(f"{name}/")
         files = self._rules.names(root)
         located, guard = await self._passwords.locate(names + files)
-        place = next((place for place in range(len(names)) if located.pages[place]), None)
+        first = next((index for index in range(len(names)) if located.pages[index]), None)
         # Before anything is told of it, if only that there is none.
         self._check(scope, name)
-        is_closed = self._admit(scope, name if place is None else names[place], guard)
+        is_closed = self._admit(scope, name if first is None else names[first], guard)
         rules = await self._rules.located(root, located.pages[len(names) :][: len(files)])
         request = Request(scope, proto, path, root, rules, guard, began, is_private=is_closed)
-        target = rules.target(path, scope.query_string, page_exists=place is not None)
+        target = rules.target(path, scope.query_string, page_exists=first is not None)
         if isinstance(target, Redirect):
             headers = [("location", target.location), ANY_ORIGIN, ("cache-control", "no-cache")]
             proto.response_empty(target.status, private_headers(headers) if is_closed else headers)
         elif target is not None:
             await self._rewritten(request, target.path, target.status)
-        elif place is None:
+        elif first is None:
             await self._missing(request)
-        elif place < len(own):
-            await self._found(request, names[place], located.pages[place], located, place)
+        elif first < len(own):
+            await self._found(request, names[first], located.pages[first], located, first)
         else:
             self._to_directory(scope, proto, path)
 
     async def _found(self, request: Request, name: str, found: Any, located: Located, index: int) -> None:
-        """A page there is: here, or where the visitor is sent. index: its place in the lookup."""
+        """A page there is: here, or where the visitor is sent. index: that of its name in the lookup."""
         if not found[4]:
             later = next((each for each in located.later if each.index == index), None)
             if later is not None and later.retry_s:
@@ -293,7 +293,7 @@ class Site:
         await self._send(request, Page(name, *found))
 
     async def _rewritten(self, request: Request, path: str, status: int) -> None:
-        """Another page in its place. No rule is looked for again, so there is no loop."""
+        """Another page instead. No rule is looked for again, so there is no loop."""
         names = candidates(request.root + resolved(path))
         located, guard = await self._passwords.locate(names)
         for index, (name, found) in enumerate(zip(names, located.pages, strict=False)):
@@ -375,12 +375,12 @@ class Site:
         return self.lookups.private == () and not self._permission.has_keys
 
     def learn_private(self) -> None:
-        """Have it known what is private, for those who ask the balancer for no page."""
+        """Have it known what is private, for requests that ask the balancer for no page."""
         self._begin_task(self._learn_private())
 
     async def _learn_private(self) -> None:
         with suppress(DwsError):
-            # Whoever wants to know it asks again, and tells.
+            # A request that needs it asks again, and reports the error.
             await self.lookups.learn_private()
 
     async def check_read(self, scope: Any, *names: str) -> None:

@@ -77,7 +77,7 @@ class SitePasswords:
         return located, guard
 
     async def guard(self, name: str) -> Guard:
-        """For those who have no page looked up. While the balancer is away what it said before holds."""
+        """For requests that look up no page. While the balancer is away what it said before holds."""
         files = files_above(name)
         try:
             _, guard = await self.locate(list(files))

@@ -35,7 +35,7 @@ def head(call: int, data: bytes = b"", more: bool = False) -> AppHead:
 
 
 class Calls:
-    """In place of sockets: the test plays the processes. What is said to one waits in `items`, with whom it
+    """Instead of sockets: the test plays the processes. What is said to one waits in `items`, with whom it
     was said to. One that is `hung` says nothing; another one says at least that it is there."""
 
     patience_s = 2.0
@@ -130,9 +130,9 @@ def play(test: Callable[[AppFront, Calls], Awaitable[None]], *endpoints: str, ro
 
 def ask(front: AppFront, method: str = "GET", body: bytes = b"") -> Visitor:
     visitor = Visitor(body)
-    place = front.place("", "/shop/cart")
-    assert place is not None
-    front.serve(scope(method, body), visitor, place)
+    route = front.route("", "/shop/cart")
+    assert route is not None
+    front.serve(scope(method, body), visitor, route)
     return visitor
 
 
@@ -145,8 +145,8 @@ def test_the_longest_prefix_wins() -> None:
         front.tick(0.0)
 
         def found(site: str, path: str) -> tuple[str, str, str] | None:
-            place = front.place(site, path)
-            return place and (place[0].prefix, *place[1:])
+            route = front.route(site, path)
+            return route and (route[0].prefix, *route[1:])
 
         assert found("", "/shop") == ("/shop/", "/shop", "")
         assert found("", "/shop/a/b") == ("/shop/", "/shop", "/a/b")

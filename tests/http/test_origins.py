@@ -41,7 +41,7 @@ def test_what_may_write(fields: dict[str, str]) -> None:
         ({"host": "127.0.0.1:8080", "origin": "http://127.0.0.1:3000"}, "127.0.0.1:3000"),
         ({"host": "blog.test", "origin": "http://blog.test:8080"}, "--public-url"),
         ({"host": "127.0.0.1:8080", "origin": "null"}, "null"),
-        ({"host": "127.0.0.1:8080", "origin": ""}, "an unknown place"),
+        ({"host": "127.0.0.1:8080", "origin": ""}, "an unknown origin"),
         ({"host": "127.0.0.1:8080", "sec-fetch-site": "cross-site"}, "must not write"),
         ({"host": "blog.test", "origin": "http://blog.test", "sec-fetch-site": "same-site"}, "blog.test"),
         # After DNS rebinding a browser takes the foreign page for one of this machine.
