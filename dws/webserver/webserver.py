@@ -371,14 +371,18 @@ class WebServer:
         if self._sums_digest[0] != self.store.number:
             number, sums = self.store.summary()
             self._sums_digest = (number, sums_digest(sums))
+        number, digest = self._sums_digest
         pages, bytes_stored, bytes_free = self.store.usage()
         waiting, service_s = book.sample()
         return Beat(
-            *self._sums_digest, book.served, book.failed, waiting, service_s, 1,
-            bytes_stored, bytes_free, pages, book.visits, book.visits_last, book.left_s(now),
-            figures.cpu_share, book.bytes_sent, figures.write_age_s, figures.read_age_s,
-            self._integrity.suspects.set_aside, figures.write_wait_s, figures.read_wait_s,
-            figures.refuses, figures.disk_full,
+            number=number, sums_digest=digest,
+            served=book.served, failed=book.failed, waiting=waiting, service_s=service_s, workers=1,
+            bytes_stored=bytes_stored, bytes_free=bytes_free, pages=pages,
+            visits=book.visits, visits_last=book.visits_last, period_left_s=book.left_s(now),
+            cpu_share=figures.cpu_share, bytes_sent=book.bytes_sent,
+            last_write_age_s=figures.write_age_s, last_read_age_s=figures.read_age_s,
+            write_wait_s=figures.write_wait_s, read_wait_s=figures.read_wait_s,
+            damaged=self._integrity.suspects.set_aside, refuses=figures.refuses, disk_full=figures.disk_full,
         )  # fmt: skip
 
     def check(self) -> None:
