@@ -128,7 +128,7 @@ class PageDisk:
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
         first = self._number - min(self.log_max, len(self.log))
-        if since < first:
+        if not first <= since <= self._number:
             return None
         begin = len(self.log) - (self._number - since)
         return self.log[begin : begin + limit]
@@ -149,7 +149,8 @@ class PageDisk:
         held = self.held.get((part.name, part.version))
         if held is None:
             return NOT_THERE
-        for chunk in range(part.chunk, part.chunk + part.chunks):
+        chunks = len(held.digests) // 32 or 1
+        for chunk in range(part.chunk, min(chunks, part.chunk + part.chunks)):
             data = held.data[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES]
             wanted = held.digests[32 * chunk : 32 * chunk + 32] or held.record.digest
             if blake3(data).digest() != wanted:
@@ -198,7 +199,7 @@ class PageDisk:
             case SetAside():
                 return self._set_aside(op)
         if (op.incarnation, op.epoch) != (self.identity.incarnation, self.identity.start_epoch):
-            return OpResult(code="stale", text="of a time that has passed")
+            return OpResult(code="stale", text="of an incarnation or epoch that has passed")
         result = self._store(op) if isinstance(op, StoreBatch) else self._drop(op)
         if not result.code:
             self.identity = replace(self.identity, decision=max(op.decision, self.identity.decision))
@@ -224,18 +225,23 @@ class PageDisk:
         for blob in missing:
             record = blob.record
             data = self.staged.get(blob.staged) if blob.data is None else blob.data
-            chunks = -(-record.size // CHUNK_BYTES) if record.size > CHUNK_BYTES else 0
-            if data is None or len(data) != record.size or len(blob.digest_list) != 32 * chunks:
-                return OpResult(code="bad-request", text=f"{record.name}: not the bytes of its record")
             if blob.data is not None and record.size > INLINE_MAX_BYTES:
                 return OpResult(code="over-bound", text=f"{record.name}: must be staged")
+            if data is None:
+                return OpResult(code="bad-request", text=f"no staged file {blob.staged}")
+            if len(data) != record.size:
+                return OpResult(code="bad-request", text=f"{len(data)} bytes for a record of {record.size}")
+            chunks = -(-record.size // CHUNK_BYTES) if record.size > CHUNK_BYTES else 0
+            if (listed := len(blob.digest_list)) != 32 * chunks:
+                return OpResult(code="bad-request", text=f"{listed} bytes of digests for {chunks} chunks")
             found.append(Held(record, bytes(data), blob.digest_list))
         for blob in op.blobs:
             self.staged.pop(blob.staged, None)
         return self._change(found, [])
 
     def _drop(self, op: DropRecords) -> OpResult:
-        return self._change([], [each for each in op.records if (each.name, each.version) in self.held])
+        named = {(each.name, each.version): each for each in op.records}
+        return self._change([], [each for key, each in named.items() if key in self.held])
 
     def _set_aside(self, op: SetAside) -> OpResult:
         gone = []
@@ -360,6 +366,10 @@ class CatalogDisk:
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
         self.write(decisions, epoch)
         self.sync()
+
+    def rest(self) -> float | None:
+        """Memory needs no upkeep."""
+        return None
 
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Begin a commit. Raises Stale, or Full: then nothing was done."""

@@ -4,7 +4,8 @@ What lives here: the interfaces through which the pure machines and the
 writer threads reach disks, the operations handed to a page store, and the
 promises that come with them. What must not: a disk. page_store.py and
 catalog_store.py keep these promises on LMDB; a simulator keeps (and breaks) them
-in memory.
+in memory. tests/stores/test_catalog_contract.py and test_page_store_contract.py
+hold every engine to them.
 
 Three threads use a page store: the socket loop calls the reading methods, which
 never wait for an fsync; one writer thread calls `commit`; one checker thread reads
@@ -284,20 +285,34 @@ class CatalogStore(Protocol):
     returns. `commit` makes all decisions durable in one transaction, or raises;
     it refuses (Stale) an epoch that is not that of the last start, so that of
     two balancers on one catalog only the later decides.
+
+    One thread calls `commit` and `rest`; another one reads meanwhile. An engine on files refuses (Refused) a
+    second process.
+
+    That is all that a single balancer calls. `--rebuild` also makes a catalog from records
+    (catalog_rebuild.py), and `--peers` takes a SharedCatalogStore.
     """
 
     head: CatalogHead
 
-    def load(self) -> Iterator[Record]: ...
+    def load(self) -> Iterator[Record]:
+        """The record of each visible page, in any order, all of one moment."""
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         """The decision on a batch, while it is remembered; read without waiting for an fsync."""
 
-    def knows_start(self, epoch: int, nonce: int) -> bool: ...
+    def knows_start(self, epoch: int, nonce: int) -> bool:
+        """Whether this is one of its starts. A server that knows another one has seen a newer catalog."""
 
-    def commit(self, decisions: Sequence[Decision], epoch: int) -> None: ...
+    def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
+        """Apply decisions, whose numbers rise one by one. After Stale or Full nothing has changed."""
 
-    def close(self) -> None: ...
+    def rest(self) -> float | None:
+        """Called when there is nothing to commit, for upkeep that changes no answer. Returns after how many
+        seconds to call it again; None: not before the next commit."""
+
+    def close(self) -> None:
+        """Called once the other threads are done. Durability must not depend on it."""
 
 
 class SharedCatalogStore(CatalogStore, Protocol):

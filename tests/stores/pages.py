@@ -11,7 +11,18 @@ from blake3 import blake3
 from dws import limits, names
 from dws.messages import Dropped, Record
 from dws.stores import page_tables
-from dws.stores.interface import GOOD, Blob, DropRecords, OpResult, PageStoreOp, Part, StoreBatch, WriteStaged
+from dws.stores.interface import (
+    GOOD,
+    Blob,
+    DropRecords,
+    OpResult,
+    PageChecker,
+    PageStore,
+    PageStoreOp,
+    Part,
+    StoreBatch,
+    WriteStaged,
+)
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.segments import unpack_place
 
@@ -60,16 +71,16 @@ def staging(handle: int, data: bytes, piece: int = CHUNK) -> list[PageStoreOp]:
     return [WriteStaged(handle, at, data[at : at + piece]) for at in range(0, len(data), piece)]
 
 
-def storing(store: LmdbPageStore, *blobs: Blob, decision: int = 0) -> StoreBatch:
+def storing(store: PageStore, *blobs: Blob, decision: int = 0) -> StoreBatch:
     return StoreBatch(list(blobs), store.identity.incarnation, store.identity.start_epoch, decision)
 
 
-def dropping(store: LmdbPageStore, *pages: tuple[str, int]) -> DropRecords:
+def dropping(store: PageStore, *pages: tuple[str, int]) -> DropRecords:
     gone = [Dropped(name, version) for name, version in pages]
     return DropRecords(gone, store.identity.incarnation, store.identity.start_epoch)
 
 
-def put(store: LmdbPageStore, name: str, version: int, size: int) -> OpResult:
+def put(store: PageStore, name: str, version: int, size: int) -> OpResult:
     """Store one page, staged if it must be."""
     if size <= INLINE:
         return store.commit([storing(store, blob(name, version, size))])[0]
@@ -81,7 +92,7 @@ def codes(results: list[OpResult]) -> list[str]:
     return [result.code for result in results]
 
 
-def verify(store: LmdbPageStore, name: str, version: int) -> bool:
+def verify(store: PageChecker, name: str, version: int) -> bool:
     """Whether all of the page reads back with its digests."""
     return store.check([Part(name, version, 0, 1 << 16)]) == [GOOD]
 
@@ -127,7 +138,7 @@ def place(record: Record) -> tuple[int, int, bytes]:
     return names.bucket_of(record.version), record.version, names.page_key(record.name)
 
 
-def whole_manifest(store: LmdbPageStore, limit: int) -> list[Record]:
+def whole_manifest(store: PageStore, limit: int) -> list[Record]:
     found = []
     for bucket in range(limits.MANIFEST_BUCKETS):
         after = b""

@@ -1,4 +1,4 @@
-"""The catalog on LMDB: what it decides against a dict, its starts, what a crash leaves, and rebuilding it."""
+"""The catalog on LMDB, beyond test_catalog_contract.py: its files, what a crash leaves, rebuilding it."""
 
 import os
 import re
@@ -15,57 +15,18 @@ from unittest.mock import Mock
 import lmdb
 import msgpack
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from dws.errors import ConfigError, Full, Refused, Stale
+from dws.errors import ConfigError, Full, Refused
 from dws.limits import EPOCH_BITS, RECORD_FORMAT
 from dws.messages import Record, encode
 from dws.names import page_key
-from dws.stores import catalog_store, catalog_tables
+from dws.stores import catalog_store
 from dws.stores.catalog_rebuild import write_rebuilt
 from dws.stores.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatalogStore
-from dws.stores.interface import CatalogStore, Decision, KnownServer, RememberedBatch
+from dws.stores.interface import KnownServer, RememberedBatch
+from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-NOW = 1_000_000.0
-
-
-class Clock:
-    """A wall clock that stands still until it is set."""
-
-    def __init__(self) -> None:
-        self.now = NOW
-
-    def __call__(self) -> float:
-        return self.now
-
-
-def record(name: str, version: int = 1) -> Record:
-    return Record(name, version, b"b" * 16, 10, b"d" * 32, b"", "text/html", 1.5, RECORD_FORMAT)
-
-
-def batch_id(number: int) -> bytes:
-    return number.to_bytes(16, "big")
-
-
-def decision(
-    number: int,
-    puts: list[Record] | None = None,
-    removes: list[str] | None = None,
-    *,
-    batch: bytes = b"",
-    keep_s: float = 600,
-    server: KnownServer | None = None,
-) -> Decision:
-    return Decision(number, batch or batch_id(number), number, puts or [], removes or [], keep_s, server)
-
-
-def loaded(store: LmdbCatalogStore) -> dict[str, Record]:
-    records = list(store.load())
-    by_name = {each.name: each for each in records}
-    assert len(by_name) == len(records)
-    return by_name
 
 
 def count(store: LmdbCatalogStore, table: str) -> int:
@@ -110,19 +71,9 @@ def store(opener: Opener) -> LmdbCatalogStore:
 # Starts
 
 
-def test_each_opening_is_a_new_start(opener: Opener) -> None:
-    fills = (b"\x11", b"\xff", b"\x22")
-    heads = [opener(random_bytes=lambda size, fill=fill: fill * size).head for fill in fills]
-    assert [head.epoch for head in heads] == [1, 2, 3]
-    assert {head.cluster for head in heads} == {b"\x11" * 16}
-    assert heads[1].nonce == (1 << 63) - 1
-    assert [head.rebuilt for head in heads] == [False] * 3
-    store = opener()
-    for head in (*heads, store.head):
-        assert store.knows_start(head.epoch, head.nonce)
-        assert not store.knows_start(head.epoch, head.nonce ^ 1)
-    assert not store.knows_start(store.head.epoch + 1, store.head.nonce)
-    assert not store.knows_start(0, 0)
+def test_the_cluster_id_and_a_nonce_of_63_bits_are_random(opener: Opener) -> None:
+    head = opener(random_bytes=lambda size: b"\xff" * size).head
+    assert (head.cluster, head.nonce) == (b"\xff" * 16, (1 << 63) - 1)
 
 
 def test_a_second_opener_is_told_who_holds_the_directory(store: LmdbCatalogStore) -> None:
@@ -159,39 +110,7 @@ def test_a_catalog_that_belongs_to_another_user_is_told_as_such(
     assert caught.value.filename == str(tmp_path / CATALOG_NAME)
 
 
-def test_a_catalog_of_a_later_format_is_refused(opener: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patched:
-        patched.setattr(catalog_tables, "FORMAT", 9)
-        opener().close()
-    with pytest.raises(Refused, match="format 9"):
-        opener()
-
-
-def test_it_keeps_the_contract_of_catalog_stores(store: LmdbCatalogStore) -> None:
-    kept: CatalogStore = store
-    assert list(kept.load()) == []
-
-
 # Decisions
-
-
-def test_decisions_last(opener: Opener) -> None:
-    store = opener()
-    server = KnownServer(3, b"s" * 16, "web-3")
-    store.commit(
-        [
-            decision(1, [record("/a"), record("/b")]),
-            decision(2, [record("/a", 2)], ["/b", "/none"]),
-            decision(3, server=server),
-        ],
-        store.head.epoch,
-    )
-    for _ in range(2):
-        assert loaded(store) == {"/a": record("/a", 2)}
-        assert store.outcome(batch_id(1)) == RememberedBatch(1, NOW + 600)
-        assert store.outcome(batch_id(9)) is None
-        store = opener()
-        assert (store.head.decision, store.head.servers) == (3, [server])
 
 
 def test_the_decision_number_is_never_lowered(opener: Opener) -> None:
@@ -199,28 +118,6 @@ def test_the_decision_number_is_never_lowered(opener: Opener) -> None:
     store.commit([decision(8)], store.head.epoch)
     store.commit([decision(7)], store.head.epoch)
     assert opener().head.decision == 8
-
-
-def test_a_server_known_by_another_name_is_known_once(opener: Opener) -> None:
-    store = opener()
-    for number, name in ((1, "web-1"), (300, "web-300"), (1, "renamed")):
-        store.commit([decision(1, server=KnownServer(number, b"s" * 16, name))], store.head.epoch)
-    assert [(each.number, each.name) for each in opener().head.servers] == [(1, "renamed"), (300, "web-300")]
-
-
-def test_a_drain_lasts_and_a_forgotten_servers_number_is_not_given_again(opener: Opener) -> None:
-    store = opener()
-    for number in (1, 2, 7):
-        known = KnownServer(number, bytes([number]) * 16, f"web-{number}")
-        store.commit([decision(number, server=known)], store.head.epoch)
-    drained = KnownServer(1, b"\x01" * 16, "web-1", True)
-    store.commit([decision(8, server=drained)], store.head.epoch)
-    store.commit([Decision(9, bytes(16), 0, [], [], 0.0, None, 7)], store.head.epoch)
-    for _ in range(2):
-        store = opener()
-        assert [(each.number, each.draining) for each in store.head.servers] == [(1, True), (2, False)]
-        assert store.head.last_number == 7
-        assert store.outcome(bytes(16)) is None, "what is no batch is not remembered as one"
 
 
 def test_a_catalog_of_before_these_fields_is_read(opener: Opener) -> None:
@@ -234,18 +131,6 @@ def test_a_catalog_of_before_these_fields_is_read(opener: Opener) -> None:
     store = opener()
     assert loaded(store) == {"/a": record("/a")}
     assert (store.head.servers, store.head.last_number) == ([KnownServer(4, b"s" * 16, "web-4")], 4)
-
-
-def test_only_the_last_start_decides(opener: Opener) -> None:
-    opener()
-    store = opener()
-    for epoch in (1, 3):
-        with pytest.raises(Stale, match=f"epoch 2, so {epoch} decides nothing"):
-            store.commit([decision(1, [record("/a")])], epoch)
-    assert loaded(store) == {}
-    assert store.outcome(batch_id(1)) is None
-    store.commit([decision(1, [record("/a")])], 2)
-    assert loaded(store) == {"/a": record("/a")}
 
 
 def test_batches_are_forgotten_when_their_time_is_over(store: LmdbCatalogStore, clock: Clock) -> None:
@@ -284,52 +169,6 @@ def test_a_full_catalog_says_so_and_stands(opener: Opener) -> None:
     assert loaded(store) == {"/a": record("/a")}
     store.commit([decision(2, [record("/a", 2)])], epoch)
     assert loaded(store) == {"/a": record("/a", 2)}
-
-
-def test_records_are_read_while_decisions_are_made(store: LmdbCatalogStore) -> None:
-    store.commit([decision(1, [record(f"/{n}") for n in range(500)])], store.head.epoch)
-    reading = store.load()
-    first = next(reading)
-    store.commit([decision(2, [], [f"/{n}" for n in range(500)])], store.head.epoch)
-    assert len({first.name, *(each.name for each in reading)}) == 500
-    assert loaded(store) == {}
-
-
-PAGES = [f"/page/{number}" for number in range(5)]
-steps = st.lists(
-    st.one_of(
-        st.tuples(st.just("decide"), st.sets(st.sampled_from(PAGES)), st.sets(st.sampled_from(PAGES))),
-        st.tuples(st.just("open"), st.none(), st.none()),
-    ),
-    max_size=12,
-)
-
-
-@given(groups=st.lists(steps, max_size=4))
-@settings(max_examples=15, deadline=None)
-def test_any_decisions_leave_what_a_dict_would_hold(
-    groups: list[list[tuple[str, Any, Any]]], tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    path = tmp_path_factory.mktemp("catalog")
-    store, expected, number, epoch = LmdbCatalogStore(path), dict[str, Record](), 0, 1
-    for group in groups:
-        decisions = []
-        for kind, puts, removes in group:
-            if kind == "open":
-                store.commit(decisions, epoch)
-                decisions, epoch = [], epoch + 1
-                store.close()
-                store = LmdbCatalogStore(path)
-                assert (store.head.epoch, store.head.decision) == (epoch, number)
-                continue
-            number += 1
-            gone = removes - puts
-            decisions.append(decision(number, [record(name, number) for name in puts], sorted(gone)))
-            expected |= {name: record(name, number) for name in puts}
-            expected = {name: each for name, each in expected.items() if name not in gone}
-        store.commit(decisions, epoch)
-        assert loaded(store) == expected
-    store.close()
 
 
 # Crashes

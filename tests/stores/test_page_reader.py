@@ -1,95 +1,33 @@
-"""What can be read of a page store: pages, whether they are whole, the manifest, sums and changes."""
+"""Reading a page store on LMDB, beyond test_page_store_contract.py: bounds, threads, damage, the log."""
 
 import errno
 import os
 import threading
-from collections.abc import Iterator
 
 import pytest
 
-from dws import limits
 from dws.errors import OverBound
-from dws.messages import Change, Dropped
+from dws.messages import Dropped
 from dws.stores import page_index, page_reader, page_tables
-from dws.stores.interface import OpResult
 from dws.stores.page_files import PageFiles
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.segments import SegmentReader
 from tests.stores.pages import (
     CHUNK,
     INLINE,
-    SIZES,
     Opener,
     blob,
-    brute_sums,
     content,
-    digests_of,
     dropping,
     page_file,
-    place,
     put,
-    record_of,
     spoil_small,
     staging,
     storing,
     verify,
-    whole_manifest,
 )
 
 # Reading
-
-
-@pytest.mark.parametrize("size", [*SIZES, 2 * CHUNK + 5])
-def test_a_page_reads_as_it_was_stored(opener: Opener, size: int) -> None:
-    store = opener()
-    result = put(store, "/page", 3, size)
-    record, data = record_of("/page", 3, size), content("/page", 3, size)
-    assert result == OpResult(Change(1, [record], []))
-    for _ in range(2):
-        assert store.get("/page", 3) == data
-        assert store.record("/page", 3) == record
-        assert store.digest_list("/page", 3) == digests_of(data)
-        assert verify(store, "/page", 3)
-        for offset in {0, 1, size // 2, CHUNK, max(0, size - 1), size, size + 1}:
-            for length in (0, 1, CHUNK, size + 7):
-                assert store.read("/page", 3, offset, length) == data[offset : offset + length]
-        store = opener()
-
-
-def test_what_is_not_held_is_none(store: LmdbPageStore) -> None:
-    put(store, "/page", 3, 10)
-    for name, version in (("/page", 2), ("/page", 4), ("/other", 3)):
-        assert store.get(name, version) is None
-        assert store.read(name, version, 0, 1) is None
-        assert store.record(name, version) is None
-        assert store.digest_list(name, version) is None
-        assert not verify(store, name, version)
-
-
-def test_versions_of_a_page_lie_side_by_side(store: LmdbPageStore) -> None:
-    for version, size in ((1, 5), (2, INLINE + 1), (1 << 63, 7)):
-        put(store, "/page", version, size)
-    store.commit([dropping(store, ("/page", 1))])
-    assert store.get("/page", 1) is None
-    assert store.get("/page", 2) == content("/page", 2, INLINE + 1)
-    assert store.get("/page", 1 << 63) == content("/page", 1 << 63, 7)
-
-
-def test_pages_are_got_at_once_as_one_by_one_each_when_it_is_asked_for(store: LmdbPageStore) -> None:
-    for version, size in enumerate((0, 7, INLINE, INLINE + 1, 3 * CHUNK), 1):
-        put(store, "/page", version, size)
-    wanted = [("/page", version) for version in (5, 1, 9, 4, 2, 3, 2)]
-    assert list(store.get_each(wanted)) == [store.get(*each) for each in wanted]
-    asked: list[int] = []
-
-    def asking() -> Iterator[tuple[str, int]]:
-        for version in (1, 2, 3):
-            asked.append(version)
-            yield "/page", version
-
-    pages = store.get_each(asking())
-    assert next(pages) == b""
-    assert asked == [1], "what is not wanted is not read"
 
 
 def test_get_has_a_bound(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,25 +144,7 @@ def test_verify_finds_a_changed_digest_list(store: LmdbPageStore) -> None:
     assert not verify(store, "/p", 1)
 
 
-# Manifest, sums and changes
-
-
-@pytest.mark.parametrize("limit", [1, 2, 7, 2000])
-def test_the_manifest_comes_page_by_page(store: LmdbPageStore, limit: int) -> None:
-    blobs = [blob(f"/page/{number}", version, 1) for number in range(300) for version in (1, 2)]
-    store.commit([storing(store, *blobs)])
-    records = [each.record for each in blobs]
-    assert whole_manifest(store, limit) == sorted(records, key=place)
-    assert store.summary()[1] == brute_sums(records)
-
-
-def test_a_manifest_cursor_need_not_be_held_any_more(store: LmdbPageStore) -> None:
-    first, second, third = (1 + rounds * limits.MANIFEST_BUCKETS for rounds in range(3))
-    for version in (first, second, third):
-        put(store, "/page", version, 1)
-    _, after = store.manifest(1, b"", 2)
-    store.commit([dropping(store, ("/page", second))])
-    assert store.manifest(1, after, 2) == ([record_of("/page", third, 1)], b"")
+# Changes
 
 
 def test_the_log_keeps_the_last_changes(opener: Opener) -> None:
