@@ -1,8 +1,8 @@
-"""docs/patterns.md and the table of patterns/README.md, made from the code that runs.
+"""The diagrams of the patterns and the table of patterns/README.md, made from the code that runs.
 
 Contracts are the modules' docstrings, state diagrams their tables of transitions,
-sequence diagrams runs of their machines. A test compares the files with what is
-made here; `python -m patterns diagrams --write` writes them.
+sequence diagrams runs of their machines. `python -m patterns diagrams` prints them;
+with `--write` it updates the table, which a test compares with what is made here.
 """
 
 import importlib
@@ -17,7 +17,6 @@ from patterns.demos.index import PATTERNS, Pattern
 from patterns.demos.stories import STORIES
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-DOCUMENT: Final = ROOT / "docs" / "patterns.md"
 README: Final = ROOT / "patterns" / "README.md"
 TABLE_BEGINS: Final = "<!-- made by `python -m patterns diagrams --write`, from patterns/demos/index.py -->\n"
 TABLE_ENDS: Final = "<!-- end of what is made -->\n"
@@ -25,15 +24,13 @@ TABLE_ENDS: Final = "<!-- end of what is made -->\n"
 _OPENING: Final = """\
 # The patterns, drawn
 
-This page is made by `python -m patterns diagrams --write`, and a test keeps it so: the contracts are the
-modules' docstrings, the state diagrams their tables of transitions, and each sequence diagram is a run of the
-machines in made-up time (`patterns/demos/stories.py`). What each descends from is told in
-[patterns/README.md](../patterns/README.md), what they cost in [patterns-figures.md](patterns-figures.md).
+The contracts are the modules' docstrings, the state diagrams their tables of transitions, and each sequence
+diagram is a run of the machines in virtual time (`patterns/demos/stories.py`).
 """
 
 
 def document() -> str:
-    """The whole text of docs/patterns.md."""
+    """Every contract and diagram, as Markdown."""
     return "\n".join([_OPENING, *(part for pattern in PATTERNS for part in _section(pattern))])
 
 
@@ -61,29 +58,26 @@ def table() -> str:
 
 
 def main(write: bool) -> int:
-    """Print the document, or write what has changed; the exit status."""
+    """Print the document, or update the table; the exit status."""
     if not write:
         print(document(), end="")
         return 0
-    if not README.is_file() or not DOCUMENT.parent.is_dir():
+    if not README.is_file():
         print(
             f"python -m patterns diagrams: --write works in a checkout, and {ROOT} is none; "
             "without it the page is printed",
             file=sys.stderr,
         )
         return 1
-    for path, text in ((DOCUMENT, document()), (README, readme())):
-        if not path.exists() or path.read_text("utf-8") != text:
-            path.write_text(text, "utf-8")
-            print(f"wrote {path.relative_to(ROOT)}")
+    if (text := readme()) != README.read_text("utf-8"):
+        README.write_text(text, "utf-8")
+        print(f"wrote {README.relative_to(ROOT)}")
     return 0
 
 
 def _section(pattern: Pattern) -> Iterator[str]:
     yield f"## {pattern.name}\n"
     yield f"Guarantee: {pattern.guarantee}. Demo: `python -m patterns demo {pattern.name} --fault`.\n"
-    if pattern.more:
-        yield f"More of it in [{pattern.more}]({pattern.more}).\n"
     for path in pattern.machine.split():
         yield f"### `{path}`\n"
         module = importlib.import_module(path.removesuffix(".py").replace("/", "."))

@@ -19,8 +19,6 @@ class Pattern(NamedTuple):
     """The pattern of the zguide that it descends from."""
     better: str
     """What it does better than that."""
-    more: str = ""
-    """A page of docs/ of its own."""
 
 
 _SOCKET_TESTS: Final = "tests/patterns/test_zeromq.py"
@@ -110,7 +108,6 @@ PATTERNS: Final = (
         "tests/patterns/mutex/test_zeromq_mutex.py",
         "none (it locks nothing); the algorithms are Lamport's, Ricart and Agrawala's, and Le Lann's",
         "fencing numbers instead of trust in a lock: a holder that was paused does no harm when it wakes",
-        "mutex.md",
     ),
 )
 

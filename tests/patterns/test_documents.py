@@ -22,10 +22,6 @@ ROOT = Path(__file__).resolve().parents[2]
 AGAIN = "write it again: python -m patterns diagrams --write"
 
 
-def test_the_document_is_what_the_code_draws() -> None:
-    assert documents.DOCUMENT.read_text("utf-8") == documents.document(), AGAIN
-
-
 def test_the_readmes_table_is_the_index() -> None:
     assert documents.README.read_text("utf-8") == documents.readme(), AGAIN
     assert documents.table() in documents.README.read_text("utf-8")
@@ -34,13 +30,8 @@ def test_the_readmes_table_is_the_index() -> None:
 @pytest.mark.parametrize("pattern", PATTERNS, ids=NAMES)
 def test_everything_that_the_index_names_is_there(pattern: object) -> None:
     assert isinstance(pattern, tuple)
-    name, _, machine, _, tests, *_, more = pattern
-    paths = [
-        *machine.split(),
-        *tests.split(),
-        f"patterns/demos/{name}.py",
-        *([f"docs/{more}"] if more else []),
-    ]
+    name, _, machine, _, tests, *_ = pattern
+    paths = [*machine.split(), *tests.split(), f"patterns/demos/{name}.py"]
     assert [path for path in paths if not (ROOT / path).is_file()] == []
 
 
@@ -125,20 +116,20 @@ def test_list_names_every_pattern(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_diagrams_prints_the_document(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["diagrams"]) == 0
-    assert capsys.readouterr().out == documents.document()
+    printed = capsys.readouterr().out
+    assert re.findall(r"^## (.+)", printed, re.M) == list(NAMES)
+    assert states(TRANSITIONS) in printed and STORIES["jobs"]().mermaid() in printed
 
 
 def test_diagrams_writes_only_what_has_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    readme, page = tmp_path / "README.md", tmp_path / "patterns.md"
+    readme = tmp_path / "README.md"
     readme.write_text(f"before\n{documents.TABLE_BEGINS}old\n{documents.TABLE_ENDS}after\n", "utf-8")
     monkeypatch.setattr(documents, "ROOT", tmp_path)
     monkeypatch.setattr(documents, "README", readme)
-    monkeypatch.setattr(documents, "DOCUMENT", page)
     assert main(["diagrams", "--write"]) == 0
-    assert capsys.readouterr().out == "wrote patterns.md\nwrote README.md\n"
-    assert page.read_text("utf-8") == documents.document()
+    assert capsys.readouterr().out == "wrote README.md\n"
     text = readme.read_text("utf-8")
     assert text.startswith("before\n") and text.endswith("after\n") and documents.table() in text
     assert main(["diagrams", "--write"]) == 0
@@ -148,10 +139,9 @@ def test_diagrams_writes_only_what_has_changed(
 def test_diagrams_are_written_in_a_checkout_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Where the package is installed, neither file is there."""
+    """Where the package is installed, the README is not there."""
     monkeypatch.setattr(documents, "ROOT", tmp_path)
     monkeypatch.setattr(documents, "README", tmp_path / "patterns" / "README.md")
-    monkeypatch.setattr(documents, "DOCUMENT", tmp_path / "docs" / "patterns.md")
     assert main(["diagrams", "--write"]) == 1
     said = capsys.readouterr()
     assert (said.out, said.err.count("\n")) == ("", 1)
