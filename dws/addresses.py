@@ -1,6 +1,6 @@
 """Where a node is and what a server is called: what is legal, and what is wrong with what is not.
 
-What lives here: the one check of an endpoint, whoever it comes from: a flag, a
+What lives here: the one check of an endpoint, wherever it comes from: a flag, a
 file, the caller of `dws.connect`, a server's hello. The sockets of libzmq take
 more than is meant and say nothing where they resolve it later, and a number
 that is no port raises in each library as that one likes; and how the hosts that
@@ -15,7 +15,7 @@ PORT_MAX: Final = 65_535
 EXAMPLE: Final = "tcp://127.0.0.1:5600"
 
 _USUAL_PORTS: Final = {"http": ":80", "https": ":443"}
-_PLACE: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,9})", re.ASCII)
+_ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,9})", re.ASCII)
 
 
 def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 1) -> str | None:
@@ -23,13 +23,13 @@ def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 
 
     ports: how many in a row, from that one, are to be ports.
     """
-    place = _PLACE.fullmatch(text)
-    if place is None or place[1] not in schemes:
+    match = _ENDPOINT.fullmatch(text)
+    if match is None or match[1] not in schemes:
         return f"{text!r} is not an endpoint, such as {EXAMPLE.replace('tcp', schemes[0])}"
-    if place[1] == "tcp" and (fault := host_fault(place[2])):
+    if match[1] == "tcp" and (fault := host_fault(match[2])):
         return fault
     most = PORT_MAX + 1 - ports
-    if not 1 <= int(place[3]) <= most:
+    if not 1 <= int(match[3]) <= most:
         why = f", since the next {ports - 1} belong to it" if ports > 1 else ""
         return f"{text!r} has no possible port: wanted 1 to {most}{why}"
     return None
@@ -54,8 +54,8 @@ def host_fault(host: str) -> str | None:
 
 def parts_of(endpoint: str) -> tuple[str, int]:
     """Host and port of an endpoint without fault."""
-    _, _, place = endpoint.partition("://")
-    host, _, port = place.rpartition(":")
+    _, _, netloc = endpoint.partition("://")
+    host, _, port = netloc.rpartition(":")
     return host, int(port)
 
 
@@ -64,25 +64,25 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" or host.startswith("127.")
 
 
-def host_name(place: str) -> str:
+def host_name(netloc: str) -> str:
     """The name or address in HOST:PORT as it is compared: without the port, in lower case."""
-    name = place.strip().lower()
+    name = netloc.strip().lower()
     if name.startswith("["):
         return name[1:].partition("]")[0]
     # An IPv6 address may come without its brackets, and then without a port.
     return (name if name.count(":") > 1 else name.partition(":")[0]).removesuffix(".")
 
 
-def origin_of(scheme: str, place: str) -> str:
+def origin_of(scheme: str, netloc: str) -> str:
     """The origin of a page at HOST:PORT as browsers write it: without the scheme's usual port."""
-    return f"{scheme}://{place.removesuffix(_USUAL_PORTS.get(scheme, '/'))}"
+    return f"{scheme}://{netloc.removesuffix(_USUAL_PORTS.get(scheme, '/'))}"
 
 
-def place_parts(place: str) -> tuple[str, str]:
+def split_netloc(netloc: str) -> tuple[str, str]:
     """Host and port of HOST:PORT as HTTP has it: an IPv6 address without its brackets; no port is empty."""
-    host, colon, port = place.rpartition(":")
+    host, colon, port = netloc.rpartition(":")
     if ":" not in host and colon:
         return host, port
     if not host.endswith("]"):  # there is no port
-        host, port = place, ""
+        host, port = netloc, ""
     return host.strip("[]"), port

@@ -1,6 +1,6 @@
 """What `run --http URL` is about: the pages of a cluster behind a gateway, or any HTTP server.
 
-What lives here: telling the two apart by the flags that were given, and by who answers. What must not: either
+What lives here: telling the two apart by the flags that were given, and by the answer. What must not: either
 load (runner).
 """
 

@@ -368,7 +368,7 @@ def _pages_below(directory: Path, prefix: str) -> dict[str, Path]:
 
 
 def _batches(pages: dict[str, Path], seed: int) -> Iterator[list[str]]:
-    """Names in batches. Drawn at random, so that those who get a batch get small and large pages alike."""
+    """Names in batches. Drawn at random, so that servers that get a batch get small and large pages alike."""
     names = in_order_of_popularity([*pages], seed)
     large = [name for name in names if pages[name].stat().st_size > CHUNK_BYTES]
     small = [name for name in names if name not in large]

@@ -41,13 +41,13 @@ class Server:
 
     def choose(self, timeout_s: float) -> None:
         """Keep the first address that answers; OSError if none does."""
-        for place, (family, address) in enumerate(self._addresses):
+        for index, (family, address) in enumerate(self._addresses):
             with socket.socket(family, socket.SOCK_STREAM) as trial:
                 trial.settimeout(timeout_s)
                 try:
                     trial.connect(address)
                 except OSError:
-                    if place + 1 == len(self._addresses):
+                    if index + 1 == len(self._addresses):
                         raise
                     continue
             self._addresses = [(family, address)]

@@ -130,8 +130,8 @@ class HttpLoop:
     def _restart(self) -> None:
         """All clients together go through the requests in order, again and again."""
         every = self._load.messages
-        places = count(self._load.first, self._load.step)
-        self._next = (every[place % len(every)] for place in places).__next__
+        indices = count(self._load.first, self._load.step)
+        self._next = (every[index % len(every)] for index in indices).__next__
 
     # -- one request ---------------------------------------------------------------------------
 

@@ -112,5 +112,5 @@ class LiveTable:
 
 
 def _show_cursor() -> None:
-    """Not by the console: whoever was interrupted may have its lock."""
+    """Not by the console: the interrupted code may have its lock."""
     os.write(sys.stderr.fileno(), b"\x1b[?25h\n")

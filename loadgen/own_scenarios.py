@@ -23,7 +23,7 @@ def find(named: str) -> Callable[..., Scenario]:
     if module.endswith(".py"):
         found = _from_file(Path(module))
     else:
-        # Last: nothing that lies there may take the place of a module that others import.
+        # Last: nothing that lies there may shadow a module that others import.
         sys.path.append(os.getcwd())
         found = import_module(module)
     try:

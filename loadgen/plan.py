@@ -1,4 +1,4 @@
-"""What load to make, from a seed: when requests start, what they ask for, who asks.
+"""What load to make, from a seed: when requests start, what they ask for, which client asks.
 
 What lives here: the plan, its checks, and all that is drawn from its seed; no
 clocks, no sockets, no disk. The same plan gives the same arrivals and, thread by
@@ -264,8 +264,8 @@ def chooser(
 def in_turn(rounds: Sequence[list[str]], plan: Plan, client: int) -> Callable[[], list[str]]:
     """A function that gives the next of `rounds` to whichever thread of one client calls it: all clients
     together go through them in order, again and again."""
-    places = count(client, plan.clients)
-    return lambda: rounds[next(places) % len(rounds)]
+    indices = count(client, plan.clients)
+    return lambda: rounds[next(indices) % len(rounds)]
 
 
 def made_up(number: int, size_bytes: int, filling: bytes) -> bytes:

@@ -161,7 +161,7 @@ class Family:
                     self._disk[pid] = (disk.read_bytes, disk.write_bytes)
             except (psutil.Error, AttributeError):
                 continue  # it has ended; or this system does not tell, or not this user
-        read, written = (sum(one[place] for one in self._disk.values()) for place in (0, 1))
+        read, written = (sum(one[index] for one in self._disk.values()) for index in (0, 1))
         return sum(self._cpu_s.values()), resident, read, written
 
     def _find_children(self) -> None:

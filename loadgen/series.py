@@ -1,7 +1,7 @@
 """A run in slices of time: constant memory, however long it lasts and however many requests it makes.
 
 What lives here: one thread's open slice, and the row of those that are over. What must not: clocks, locks
-(the row is one for all threads of a process: whoever shares it guards it), output.
+(the row is one for all threads of a process: the caller locks it), output.
 
 There are at most SLICES_MAX slices. When they are full, neighbours are joined: each is twice as wide.
 """
@@ -44,17 +44,17 @@ class Series:
 
     def add(self, at_s: float, part: Slice) -> None:
         """`part` ended at `at_s` or at another moment of the same slice."""
-        place = self._place(at_s)
-        while place >= SLICES_MAX:
+        index = self._index(at_s)
+        while index >= SLICES_MAX:
             self._join()
-            place = self._place(at_s)
-        while place >= len(self._slices):
+            index = self._index(at_s)
+        while index >= len(self._slices):
             self._slices.append(Slice())
-        self._slices[place].merge(part)
+        self._slices[index].merge(part)
 
     def ends_s(self, at_s: float) -> float:
         """When the slice that holds `at_s` is over."""
-        return (self._place(at_s) + 1) * self.width_s
+        return (self._index(at_s) + 1) * self.width_s
 
     def intervals(self) -> list[Interval]:
         return [
@@ -70,7 +70,7 @@ class Series:
             for number, one in enumerate(self._slices)
         ]
 
-    def _place(self, at_s: float) -> int:
+    def _index(self, at_s: float) -> int:
         return max(0, int(at_s / self.width_s))
 
     def _join(self) -> None:

@@ -44,8 +44,8 @@ class Slice(Struct):
             return None
         indices = sorted(self.buckets)
         totals = list(accumulate(self.buckets[index] for index in indices))
-        place = bisect_left(totals, count * percent / 100)
-        middle_s: float = SHORTEST_S * RATIO ** (indices[min(place, len(indices) - 1)] + 0.5)
+        position = bisect_left(totals, count * percent / 100)
+        middle_s: float = SHORTEST_S * RATIO ** (indices[min(position, len(indices) - 1)] + 0.5)
         return min(middle_s, self.most_s)
 
 
@@ -62,12 +62,12 @@ def timeline(clients: Iterable[ClientResult]) -> list[Slice]:
     width_s = max((one.width_s for one in intervals), default=0.0)
     if not width_s > 0:
         return []
-    places = [max(0, floor((one.at_s + one.width_s / 2) / width_s)) for one in intervals]
-    if max(places) >= _SLICES_MAX:
-        raise ValueError(f"an interval of {width_s:g} s in place {max(places):,}")
-    slices = [Slice(place * width_s, width_s) for place in range(max(places) + 1)]
-    for place, one in zip(places, intervals, strict=True):
-        _add(slices[place], one)
+    positions = [max(0, floor((one.at_s + one.width_s / 2) / width_s)) for one in intervals]
+    if max(positions) >= _SLICES_MAX:
+        raise ValueError(f"an interval of {width_s:g} s in position {max(positions):,}")
+    slices = [Slice(position * width_s, width_s) for position in range(max(positions) + 1)]
+    for position, one in zip(positions, intervals, strict=True):
+        _add(slices[position], one)
     return slices
 
 

@@ -173,7 +173,7 @@ def downloads_of(choice: tuple[str, str], files: int) -> list[list[str]]:
 
 
 def _from(names: Sequence[str], first: int, count: int) -> Iterator[str]:
-    return (names[place % len(names)] for place in range(first, first + count))
+    return (names[index % len(names)] for index in range(first, first + count))
 
 
 def _different(names: "Sequence[str] | Iterator[str]") -> list[str]:

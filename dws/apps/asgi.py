@@ -5,7 +5,7 @@ the rules of answers (reply.py), and sockets. There are no WebSockets.
 
 Guarantees
   - `begin` returns at once, and each request that comes in is answered, broken off, or left by its visitor.
-  - Requests share no context variables, neither with each other nor with whoever begins them.
+  - Requests share no context variables, neither with each other nor with their caller.
   - `start` and `stop` end within a bound, whatever the app does.
 """
 
@@ -20,7 +20,7 @@ from contextvars import Context
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
-from dws.addresses import place_parts
+from dws.addresses import split_netloc
 from dws.apps.exchange import Exchange, Gone
 from dws.apps.reply import PART_BYTES, WAIT_MOST_S, BadAnswer, Reply, as_bytes, checked_headers, cut
 from dws.errors import ConfigError
@@ -149,7 +149,7 @@ class Asgi:
         ]
         if request.host and b"host" not in dict(headers):  # HTTP/2 has it elsewhere
             headers.insert(0, (b"host", request.host.encode("latin-1", "replace")))
-        address, port = place_parts(request.client)
+        address, port = split_netloc(request.client)
         scope = {
             "type": "http",
             "asgi": _HTTP.copy(),
@@ -286,7 +286,7 @@ class _Call(Reply):
             try:
                 await self._take(part, more)
             except Gone:
-                # Who is through goes on, to what is left to do after an answer. Who streams must end.
+                # An app that has answered goes on with its background work. One that streams must end.
                 if more:
                     raise
 
@@ -308,7 +308,7 @@ class _Call(Reply):
         if not more:
             self.is_over = True
         if self._is_done():
-            self._look()  # for who waits for the end
+            self._look()  # for a task that waits for the end
         if more:
             await asyncio.sleep(0)  # other requests have their turn, however fast this visitor is
 
@@ -334,7 +334,7 @@ class _Call(Reply):
         raise BadAnswer("the app returned before its answer ended: wanted a last http.response.body")
 
     async def _soon(self, look: Callable[[], _T | None]) -> _T:
-        """What `look` finds, if the visitor does his part. Raises Gone."""
+        """What `look` finds, unless the client stalls or leaves. Raises Gone."""
         try:
             async with asyncio.timeout(WAIT_MOST_S):
                 return await self._until(look)

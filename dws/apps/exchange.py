@@ -4,7 +4,7 @@ What lives here: the bytes on their way, both ways, and their bounds. What must 
 app is called (wsgi.py, asgi.py).
 
 Guarantees
-  - Either side holds at most ROOM_BYTES and one part for the other; whoever is ahead waits.
+  - Either side holds at most ROOM_BYTES and one part for the other; the side that is ahead waits.
   - Once the visitor is gone all that the app's side calls raises Gone, but for `end` and `fail`.
 """
 
@@ -105,7 +105,7 @@ class Exchange:
         self._changed(self)
 
     def fail(self, reason: str) -> None:
-        """The answer, which has begun, breaks off: whoever has its beginning must not take it for all."""
+        """Break off an answer that has begun, so that the client does not take the part for the whole."""
         self.broken = reason
         self._changed(self)
 
@@ -127,7 +127,7 @@ class Exchange:
 
     def watch(self, wake: Callable[[], None]) -> None:
         """From now on have `wake` called, in the loop's thread, whenever there may be more of the body, room
-        for more of the answer, or nobody who waits for it. Look before you wait, and after."""
+        for more of the answer, or no client waits for it. Look before you wait, and after."""
         self._wake = wake
 
     def _check(self) -> None:

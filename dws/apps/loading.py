@@ -36,8 +36,8 @@ class App(NamedTuple):
 def load(target: str) -> App:
     """The app that `target` names: module:name, module:factory(), or a module alone, which has an `app` or
     `application`. A path to the module's file does as well. The current directory is looked in first."""
-    place, _, expression = target.strip().partition(":")
-    name = _module_name(place, target)
+    source, _, expression = target.strip().partition(":")
+    name = _module_name(source, target)
     module = _imported(name)
     if expression.strip():
         found, shown = _evaluated(module, expression.strip(), target)
@@ -46,13 +46,13 @@ def load(target: str) -> App:
     return _judged(found, shown)
 
 
-def _module_name(place: str, target: str) -> str:
-    name = place.strip()
+def _module_name(source: str, target: str) -> str:
+    name = source.strip()
     if name.endswith(".py") or os.sep in name:
         path = os.path.relpath(name.removesuffix(".py"))
         if path.startswith(os.pardir):
             raise ConfigError(
-                f"{target}: {place} is not below the current directory: start it from where it is"
+                f"{target}: {source} is not below the current directory: start it from where it is"
             )
         name = path.replace(os.sep, ".")
     if not all(part.isidentifier() for part in name.split(".")):
@@ -134,7 +134,7 @@ def _attribute(owner: Any, name: str, module: ModuleType) -> Any:
     try:
         return getattr(owner, name)
     except AttributeError:
-        raise ConfigError(f"{_place(module)} has no {name}{_meant(owner, name)}") from None
+        raise ConfigError(f"{_module_text(module)} has no {name}{_meant(owner, name)}") from None
 
 
 def _usual(module: ModuleType) -> Any:
@@ -142,12 +142,12 @@ def _usual(module: ModuleType) -> Any:
         if hasattr(module, name):
             return getattr(module, name)
     raise ConfigError(
-        f"{_place(module)} has no {' and no '.join(_USUAL_NAMES)}: say which one is the app, "
+        f"{_module_text(module)} has no {' and no '.join(_USUAL_NAMES)}: say which one is the app, "
         f"as in {module.__name__}:NAME"
     )
 
 
-def _place(module: ModuleType) -> str:
+def _module_text(module: ModuleType) -> str:
     """Its file too: another module of the same name may have come first."""
     file = getattr(module, "__file__", None)
     return f"module {module.__name__} ({file})" if file else f"module {module.__name__}"

@@ -32,7 +32,7 @@ _USAGE: Final = 2
 
 
 class _Process:
-    """One place, and the process that has it now. port: 0: a free one."""
+    """One slot, and the process that has it now. port: 0: a free one."""
 
     def __init__(self, command: Sequence[str], port: int) -> None:
         self._command = [*command, "--port", str(port)]

@@ -191,7 +191,7 @@ class AppNode:
         self._told = ""
         self._askers: dict[bytes, _Asker] = {}
         self._moved: set[_Asker] = set()
-        """Those to whom there may be something to tell."""
+        """Those for which a message may be waiting."""
         self._talk_at = inf
         """Then a talk has to be answered, whatever there is to tell."""
         self._visits: dict[tuple[_Asker, int], _Visit] = {}
@@ -331,7 +331,7 @@ class AppNode:
 
     def _drain_changes(self, _: int) -> int:
         os.eventfd_read(self._event)
-        # Before they are taken: whoever adds one from now on wakes the loop again.
+        # Before they are taken: a thread that adds one from now on wakes the loop again.
         self._is_woken = False
         changes = self._changes
         while changes:

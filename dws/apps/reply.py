@@ -34,7 +34,7 @@ _PLAIN, _LENGTH, _HOP = range(3)
 #: Of names that were looked at. Apps use few; one that makes up names must not fill the memory.
 _kinds: dict[str, int] = {}
 _KINDS_MAX: Final = 1024
-#: Whoever talks to the visitor gives up long before, and then says so. This is for one who does not.
+#: The HTTP process gives up long before, and says so. This bound is for one that does not.
 WAIT_MOST_S: Final = 600.0
 
 #: An exception that was raised because of another, and so on.
@@ -189,7 +189,7 @@ class Reply:
     def expect(self, size: int) -> None:
         """So many bytes follow. Raises BadAnswer if that is known to be too few before any has gone out.
 
-        A visitor whom the app did not tell is told. Not of an empty body: apps that know HEAD may leave out
+        Adds Content-Length if the app gave none, except for an empty body: for HEAD an app may leave out
         the body and its length.
         """
         if self.exchange.status or self.status in (204, 304):

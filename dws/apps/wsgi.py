@@ -19,7 +19,7 @@ from threading import Condition
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
-from dws.addresses import place_parts
+from dws.addresses import split_netloc
 from dws.apps.exchange import ROOM_BYTES, Exchange, Gone
 from dws.apps.reply import WAIT_MOST_S, BadAnswer, Reply, as_bytes, checked_headers, cut
 from dws.limits import KIB
@@ -107,7 +107,7 @@ class Wsgi:
         environ["wsgi.url_scheme"] = scheme = request.scheme
         address, _, port = request.client.rpartition(":")
         if ":" in address or not address:
-            address, port = place_parts(request.client)
+            address, port = split_netloc(request.client)
         environ["REMOTE_ADDR"] = address
         environ["REMOTE_PORT"] = port
         host = request.host
@@ -139,7 +139,7 @@ class Wsgi:
 
 
 def _server_of(host: str, scheme: str) -> tuple[str, str, str, str]:
-    name, port = place_parts(host)
+    name, port = split_netloc(host)
     return host, scheme, f"[{name}]" if ":" in name else name, port or ("443" if scheme == "https" else "80")
 
 

@@ -125,9 +125,9 @@ def status_text(told: ClusterStatus, relay: str = "") -> str:
 
 
 def _balancers_text(told: ClusterStatus) -> str:
-    """Of several, who leads and how the others do; empty if there is but one."""
+    """Of several, which leads and how the others do; empty if there is but one."""
     if told.log:
-        # The one that answers hears of no other, and leads until one that does takes its place.
+        # The one that answers hears of no other, and leads until one that does takes over.
         return "state not known: " + ", ".join(each.name for each in told.balancers)
     here = {each.name for each in told.balancers if each.state != AWAY}
     return ", ".join(_balancer_text(each, each.name in here) for each in told.balancers)

@@ -150,11 +150,11 @@ def _ask_http(url: str, answer: Answer) -> None:
 def _connection(url: str) -> http.client.HTTPConnection:
     """By HTTPS the certificate that is shown is trusted, since Python tells the dates of no other. Who has
     signed it, and for which name, is for browsers to judge: nothing secret is sent."""
-    place = urlsplit(url)
-    host = place.hostname or ""
-    if place.scheme != "https":
-        return http.client.HTTPConnection(host, place.port, timeout=_HTTP_S)
-    port = place.port or http.client.HTTPS_PORT
+    parts = urlsplit(url)
+    host = parts.hostname or ""
+    if parts.scheme != "https":
+        return http.client.HTTPConnection(host, parts.port, timeout=_HTTP_S)
+    port = parts.port or http.client.HTTPS_PORT
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

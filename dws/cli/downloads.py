@@ -117,7 +117,7 @@ def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[Wante
 
 
 def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool) -> list[Wanted]:
-    """Every page within the prefixes, to its place below the directory."""
+    """Every page within the prefixes, to its path below the directory."""
     pages: dict[tuple[str, str], Record] = {}
     for prefix in prefixes:
         for record in pages_within(client, prefix):
@@ -159,11 +159,11 @@ def _write_all(client: "Client", wanted: Sequence[Wanted], bar: output.ProgressB
 def whole_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
     """A file that takes the target's name when the block ends, and vanishes if it fails.
 
-    modified: the time that it gets, unless nobody can have meant it: whoever stored the page said so.
+    modified: the file's time, unless it is out of range: an upload may give any time.
     """
     target.parent.mkdir(parents=True, exist_ok=True)
     if target.exists() and not target.is_file():
-        # A device or a pipe is written to; to rename over it would put a file in its place.
+        # A device or a pipe is written to; to rename over it would replace it with a file.
         with target.open("wb") as file:
             yield file
         return

@@ -72,18 +72,18 @@ def _origin(url: str) -> str:
     if parts.path.strip("/") or parts.query or parts.fragment or parts.username is not None:
         raise ValueError(f"{url!r}: wanted the URL of the front page, with nothing behind the host")
     host = _host(parts.hostname)
-    place = f"[{host}]" if ":" in host else host
-    return origin_of(parts.scheme, place if port is None else f"{place}:{port}")
+    netloc = f"[{host}]" if ":" in host else host
+    return origin_of(parts.scheme, netloc if port is None else f"{netloc}:{port}")
 
 
 def parse_sites(text: str) -> dict[str, str]:
     """HOST=PREFIX, several told apart by commas: host, without port → prefix, without a slash at its end."""
     sites: dict[str, str] = {}
     for site in filter(str.strip, _NEXT.split(text)):
-        place, equals, prefix = site.partition("=")
+        netloc, equals, prefix = site.partition("=")
         if not equals:
             raise ValueError(f"{site!r} is not of the form www.example.org=/www")
-        host, below = _host(place), _prefix(prefix)
+        host, below = _host(netloc), _prefix(prefix)
         if sites.setdefault(host, below) != below:
             raise ValueError(f"{host} has two sites, {sites[host] or '/'} and {below or '/'}")
     return sites
@@ -91,8 +91,8 @@ def parse_sites(text: str) -> dict[str, str]:
 
 def _host(text: str) -> str:
     """Also of HOST:PORT, and of a URL that was copied from a browser."""
-    place = re.sub(r"^https?://([^/]*)/?$", r"\1", text.strip(), flags=re.IGNORECASE)
-    name = host_name(place)
+    netloc = re.sub(r"^https?://([^/]*)/?$", r"\1", text.strip(), flags=re.IGNORECASE)
+    name = host_name(netloc)
     try:
         # As browsers send it.
         name = name if name.isascii() else name.encode("idna").decode()

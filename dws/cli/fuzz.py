@@ -58,7 +58,7 @@ def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, 
     return names
 
 
-#: Flags that stand in place of what a seed draws; their names are those of dws.sim.options.Options.
+#: Flags that override what a seed draws; their names are those of dws.sim.options.Options.
 _FLAGS: Final = (
     click.option("--servers", type=int, metavar="N", help="Web servers."),
     click.option("--balancers", type=int, metavar="N", help="One, or several that share a log."),

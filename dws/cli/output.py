@@ -100,7 +100,7 @@ def time_text(seconds: float) -> str:
     try:
         return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
     except (OverflowError, ValueError, OSError):
-        return "?"  # whoever stored the page said so
+        return "?"  # an upload may give any time
 
 
 def duration_text(seconds: float) -> str:

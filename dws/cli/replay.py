@@ -23,7 +23,7 @@ Examples:
   dws sim replay records/balancer-3.rec --events 120-130
 
 \b
-The options of a seed are printed first; those that are said stand in their place.
+The options of a seed are printed first; those that are given replace them.
 The digest is over the whole trace: two runs with one digest did the same.
 A recording is to be played by the version of dws that made it; docs/whatif.md
 says what is in one.

@@ -599,7 +599,7 @@ def _data(settings: Settings, flags: dict[str, Any]) -> Path:
 
 
 def _begin(settings: Settings, lifeline: int | None, flags: dict[str, Any]) -> None:
-    """What comes before a node's own start: its tie to whoever started it, its log and its scheduling.
+    """What comes before a node's own start: its tie to its parent process, its log and its scheduling.
 
     Called once nothing can be wrong with the arguments any more: it changes the process for good.
     """

@@ -36,7 +36,7 @@ def load_settings() -> "Settings":
 
 
 class Session:
-    """One run of `dws`. `connect` makes a client; tests put a fake in its place."""
+    """One run of `dws`. `connect` makes a client; tests replace it with a fake."""
 
     def __init__(self, connect: "Callable[..., Client] | None" = None) -> None:
         self._connect = connect

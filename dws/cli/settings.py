@@ -1,6 +1,6 @@
 """Settings: flag, else environment variable, else dws.toml, else default.
 
-What lives here: the table of settings with their names in each place, the
+What lives here: the table of settings with their names in each source, the
 reading of dws.toml, and the parsing of values such as `10GiB`. What must not:
 the meaning of the fields of `Config` (dws/config.py), all of which can be set.
 
@@ -129,7 +129,7 @@ def parse_peers(text: str) -> str:
 
 
 class Setting(Struct, frozen=True):
-    """One setting: `key` is its place in dws.toml, `variable` in the environment."""
+    """One setting: `key` is its name in dws.toml, `variable` in the environment."""
 
     key: str
     variable: str
@@ -264,9 +264,9 @@ class Settings:
         # A variable set to nothing is one that is not set, as in unit files.
         if text := self._environ.get(setting.variable):
             return _parsed(setting, text, setting.variable)
-        for place in (_with_role(key, self._role), key):
-            if place in self._table:
-                return _parsed(setting, self._table[place], f"{place} in {self._file}")
+        for name in (_with_role(key, self._role), key):
+            if name in self._table:
+                return _parsed(setting, self._table[name], f"{name} in {self._file}")
         return setting.default
 
     def is_set(self, key: str) -> bool:
@@ -305,8 +305,8 @@ def find_file(environ: Mapping[str, str], directory: Path) -> Path | None:
     if named is not None:
         return Path(named) if named else None
     home = environ.get("XDG_CONFIG_HOME") or (environ["HOME"] + "/.config" if environ.get("HOME") else None)
-    places = [directory / FILE_NAME, *([Path(home) / "dws" / FILE_NAME] if home else []), SYSTEM_FILE]
-    return next((path for path in places if _is_file(path)), None)
+    paths = [directory / FILE_NAME, *([Path(home) / "dws" / FILE_NAME] if home else []), SYSTEM_FILE]
+    return next((path for path in paths if _is_file(path)), None)
 
 
 def _is_file(path: Path) -> bool:

@@ -31,7 +31,6 @@ class Tracing:
         self.trace = Trace(time.monotonic(), balancer)
         self._elision: Elision[Step] | None = None if is_whole else Elision()
         self._show = self._show_json if is_json else self._show_text
-        self._last_shown = 0.0
 
     def sent(
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
@@ -94,8 +93,8 @@ def _traced(
     tracing = Tracing(session.balancer, is_json=session.json, is_whole=is_whole)
     with session.client(observer=tracing) as client:
         if not session.json:
-            who = "one of the balancers" if "," in session.balancer else "the balancer"
-            output.data(f"{operation} {output.printable(subject)}, by {who} at {session.balancer}\n")
+            asked = "one of the balancers" if "," in session.balancer else "the balancer"
+            output.data(f"{operation} {output.printable(subject)}, by {asked} at {session.balancer}\n")
             output.data(trace_text.HEADINGS)
         tracing.begin()
         try:

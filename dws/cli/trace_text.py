@@ -125,9 +125,9 @@ def says(message: Any, names: Mapping[int, str]) -> str:
         case messages.Fetched():
             return _fetched(message)
         case messages.Read():
-            return f"{output.bytes_text(message.length)} from {_place(message.offset)}"
+            return f"{output.bytes_text(message.length)} from {_offset(message.offset)}"
         case messages.ReadData():
-            return f"{output.bytes_text(message.size)} from {_place(message.offset)}"
+            return f"{output.bytes_text(message.size)} from {_offset(message.offset)}"
         case messages.Digests():
             return f"digests of the chunks of {_cut(message.name)} {format_version(message.version)}"
         case messages.DigestList():
@@ -163,11 +163,11 @@ def _says_of_put(message: Any, names: Mapping[int, str]) -> str:
             first = message.parts[0] if message.parts else messages.StagePart(0, 0, 0)
             size_bytes = sum(part.length for part in message.parts)
             many = (
-                f", {len(message.parts)} pages" if len(message.parts) > 1 else f" at {_place(first.offset)}"
+                f", {len(message.parts)} pages" if len(message.parts) > 1 else f" at {_offset(first.offset)}"
             )
             return f"{output.bytes_text(size_bytes)}{many}"
         case messages.Staged():
-            return f"has {_place(message.have)}"
+            return f"has {_offset(message.have)}"
         case messages.Commit():
             bytes_too = ", bytes and all" if message.with_bytes else ""
             return f"make {output.pages_text(len(message.pages))} durable{bytes_too}"
@@ -215,7 +215,7 @@ def _fetched(message: messages.Fetched) -> str:
     )
 
 
-def _place(offset: int) -> str:
+def _offset(offset: int) -> str:
     """A round number of MiB, as most are, or the bytes."""
     return f"{offset // MIB:,} MiB" if offset and not offset % MIB else f"{offset:,} B"
 

@@ -46,12 +46,12 @@ class StalledDisk:
 
 
 def damage(data: Path, bodies: Sequence[bytes]) -> list[int]:
-    """Change bytes of pages wherever a server's directory has them; in how many places, of each."""
+    """Change bytes of pages wherever a server's directory has them; how often each was found."""
     patterns = [_pattern(body) for body in bodies]
     # Large pages are files; small ones lie in the segments.
     files = [*sorted((data / "segments").glob("*")), *sorted((data / "pages").glob("*/*"))]
     found = [_damage_file(path, patterns) for path in files if path.is_file() and path.stat().st_size]
-    return [sum(places) for places in zip(*found, strict=True)] or [0] * len(bodies)
+    return [sum(hits) for hits in zip(*found, strict=True)] or [0] * len(bodies)
 
 
 def _pattern(body: bytes) -> bytes:
@@ -61,20 +61,20 @@ def _pattern(body: bytes) -> bytes:
 
 def _damage_file(path: Path, patterns: Sequence[bytes]) -> list[int]:
     with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as view:
-        places = [_damage_places(view, pattern) for pattern in patterns]
-        if any(places):
+        hits = [_damage_all(view, pattern) for pattern in patterns]
+        if any(hits):
             view.flush()
-    return places
+    return hits
 
 
-def _damage_places(view: mmap.mmap, pattern: bytes) -> int:
-    places = 0
+def _damage_all(view: mmap.mmap, pattern: bytes) -> int:
+    hits = 0
     at = view.find(pattern)
     while at >= 0:
         view[at] ^= 0xFF
-        places += 1
+        hits += 1
         at = view.find(pattern, at + 1)
-    return places
+    return hits
 
 
 class SmallDisk:

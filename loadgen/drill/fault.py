@@ -1,4 +1,4 @@
-"""What every fault is, for whoever plays it (drill.py).
+"""What every fault is, for the drill that plays it (drill.py).
 
 What lives here: the interface. What must not: any fault.
 """

@@ -136,8 +136,8 @@ class Wipe(Fault):
 
 
 class Corrupt(Fault):
-    """First all copies but one are damaged, of pages that have one too many: whoever drops that one without
-    looking at the others has lost the page. Then one copy of some pages.
+    """First all copies but one are damaged, of pages that have one too many: a cluster that drops that one
+    without looking at the others has lost the page. Then one copy of some pages.
     """
 
     title = "bytes change on a web server's disk behind its back"
@@ -253,8 +253,8 @@ class Corrupt(Fault):
         shape, initial = stage.workload.shape, stage.workload.initial
         sizes = [shape.page_bytes if initial[name] else _ROT_BYTES for name in pages]
         bodies = [body(name, initial[name], size) for name, size in zip(pages, sizes, strict=True)]
-        for name, places in zip(pages, damage(stage.data(server), bodies), strict=True):
-            if not places:
+        for name, hits in zip(pages, damage(stage.data(server), bodies), strict=True):
+            if not hits:
                 raise NotObserved(f"{name} was not found on the disk of {server}")
 
     def _read(self, stage: Stage, pages: list[str]) -> None:
@@ -344,7 +344,7 @@ class FullDisk(Fault):
         stage.await_repaired(goal=False)
 
 
-#: So long a disk stalls after that: whoever acknowledges before the fsync acknowledges writes meanwhile.
+#: So long a disk stalls after that: a server that does not wait for the fsync acknowledges writes meanwhile.
 _STALL_S: Final = 0.5
 
 
@@ -459,7 +459,7 @@ class Power(Fault):
         stage.await_repaired(goal=False)
 
 
-#: Ends when whoever started it is gone: a signal may come between its start and the moment it is noted.
+#: Ends when its parent is gone: a signal may come between its start and the moment it is noted.
 _LOOP: Final = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
 
 

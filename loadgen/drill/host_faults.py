@@ -1,6 +1,6 @@
 """Whole hosts that are switched off, each of which has a part of everything.
 
-What lives here: the fault, with those who read by the gateways of the others. What must not: how a host is
+What lives here: the fault, with clients that read by the gateways of the others. What must not: how a host is
 switched off (hosts_cluster.py).
 """
 
@@ -40,7 +40,7 @@ class HostOff(Fault):
         self._cluster = cluster
 
     def preload(self, workload: Workload, endpoint: str) -> None:
-        """Those who read by HTTP come with the load."""
+        """Clients that read by HTTP come with the load."""
         cluster = self._cluster
 
         def urls() -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from patterns.zeromq import interrupts
 #: So soon after the leader is gone reads and writes should go on.
 READ_AGAIN_S: Final = 3.0
 WRITE_AGAIN_S: Final = 5.0
-#: How long a leader that keeps etcd is cut off from all others, who wait for it.
+#: How long a leader that keeps etcd is cut off from all others, which wait for it.
 _SETTLED_S: Final = 0.5
 
 

@@ -4,7 +4,7 @@ What lives here: when bytes that are given to a line arrive. What must not: sock
 is to give it some (relay.py).
 
 A way takes bytes as long as its queue has room, `QUEUE_S` of its rate. They leave it one after the other, at
-the rate, and arrive `delay_s` later. So whoever fills the queue makes all others wait that long, as on a line
+the rate, and arrive `delay_s` later. So a full queue makes all senders wait that long, as on a line
 at home. Headers are not counted.
 """
 

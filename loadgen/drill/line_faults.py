@@ -63,9 +63,9 @@ class Line(Fault):
         self._cluster = cluster
 
     def play(self, stage: Stage) -> None:
-        turn, place = divmod(stage.round.number - 1, len(RATES))
-        bytes_s = RATES[place]
-        round_trip_s = ROUND_TRIPS_S[(place + turn) % len(ROUND_TRIPS_S)]
+        turn, index = divmod(stage.round.number - 1, len(RATES))
+        bytes_s = RATES[index]
+        round_trip_s = ROUND_TRIPS_S[(index + turn) % len(ROUND_TRIPS_S)]
         if self.lines:
             bytes_s, round_trip_s = self.lines[(stage.round.number - 1) % len(self.lines)]
         stage.strike(line_text(bytes_s, round_trip_s))

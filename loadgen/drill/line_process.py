@@ -3,7 +3,7 @@
 What lives here: starting and steering it, and its own main program. What must not: how bytes move (relay.py).
 
 Each command is a line of JSON on its standard input, and is answered by one. It ends with its standard input,
-so also when whoever started it has ended in whatever way.
+so also when its parent has ended in whatever way.
 """
 
 import json
@@ -20,7 +20,7 @@ from typing import Any, Final, Self
 from dws.errors import DwsError
 from loadgen.drill.line import BACK, FORWARD, Line
 from loadgen.drill.namespaces import within
-from loadgen.drill.relay import Place, Relay
+from loadgen.drill.relay import Address, Relay
 
 _END_WITHIN_S: Final = 5.0
 #: It has to be on time when all cores are busy; as root it may.
@@ -44,13 +44,13 @@ class LineProcess:
             raise
 
     def listen(
-        self, place: Place, target: Place, *, near: str = FORWARD, inside: int = -1, outside: int = -1
-    ) -> Place:
-        """Join connections to this place with such to the target. near: the way that bytes of those who
-        connect take. inside, outside: descriptors of the network namespaces where place and target are;
+        self, address: Address, target: Address, *, near: str = FORWARD, inside: int = -1, outside: int = -1
+    ) -> Address:
+        """Join connections to this address with such to the target. near: the way that bytes of clients that
+        connect take. inside, outside: descriptors of the network namespaces where address and target are;
         -1: where this process was started. Raises DwsError."""
         spaces = [f"/proc/{os.getpid()}/fd/{each}" if each >= 0 else "" for each in (inside, outside)]
-        host, port = self._ask("listen", place, target, near, *spaces)
+        host, port = self._ask("listen", address, target, near, *spaces)
         return host, port
 
     def set(self, *ways: str, **values: float | bool) -> None:
@@ -118,10 +118,10 @@ class _Program:
         }  # fmt: skip
         return commands[name](*arguments)
 
-    def _listen(self, place: list[Any], target: list[Any], near: str, inside: str, outside: str) -> Place:
+    def _listen(self, address: list[Any], target: list[Any], near: str, inside: str, outside: str) -> Address:
         with _entered(inside)():
             return self.relay.listen(
-                (place[0], place[1]), (target[0], target[1]), self.line, near, _entered(outside)
+                (address[0], address[1]), (target[0], target[1]), self.line, near, _entered(outside)
             )
 
     def _set(self, ways: list[str], values: dict[str, float]) -> None:

@@ -1,7 +1,7 @@
 """The network between a drill's nodes, where it is to fail: proxies that cut one node off.
 
 What lives here: which proxies are a node's, and which way through them leads to it. What must not: what a
-proxy does (proxy.py), and who is cut off when (faults.py).
+proxy does (proxy.py), and which node is cut off when (faults.py).
 """
 
 from collections.abc import Iterable
@@ -28,7 +28,7 @@ class Links:
         self._proxies: dict[tuple[str, str], list[TcpProxy]] = {}
 
     def put(self, name: str, towards: str, address: str, ports: Iterable[int]) -> None:
-        """A proxy at each of these ports, to the same one of 127.0.0.1, in the place of earlier ones; all or
+        """A proxy at each of these ports, to the same one of 127.0.0.1, instead of earlier ones; all or
         none. Raises NotPossible."""
         for old in self._proxies.pop((name, towards), []):
             old.close()

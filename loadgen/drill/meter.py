@@ -12,7 +12,7 @@ from typing import Final
 from loadgen.drill.line_process import LineProcess
 from loadgen.drill.transfers import LATER_MOST_S, SILENT_MOST_S, Transfer
 
-#: Whoever takes so many times what the line needs is not waited for.
+#: A transfer that takes so many times what the line needs is not waited for.
 _PATIENCE: Final = 3
 _BEGINS_WITHIN_S: Final = 30.0
 #: Less is no part of a page, but what connections say that stand idle.

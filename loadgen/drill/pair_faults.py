@@ -3,7 +3,7 @@
 What lives here: the fault, and what is judged while it lasts. What must not: how a pair is cut (lan.py).
 
 Each of the two thinks that the other is gone, and everybody else sees both. So pages must be put and copied
-by ways that do not lead between them, and whoever looks must be told which two it is.
+by ways that do not lead between them, and the operator must be told which two it is.
 """
 
 import json
@@ -135,7 +135,7 @@ class PairCut(Fault):
 
 
 def puts_of(history: list[Operation], begin_s: float, end_s: float) -> list[Put]:
-    """Those that began in this time. Whoever does not know what became of one has waited for it."""
+    """Those that began in this time. A client that does not know what became of one has waited for it."""
     return [
         (each.invoked_s, math.inf if each.returned_s is None else each.returned_s)
         for each in history

@@ -19,7 +19,7 @@ from loadgen.drill.relay import Relay
 class TcpProxy:
     """Listens on `host:port` (0: a free one) and joins each connection with one to `target`.
 
-    forward: from those who connect to the target; back: from the target to them.
+    forward: from clients to the target; back: from the target to them.
     """
 
     def __init__(self, target: tuple[str, int], host: str = "127.0.0.1", port: int = 0) -> None:

@@ -7,7 +7,7 @@ Connections that have something to send take turns, a piece each. What a line do
 sender's own buffers, which are kept small where the line is slow: so a sender feels the line, as with TCP.
 Lost packets, TCP's slow start and its largest window are not emulated.
 
-Whoever connects gets its connection at once, but its first byte is as late as if the handshake had passed the
+A client gets its connection at once, but its first byte is as late as if the handshake had passed the
 line, too.
 """
 
@@ -36,7 +36,7 @@ _BUFFER_MOST_BYTES: Final = 200_000
 #: Taken, or passed on, before anything else is looked at.
 _PIECES_AT_ONCE: Final = 64
 
-Place = tuple[str, int]
+Address = tuple[str, int]
 Enter = Callable[[], AbstractContextManager[None]]
 
 
@@ -108,7 +108,7 @@ class _Flow:
 class _Door:
     """Where connections come in, and what they are joined with."""
 
-    def __init__(self, listener: socket.socket, target: Place, line: Line, near: str, enter: Enter) -> None:
+    def __init__(self, listener: socket.socket, target: Address, line: Line, near: str, enter: Enter) -> None:
         self.listener = listener
         self.target = target
         self.line = line
@@ -139,12 +139,12 @@ class Relay:
     # -- for other threads -------------------------------------------------------------------------
 
     def listen(
-        self, place: Place, target: Place, line: Line, near: str = FORWARD, enter: Enter = nullcontext
-    ) -> Place:
-        """Join each connection to this place with one to `target`. Returns the place, with the port that a
-        port 0 became. near: the way that bytes of those who connect take. enter: where connections to the
-        target are made, such as another network namespace. Raises OSError."""
-        listener = socket.create_server(place, backlog=256)
+        self, address: Address, target: Address, line: Line, near: str = FORWARD, enter: Enter = nullcontext
+    ) -> Address:
+        """Join each connection to this address with one to `target`. Returns the address, with the port
+        that a port 0 became. near: the way that the clients' bytes take.
+        enter: where connections to the target are made, such as another network namespace. Raises OSError."""
+        listener = socket.create_server(address, backlog=256)
         _prepare(listener, line.ways[near])  # what it accepts is like it
         self._new_doors.append(_Door(listener, target, line, near, enter))
         self.ring()
@@ -311,7 +311,7 @@ class Relay:
             near.close()  # as if nobody listened here
             far.close()
             return
-        # By then the one who connects would know that it is connected; the target, half a round trip later.
+        # By then the client would know that it is connected; the target, half a round trip later.
         connected_at = time.monotonic() + there.delay_s + here.delay_s
         one, other = _End(near), _End(far)
         flows = [

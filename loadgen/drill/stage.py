@@ -101,7 +101,7 @@ class Stage:
             )
         return found
 
-    # -- whom -------------------------------------------------------------------------------------
+    # -- victims ----------------------------------------------------------------------------------
 
     def victim(self) -> str:
         """A web server, of those that hold so much that it matters."""

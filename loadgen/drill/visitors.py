@@ -1,4 +1,4 @@
-"""Those who read a drill's pages by HTTP: some ask for changing pages, and a browser reloads one.
+"""Clients that read a drill's pages by HTTP: some ask for changing pages, and a browser reloads one.
 
 What lives here: both, as jobs of the load. What must not: which gateways there are (hosts_cluster.py), and
 what is judged of the pages (workload.py).

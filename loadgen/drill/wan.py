@@ -4,8 +4,8 @@ What lives here: its ports, which are tap devices, and the process that forwards
 what is plugged in (lan.py).
 
 Unlike relay.py it carries frames, so TCP's handshakes and slow start feel the distance too, and it needs to
-know no port. Frames keep their order. The process ends with its standard input, so also when whoever started
-it has ended in whatever way.
+know no port. Frames keep their order. The process ends with its standard input, so also when its
+parent has ended in whatever way.
 """
 
 import fcntl

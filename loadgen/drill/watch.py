@@ -53,7 +53,7 @@ class Watch:
             return None
         if told.log:
             # One that leads no more, and has not heard of it, answers this and nothing else. Any other
-            # question finds out who does.
+            # question finds out which does.
             with suppress(DwsError):
                 self._client.stat([_ANY])
             return None

@@ -187,7 +187,7 @@ class Workload:
     def stop(self) -> None:
         """Ends the threads, each after the request that it is at. Raises what none of them expected.
 
-        A drill that is interrupted does not wait for them: nobody may be left who answers.
+        A drill that is interrupted does not wait for them: no node may be left to answer.
         """
         self._stop.set()
         for thread in self._threads:
@@ -384,7 +384,7 @@ class Workload:
         elif isinstance(error, Conflict):
             operation = Operation(kind, who, began, ended, FAILED, {}, writes, conditions)  # type: ignore[arg-type]
         elif isinstance(error, OutcomeUnknown) or not self.shape.shared:
-            # After a rebuild what failed may stand in place of what was visible.
+            # After a rebuild what failed may have replaced what was visible.
             operation = Operation(kind, who, began, None, UNKNOWN, {}, writes)  # type: ignore[arg-type]
         else:
             operation = Operation(kind, who, began, ended, FAILED, {}, writes)  # type: ignore[arg-type]

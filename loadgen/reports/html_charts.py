@@ -61,7 +61,7 @@ class Axis(Struct):
     ticks: list[tuple[float, str]]
     log: bool = False
 
-    def place(self, value: float) -> float:
+    def position(self, value: float) -> float:
         """0 at the low end, 1 at the high one; what is outside is put at the end."""
         low, high = self.low, self.high
         if self.log:
@@ -80,8 +80,8 @@ def linear(values: Iterable[float], form: Format, ticks: int = 4, low: float = 0
     unit = 10 ** floor(log10(raw))
     step = next(unit * factor for factor in (1, 2, 2.5, 5, 10) if unit * factor >= raw * 0.999)
     count = max(1, ceil(span / step - 1e-9))
-    places = [low + step * number for number in range(count + 1)]
-    return Axis(low, places[-1], [(place, form(place)) for place in places])
+    marks = [low + step * number for number in range(count + 1)]
+    return Axis(low, marks[-1], [(mark, form(mark)) for mark in marks])
 
 
 def logarithmic(values: Iterable[float], form: Format) -> Axis:
@@ -89,13 +89,13 @@ def logarithmic(values: Iterable[float], form: Format) -> Axis:
     positive = [value for value in values if value > 0 and isfinite(value)] or [1.0]
     least, most = min(positive), max(positive)
     powers = range(floor(log10(least)) - 1, ceil(log10(most)) + 2)
-    places = [10.0**power * step for power in powers for step in (1, 2, 5)]
-    low = max(place for place in places if place <= least * 1.001)
-    high = min(place for place in places if place >= max(most * 0.999, low * 9.99))
-    shown = [place for place in places if low * 0.999 <= place <= high * 1.001]
+    ticks = [10.0**power * step for power in powers for step in (1, 2, 5)]
+    low = max(tick for tick in ticks if tick <= least * 1.001)
+    high = min(tick for tick in ticks if tick >= max(most * 0.999, low * 9.99))
+    shown = [tick for tick in ticks if low * 0.999 <= tick <= high * 1.001]
     if high / low > 1001:
-        shown = [place for place in shown if abs(log10(place) - round(log10(place))) < 1e-6]
-    return Axis(low, high, [(place, form(place)) for place in shown], log=True)
+        shown = [tick for tick in shown if abs(log10(tick) - round(log10(tick))) < 1e-6]
+    return Axis(low, high, [(tick, form(tick)) for tick in shown], log=True)
 
 
 def nines(most: float) -> Axis:
@@ -110,7 +110,7 @@ def nines(most: float) -> Axis:
         (1e5, "99.999"),
     ]
     high = max(10.0, most)
-    return Axis(1.0, high, [(place, f"p{text}") for place, text in marks if place <= high], log=True)
+    return Axis(1.0, high, [(tick, f"p{text}") for tick, text in marks if tick <= high], log=True)
 
 
 # -- charts -----------------------------------------------------------------------------------
@@ -146,10 +146,10 @@ class _Plot:
         return f"{self._across(x):.1f},{self._down(y):.1f}"
 
     def _across(self, x: float) -> float:
-        return self._left + self._x.place(x) * (self._right - self._left)
+        return self._left + self._x.position(x) * (self._right - self._left)
 
     def _down(self, y: float) -> float:
-        return self._bottom - self._y.place(y) * (self._bottom - self._top)
+        return self._bottom - self._y.position(y) * (self._bottom - self._top)
 
     def grid(self) -> str:
         parts = []

@@ -230,7 +230,7 @@ def percentile_points(times: Histogram) -> list[Point]:
     """From the fastest on, at 1/(1 − p) in even steps of its logarithm, as far as there are requests."""
     last = log10(max(10, times.count))
     steps = [10 ** (last * step / _STEPS) for step in range(_STEPS + 1)]
-    return [(place, times.percentile(100 * (1 - 1 / place)) * 1000) for place in steps]
+    return [(x, times.percentile(100 * (1 - 1 / x)) * 1000) for x in steps]
 
 
 def _shares(summary: Summary) -> str:
@@ -284,8 +284,8 @@ def _node_chart(
     lines = [Line(node.name, points, style(at)) for at, (node, points) in enumerate(shown) if points]
     if not lines:
         return ""
-    places = [x for line in lines for x, _ in line.points]
-    low, high = min(places), max(places)
+    xs = [x for line in lines for x, _ in line.points]
+    low, high = min(xs), max(xs)
     step = linear([high - low], str, ticks=6).ticks[1][0]
     ticks = [
         (step * number, f"{step * number:g} s") for number in range(ceil(low / step), floor(high / step) + 1)

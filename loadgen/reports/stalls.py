@@ -41,7 +41,7 @@ def hidden(report: "Report") -> Hidden | None:
     if times.count > at_once:
         # In a stall all under way take about as long as the stall: it is as long as the least of them.
         stall_s = times.percentile(100 * (times.count - at_once + 1) / times.count)
-        # Who arrives during it waits for what is left of it, and 1 % of the time is the last percent's.
+        # A request during the stall waits for the rest of it, and 1 % of the time is the last percent's.
         p99_s = stall_s - elapsed_s / 100
         if p99_s > TOLD_TIMES * times.percentile(99):
             found.stall_s, found.p99_s = stall_s, p99_s

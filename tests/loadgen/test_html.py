@@ -212,7 +212,7 @@ FINITE = st.floats(0, 1e15, allow_nan=False)
 def test_a_linear_axis_holds_all_values(values: list[float], ticks: int) -> None:
     axis = linear(values, str, ticks)
     assert axis.high > axis.low
-    assert all(0 <= axis.place(value) <= 1 for value in values)
+    assert all(0 <= axis.position(value) <= 1 for value in values)
     assert max(values, default=0.0) <= axis.high * (1 + 1e-9)
     assert 2 <= len(axis.ticks) <= ticks + 2
 
@@ -222,13 +222,13 @@ def test_a_logarithmic_axis_holds_all_values(values: list[float]) -> None:
     axis = logarithmic(values, str)
     assert all(axis.low * 0.999 <= value <= axis.high * 1.001 for value in values)
     assert all(axis.low * 0.999 <= place <= axis.high * 1.001 for place, _ in axis.ticks)
-    assert 0 == axis.place(axis.low) < axis.place(axis.high) == 1
+    assert 0 == axis.position(axis.low) < axis.position(axis.high) == 1
 
 
 def test_nines_are_further_apart_the_rarer_they_are() -> None:
     axis = nines(1000.0)
     assert [said for _, said in axis.ticks] == ["p0", "p50", "p90", "p99", "p99.9"]
-    assert axis.place(10) == pytest.approx(1 / 3)
+    assert axis.position(10) == pytest.approx(1 / 3)
 
 
 @given(st.lists(st.tuples(FINITE, st.none() | FINITE), max_size=30))
