@@ -1,6 +1,6 @@
 """What is said of a run: conclusions, doubts, comparisons, as text, JSON and HTML. Pure.
 
-Start with report.py, the report as programs read it; analysis.py draws the conclusions.
+record.py is what a run leaves, analysis.py draws the conclusions, and report.py joins the two as JSON.
 """
 
 from loadgen.reports.report import Report

@@ -8,18 +8,16 @@ as failed and nowhere else.
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from statistics import fmean
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
 from loadgen import histogram
 from loadgen.histogram import Histogram
 from loadgen.measured import ClientResult, Failure, NodeSample, NodeUse, merge_failures
-from loadgen.reports.doubt import Limit, limit_of
+from loadgen.reports.doubt import limit_of
+from loadgen.reports.record import Limit, RunRecord
 from loadgen.timeline import Outage, outages, timeline
-
-if TYPE_CHECKING:
-    from loadgen.reports.report import Report
 
 PERCENTILES: Final = (50.0, 90.0, 95.0, 99.0, 99.9, 99.99)
 
@@ -106,7 +104,7 @@ class Summary(Struct):
     limit: Limit | None = None
 
 
-def summarise(report: "Report") -> Summary:
+def summarise(report: RunRecord) -> Summary:
     """ValueError if the report holds what no run measures."""
     tallies = [tally for client in report.clients for tally in client.tallies.values()]
     shares = server_shares(report.servers, [client.served for client in report.clients])
@@ -170,7 +168,7 @@ def _latency(kind: str, times: Histogram) -> Latency:
     return Latency(kind, times.count, times.mean_s(), percentiles, times.most_s)
 
 
-def _speed_up(report: "Report", together: Rates) -> float | None:
+def _speed_up(report: RunRecord, together: Rates) -> float | None:
     base = report.baseline
     if base is None:
         return None
@@ -180,7 +178,7 @@ def _speed_up(report: "Report", together: Rates) -> float | None:
     return mine / its if its > 0 else None
 
 
-def _availability(report: "Report", together: Rates) -> Availability:
+def _availability(report: RunRecord, together: Rates) -> Availability:
     total = together.requests + together.failed
     median_s = response_times(report.clients).percentile(50)
     found = outages(timeline(report.clients), together.elapsed_s, median_s, report.plan.rate)

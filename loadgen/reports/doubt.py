@@ -4,16 +4,12 @@ What lives here: the bounds beyond which a run says more about its generator tha
 words for it. What must not: the figures themselves (analysis).
 """
 
-from typing import TYPE_CHECKING, Final, Literal
-
-from msgspec import Struct
+from typing import Final
 
 from loadgen import histogram
 from loadgen.histogram import RATIO, SHORTEST_S
 from loadgen.measured import ClientResult
-
-if TYPE_CHECKING:
-    from loadgen.reports.report import Report
+from loadgen.reports.record import By, Limit, RunRecord
 
 #: Of a core, for one client process. Python runs one thread at a time: at 1 there is nothing left.
 BUSY_SHARE: Final = 0.9
@@ -30,22 +26,8 @@ SHORT_S: Final = 1.0
 #: Of a core: a client process that used less was late for another reason than its own work.
 IDLE_SHARE: Final = 0.5
 
-Target = Literal["cluster", "server", "service"]
-By = Literal["cluster", "generator", "threads", "machine", "rate", "short", "nodes", "nothing"]
 
-
-class Limit(Struct):
-    """What the run was limited `by`; `because`, in words. A capacity is what the cluster limited."""
-
-    by: By
-    because: list[str]
-
-    @property
-    def is_capacity(self) -> bool:
-        return self.by == "cluster"
-
-
-def limit_of(report: "Report", nodes_cpu_share: float) -> Limit:
+def limit_of(report: RunRecord, nodes_cpu_share: float) -> Limit:
     """`nodes_cpu_share`: of all nodes that ran on the generator's own machine, in cores."""
     if not any(tally.requests for client in report.clients for tally in client.tallies.values()):
         return Limit("nothing", ["No request succeeded."])
@@ -68,7 +50,7 @@ def limit_of(report: "Report", nodes_cpu_share: float) -> Limit:
     )  # fmt: skip
 
 
-def waiters_of(report: "Report") -> str:
+def waiters_of(report: RunRecord) -> str:
     """What waits for answers: the name of a flag, too."""
     return "connections" if report.target == "server" else "threads"
 
@@ -77,7 +59,7 @@ def cpu_share(client: ClientResult) -> float:
     return client.cpu_s / client.elapsed_s if client.elapsed_s > 0 else 0.0
 
 
-def _busy_processes(report: "Report") -> list[tuple[By, str]]:
+def _busy_processes(report: RunRecord) -> list[tuple[By, str]]:
     shares = [cpu_share(client) for client in report.clients]
     busy = [share for share in shares if share > BUSY_SHARE]
     if not busy:
@@ -86,7 +68,7 @@ def _busy_processes(report: "Report") -> list[tuple[By, str]]:
     return [("generator", f"{said}, and Python gives one no more: use more (--clients), on more cores.")]
 
 
-def _late_sends(report: "Report") -> list[tuple[By, str]]:
+def _late_sends(report: RunRecord) -> list[tuple[By, str]]:
     plain = [client.late for client in report.clients if client.late]
     sent, late = sum(one.count for one in plain), sum(map(_late, plain))
     if not late > LATE_SHARE * sent:
@@ -103,12 +85,12 @@ def _late_sends(report: "Report") -> list[tuple[By, str]]:
     return [("generator", f"{said}: the generator did not keep the rate.")]
 
 
-def _short(report: "Report") -> list[tuple[By, str]]:
+def _short(report: RunRecord) -> list[tuple[By, str]]:
     elapsed_s = max(client.elapsed_s for client in report.clients)
     return [("short", f"Only {elapsed_s:.2f} s were measured.")] if elapsed_s < SHORT_S else []
 
 
-def _deaths(report: "Report") -> list[tuple[By, str]]:
+def _deaths(report: RunRecord) -> list[tuple[By, str]]:
     died = [node.name for node in report.nodes if node.died_at_s is not None]
     return [("nodes", f"Part of the time {', '.join(died)} did not run.")] if died else []
 
@@ -117,7 +99,7 @@ def _late(plain: histogram.Plain) -> int:
     return sum(count for index, count in plain.buckets if SHORTEST_S * RATIO**index >= LATE_S)
 
 
-def _waiting_threads(report: "Report") -> float:
+def _waiting_threads(report: RunRecord) -> float:
     """Of all threads, how many were on average waiting for an answer, by Little's law; 0 to 1."""
     waited_s = sum(tally.latency.total_s for client in report.clients for tally in client.tallies.values())
     waited_s -= sum(client.late.total_s for client in report.clients if client.late)
@@ -125,7 +107,7 @@ def _waiting_threads(report: "Report") -> float:
     return waited_s / had_s if had_s > 0 else 0.0
 
 
-def _full_machine(report: "Report", nodes_cpu_share: float) -> list[tuple[By, str]]:
+def _full_machine(report: RunRecord, nodes_cpu_share: float) -> list[tuple[By, str]]:
     cores = report.machine.cores if report.machine else 0
     mine = sum(map(cpu_share, report.clients))
     if cores and nodes_cpu_share and mine + nodes_cpu_share >= FULL_SHARE * cores:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from loadgen.measured import ClientResult, NodeUse
 from loadgen.plan import CLIENTS_MAX, Plan
-from loadgen.reports.doubt import Limit
+from loadgen.reports.record import Limit
 from loadgen.reports.report import Report, ReportError, summarise
 
 #: Reports that started further apart than this, in seconds, are not of one load.

@@ -5,14 +5,12 @@ words for it (text).
 """
 
 from math import floor, log10
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
 from loadgen.reports.analysis import response_times
-
-if TYPE_CHECKING:
-    from loadgen.reports.report import Report
+from loadgen.reports.record import RunRecord
 
 #: An estimate that is so many times the measured p99 is told.
 TOLD_TIMES: Final = 2.0
@@ -28,7 +26,7 @@ class Hidden(Struct):
     p99_s: float = 0.0
 
 
-def hidden(report: "Report") -> Hidden | None:
+def hidden(report: RunRecord) -> Hidden | None:
     """None for open load, and where nothing was answered."""
     times = response_times(report.clients)
     elapsed_s = max((client.elapsed_s for client in report.clients), default=0.0)

@@ -9,7 +9,8 @@ from typing import Final
 
 from loadgen.measured import BookEntry, Failure
 from loadgen.reports.analysis import Availability, NodeFigures, Rates, Summary, Use
-from loadgen.reports.doubt import Limit, Target, waiters_of
+from loadgen.reports.doubt import waiters_of
+from loadgen.reports.record import Limit, Target
 from loadgen.reports.report import Baseline, Check, Report, summarise
 from loadgen.reports.stalls import Hidden, hidden
 
