@@ -117,6 +117,9 @@ def texts(module: Path) -> Iterator[str]:
 
 def test_nothing_printed_takes_a_checkout() -> None:
     modules = [path for top in ("dws", "loadgen") for path in (ROOT / top).rglob("*.py")]
+    # Parsing all takes seconds. Single words, since a string may be broken over lines between any two.
+    words = re.compile(rb"run_cluster|`make|examples/|pip\b")
+    modules = [path for path in modules if words.search(path.read_bytes())]
     there_alone = re.compile(r"run_cluster\.py|`make |examples/|pip install .*dws")
     assert [(path.name, text) for path in modules for text in texts(path) if there_alone.search(text)] == []
 
