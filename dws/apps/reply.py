@@ -1,4 +1,4 @@
-"""An app's answer on its way into the exchange: what HTTP allows of it, and what there is instead.
+"""An app's answer on its way into the exchange: checked against HTTP, or replaced by an error.
 
 What lives here: the rules that answers of WSGI and ASGI share, the pages for a visitor whose request failed,
 and the log lines for the app's author. What must not: how an app is called, and waiting (wsgi.py, asgi.py).

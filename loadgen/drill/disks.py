@@ -1,4 +1,4 @@
-"""Disks that stall, rot and fill up, made of the ones that there are.
+"""Disks that stall, rot and fill up, emulated on this machine's own.
 
 What lives here: a node's LMDB file held as if its disk were in a slow fsync, bytes changed behind a server's
 back, and a small file system to be filled. What must not: which node that is done to, and why (faults.py).

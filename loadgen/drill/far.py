@@ -1,4 +1,4 @@
-"""A place from which this one is reached by an emulated line alone: `python -m loadgen.drill.far --help`.
+"""A network that reaches this one only by an emulated line: `python -m loadgen.drill.far --help`.
 
 What lives here: a network namespace with loopback, where ports of this one are found at the same address and
 port, at the other end of the line; and the other way round. What must not: the line (line_process.py), and

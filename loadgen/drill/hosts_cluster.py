@@ -1,4 +1,4 @@
-"""A drill's cluster on hosts of its own, each of which is all there is: a member of etcd, a balancer, a web
+"""A drill's cluster on hosts of its own, each of which runs every role: a member of etcd, a balancer, a web
 server and a gateway.
 
 What lives here: what runs on which host, and switching one off and on. What must not: the network (lan.py).

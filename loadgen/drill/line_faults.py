@@ -1,4 +1,4 @@
-"""Pages of some seconds each over lines from 64 KB/s to 100 MB/s, up to 300 ms away.
+"""Pages that take some seconds each, over lines from 64 KB/s to 100 MB/s, up to 300 ms away.
 
 What lives here: which lines, and what goes over each. What must not: the network (line_cluster.py), and the
 bounds (transfers.py).
