@@ -1,9 +1,9 @@
 """What a balancer that does not lead passes on for clients: their requests to the one that does, and its
 answers back.
 
-What lives here: the bounds of what is on the way, how answers are told apart, and what a client gets in the
-end. What must not: which client needs that (dws/client/balancers.py), and what a request means: the balancer
-that leads judges and answers it, and passes nothing on itself, so nothing goes in a circle.
+What lives here: the bounds of what is on the way, and what a client gets in the end. What must not: which
+client needs that (dws/client/balancers.py), and what a request means: the balancer that leads judges and
+answers it, and passes nothing on itself, so nothing goes in a circle.
 
 Each client gets one answer: that of the leader, or an Error with an empty `leader` if none came in time.
 """
@@ -21,17 +21,6 @@ RELAYED_BYTES: Final = 16 << 20
 _HEAD_BYTES: Final = 500
 #: How long an answer is awaited at most, whatever the client says. No request of this release waits as long.
 RELAYED_S: Final = 10.0
-
-#: Where a request came, and what becomes of its answer: the lowest bits of a token. Those of clients that
-#: another balancer passes on come where web servers' do.
-CLIENTS, SERVERS, RELAYED = 0, 1, 3
-WHICH_BITS: Final = 2
-
-
-def encoded(which: int, answer: Any) -> bytes:
-    """As it goes to whoever asked: another balancer passes on what is in a RelayReply."""
-    body = encode(answer)
-    return encode(RelayReply(body)) if which == RELAYED else body
 
 
 class Passed(Struct, frozen=True):

@@ -1,7 +1,7 @@
 """The process of one of several balancers: it stands by, leads, and begins anew whenever another one leads.
 
 What lives here: the lives of such a balancer, one after the other, and the machine that each has at which
-time. What must not: who leads (dws/balancer/succession.py), sockets (balancer.py).
+time. What must not: who leads (dws/balancer/succession.py), sockets (balancer_node.py).
 """
 
 import logging
@@ -22,7 +22,7 @@ from dws.balancer.log import Standing
 from dws.balancer.standby import Standby
 from dws.balancer.succession import Succession
 from dws.errors import DwsError, Refused
-from dws.nodes.balancer import BalancerNode, BalancerSettings, make_machine
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_machine
 from dws.nodes.catalog_copies import CatalogCopies, fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
@@ -95,7 +95,7 @@ class _Life:
             store.close()
             raise
         self._copies = CatalogCopies(store)
-        self._node.read_catalog = self._copies.answer
+        self._node.front.read_catalog = self._copies.answer
         self._standby.counted_elsewhere = self._node.counters
         self.port = parts_of(self._node.endpoint)[1]
 
@@ -150,7 +150,7 @@ class _Life:
         machine, recorder = make_machine(self._settings, self._store, time.monotonic(), self._standby.warm())
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
-        self._node.forget_balancer = lambda name: self._succession.forget(name, lease_clock())
+        self._node.front.forget_balancer = lambda name: self._succession.forget(name, lease_clock())
         held = self._standby.held()
         self._node.replace(machine, recorder, head.cluster)
         _log.info("leads cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)

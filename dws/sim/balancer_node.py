@@ -1,4 +1,4 @@
-"""The balancer's process in virtual time: the shell of dws/nodes/balancer.py around the production machine.
+"""The balancer's process in virtual time: as dws/nodes/balancer_node.py, around the production machines.
 
 What lives here: carrying out effects and bringing events. What must not: any
 decision.
@@ -12,8 +12,6 @@ from dws import messages
 from dws.balancer.balancer import Balancer
 from dws.balancer.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
 from dws.balancer.events import (
-    Answered,
-    Beaten,
     ClientAsked,
     LinkDown,
     LinkUp,
@@ -22,12 +20,11 @@ from dws.balancer.events import (
     Tick,
     Unanswered,
 )
+from dws.balancer.front import Front, Machine, PassOn, Reply
 from dws.balancer.rebuild import Rebuild
-from dws.balancer.relays import CLIENTS, RELAYED, SERVERS, WHICH_BITS, Passed, Relays, encoded
-from dws.balancer.standby import Standby
 from dws.effects import Answer, Log
-from dws.errors import Full, TryAgain
-from dws.messages import Error, Hello, Locate, Relay, Relayed, encode
+from dws.errors import Full
+from dws.messages import encode
 from dws.sim.nodes import (
     BALANCER_HOST,
     BEATS_PORT,
@@ -39,8 +36,6 @@ from dws.sim.nodes import (
     Service,
 )
 from dws.stores.interface import Decision
-from patterns.errors import RemoteError
-from patterns.heartbeat import parse
 from patterns.jobs import HEADER_BYTES
 from patterns.request_reply import NO_REALM
 from patterns.sim.connections import PUSH, SUB, Frames
@@ -64,7 +59,7 @@ class _Link:
 
 
 class BalancerNode(Node):
-    machine: Balancer | Rebuild | Standby
+    machine: Machine
 
     def __init__(self, world: "World", name: str = BALANCER_HOST) -> None:
         super().__init__(world, name)
@@ -75,7 +70,11 @@ class BalancerNode(Node):
         self.rebuilds = False
         """Whether its next life gathers a catalog from the servers, as --rebuild does."""
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
-            Answer: self._do_answer,
+            ClientAsked: self.handle,
+            ServerAsked: self._heard,
+            Reply: self._do_reply,
+            PassOn: self._do_pass_on,
+            Answer: lambda effect: self._do_reply(self.front.resolve(effect)),
             Push: self._do_push,
             Ask: self._do_ask,
             Persist: self._do_persist,
@@ -119,12 +118,13 @@ class BalancerNode(Node):
 
     def open_sockets(self, cluster: bytes) -> None:
         self._cluster = cluster
-        self._relays = Relays()
         self._links: dict[int, _Link] = {}
         self.services = (
             Service(self, self.clients_endpoint, self._client_asked, cluster),
             Service(self, self.servers_endpoint, self._server_asked, cluster),
         )
+        table = Random(f"{self.name} {self.host.life}").getrandbits(62) + 1
+        self.front = Front(self.machine, [service.replier for service in self.services], table, self.now)
         self.calls = Calls(self, self._answered, cluster)
         self._beats = Socket(self.host, SUB, _BEATS_HWM)
         self._beats.on_message = self._beaten
@@ -144,11 +144,12 @@ class BalancerNode(Node):
 
     def woken(self) -> None:
         for asker, tag in self.calls.expire(self.now):
-            if asker is self._relays:
-                self._relayed(tag, None)
+            if asker is self.front:
+                self._do_reply(self.front.relayed(tag, None))
             elif asker is self.machine:
                 self.handle(Unanswered(tag))
         if self.now >= self.machine.wake_at():
+            self.front.poll(self.now)
             self.handle(Tick())
 
     def handle(self, event: Any) -> None:
@@ -157,75 +158,39 @@ class BalancerNode(Node):
             perform[type(effect)](effect)
         self.world.touched(self.machine)
 
+    def check(self) -> None:
+        """All that its machines can check of themselves. No simulated node sends what cannot be read."""
+        malformed = [name for name in self.machine.counters if name.startswith("malformed")]
+        assert not malformed, f"{self.name} has counted {malformed}"
+        if not isinstance(self.machine, Rebuild):
+            self.machine.check()
+            self.machine.catalog.check()
+
     # -- events in -----------------------------------------------------------------------------
 
     def _client_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
-        message = messages.decode_client_request(body)
-        if isinstance(message, Relay):
-            refusal = self.refusal()
-            if refusal is not None and refusal.leader:
-                self._relay(message, peer, frame, refusal.leader)
-                return
-            message = messages.decode_client_request(message.request)
-        self._answer(CLIENTS, message, peer, frame)
-
-    def _relay(self, relay: Relay, peer: int, frame: bytes, leader: str) -> None:
-        passed = self._relays.begin(relay, leader)
-        assert isinstance(passed, Passed), "clients ask little at a time"
-        endpoint = leader.replace(f":{CLIENTS_PORT}", f":{SERVERS_PORT}")
-        asked = self._relays, (peer, frame, passed)
-        self.calls.call(endpoint, encode(Relayed(relay.request, "")), asked, self.now + passed.within_s)
-
-    def _relayed(self, asked: tuple[int, bytes, Passed], body: Any) -> None:
-        peer, frame, passed = asked
-        self.services[CLIENTS].reply(peer, frame, self._relays.end(passed, body))
-
-    def _answer(self, which: int, message: Any, peer: int, frame: bytes) -> None:
-        refusal = self.refusal()
-        if refusal is not None:
-            self.services[which & 1].reply(peer, frame, encoded(which, refusal))
-        elif isinstance(message, Locate):
-            located = self.machine.locate(message, self.now)
-            self.world.observer.told(f"peer {peer}", located)
-            self.services[which & 1].reply(peer, frame, encoded(which, located))
-        else:
-            self._defer(which, peer, frame, message)
-
-    def refusal(self) -> Error | None:
-        """What a client is told instead of an answer."""
-        return None
+        step = self.front.client_asked(peer, frame, body, "", self.now)
+        self._perform_by[type(step)](step)
 
     def _server_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
-        message = messages.decode_server_request(body)
-        if isinstance(message, Relayed):
-            self._answer(RELAYED, messages.decode_client_request(message.request), peer, frame)
-            return
-        if isinstance(message, Hello) and isinstance(self.machine, Balancer) and self.refusal() is not None:
-            return  # another one may lead, and this server may know
-        self.world.observer.heard(message)
-        self._defer(SERVERS, peer, frame, message)
+        if step := self.front.server_asked(peer, frame, body, self.now):
+            self._perform_by[type(step)](step)
 
-    def _defer(self, which: int, peer: int, frame: bytes, message: Any) -> None:
-        service = self.services[which & 1]
-        try:
-            token = service.replier.defer(peer, frame) << WHICH_BITS | which
-        except RemoteError as error:
-            service.reply(peer, frame, encoded(which, Error(TryAgain.code, error.text, 0.1)))
-            return
-        self.handle(ServerAsked(token, message) if which == SERVERS else ClientAsked(token, message))
+    def _heard(self, event: ServerAsked) -> None:
+        self.world.observer.heard(event.message)
+        self.handle(event)
 
     def _beaten(self, peer: int, frames: Frames) -> None:
-        realm, server, incarnation, sequence, body = parse(frames[0])
-        if realm == self._cluster:
-            self.handle(Beaten(server, incarnation, sequence, messages.decode_beat(body)))
+        if event := self.front.beaten(frames[0], self.now):
+            self.handle(event)
             self.arm()
 
     def _answered(self, asked: Any, body: memoryview, data: Any) -> None:
         asker, tag = asked
-        if asker is self._relays:
-            self._relayed(tag, body)
+        if asker is self.front:
+            self._do_reply(self.front.relayed(tag, body))
         elif asker is self.machine:
-            self.handle(Answered(tag, messages.decode_page_reply(body)))
+            self.handle(self.front.answered(tag, body))
 
     def _persisted(self, decision: Decision, result: None) -> None:
         self.world.knows(decision)
@@ -237,12 +202,13 @@ class BalancerNode(Node):
 
     # -- effects out ------------------------------------------------------------------------------
 
-    def _do_answer(self, effect: Answer) -> None:
-        service = self.services[effect.token & 1]
-        body = encoded(effect.token & RELAYED, effect.message)
-        peer, frame = service.replier.resolve(effect.token >> WHICH_BITS, body)
-        self.world.observer.told(f"peer {peer}", effect.message)
-        service.send(peer, frame)
+    def _do_reply(self, effect: Reply) -> None:
+        self.world.observer.told(f"peer {effect.peer}", effect.message)
+        self.services[effect.port].send(effect.peer, effect.frame, effect.data)
+
+    def _do_pass_on(self, effect: PassOn) -> None:
+        leader = effect.passed.leader.replace(f":{CLIENTS_PORT}", f":{SERVERS_PORT}")
+        self.calls.call(leader, effect.body, (self.front, effect), self.now + effect.passed.within_s)
 
     def _do_push(self, effect: Push) -> None:
         link = self._links.get(effect.server)

@@ -16,7 +16,6 @@ from dws.balancer.standby import Standby
 from dws.balancer.succession import FOLLOWING, LEADING, Pace, Succession
 from dws.effects import Effects, Log
 from dws.errors import Full
-from dws.messages import Error
 from dws.sim.balancer_node import BalancerNode
 from dws.sim.nodes import DiskWriter
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
@@ -61,6 +60,7 @@ class PeerNode(BalancerNode):
         self.succession = Succession(
             me, disk.place, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
         )
+        self.front.log_refusal = lambda: self.succession.refusal(self.now)
         self.entries: DiskWriter[list[Step], None] = DiskWriter(
             self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._taken_in
         )
@@ -78,13 +78,11 @@ class PeerNode(BalancerNode):
             self.succession.hears = self.machine.hears(self.now)
             self.perform_log(self.succession.poll(self.now))
 
-    def refusal(self) -> Error | None:
-        return self.succession.refusal(self.now)
-
     def perform_log(self, effects: Effects) -> None:
         for effect in effects:
             self._perform_log[type(effect)](effect)
         self.world.acted()
+        self.world.checked(self.succession.check)
 
     # -- the store that all share --------------------------------------------------------------
 
@@ -144,6 +142,8 @@ class PeerNode(BalancerNode):
             self._unlink(number)
         self.epoch = disk.head.epoch
         self.machine = Balancer(disk.head, warm, disk.outcome, disk.knows_start, world.config, rng, self.now)
+        self.front.take(self.machine)
+        self.front.forget_balancer = lambda name: self.succession.forget(name, self.now)
         world.note(self.name, "", f"leads, epoch {self.epoch}")
         if self.leads:
             world.opened()
@@ -166,9 +166,6 @@ class PeerNode(BalancerNode):
         if leader is not self and isinstance(leader, PeerNode) and leader.up and not leader.host.paused:
             self.disk.take(leader.disk)
         world.kill(self, _AGAIN_S)
-
-    def check_log(self) -> None:
-        self.succession.check()
 
     @property
     def has_all(self) -> bool:

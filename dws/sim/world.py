@@ -199,13 +199,13 @@ class World:
         self.acted()
         self._handled += 1
         if self._is_small and self._handled % _CHECKED_EVERY == 0 and not isinstance(machine, Rebuild):
-            self._checked(machine.check)
+            self.checked(machine.check)
 
     def acted(self) -> None:
         """A machine has done something in this event: what must hold is to be looked at after it."""
         self._is_touched = True
 
-    def _checked(self, check: Callable[[], None]) -> None:
+    def checked(self, check: Callable[[], None]) -> None:
         try:
             check()
         except AssertionError as error:
@@ -223,9 +223,8 @@ class World:
     def check_all(self) -> None:
         self.observer.check_all()
         for node in self.balancers:
-            if node.up and not isinstance(node.machine, Rebuild):
-                self._checked(node.machine.check)
-                self._checked(node.machine.catalog.check)
+            if node.up:
+                self.checked(node.check)
 
     # -- what is seen ----------------------------------------------------------------------
 

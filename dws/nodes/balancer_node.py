@@ -1,0 +1,394 @@
+"""A balancer's sockets, threads and clock around dws.balancer.
+
+What lives here: carrying out effects and bringing events. What must not: any
+decision, and where decisions become durable (decision_log.py, shared_log.py). The
+loop's thread owns all sockets.
+"""
+
+import gc
+import logging
+import random
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import zmq
+from msgspec import Struct
+
+from dws.balancer.balancer import Balancer
+from dws.balancer.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
+from dws.balancer.events import (
+    ClientAsked,
+    LinkDown,
+    LinkUp,
+    ServerAsked,
+    Tick,
+    Unanswered,
+)
+from dws.balancer.front import CLIENTS, SERVERS, Front, Machine, PassOn, Reply
+from dws.balancer.standby import Standby, Warm
+from dws.config import Config
+from dws.effects import Answer, Log
+from dws.limits import FRAME_MAX_BYTES, SERVERS_MAX
+from dws.messages import (
+    encode,
+)
+from dws.nodes.bad_frames import refuse
+from dws.nodes.decision_log import DecisionLog, Handle, Used
+from dws.nodes.endpoints import (
+    SERVERS_OFFSET,
+    announce,
+    bind_in_a_row,
+    with_offset,
+)
+from dws.nodes.guard import Guard
+from dws.nodes.keyring import ALL, NODES
+from dws.nodes.own_process import OwnProcess
+from dws.stores.catalog_store import LmdbCatalogStore
+from patterns.request_reply import Replier, Requester
+from patterns.zeromq import interrupts
+from patterns.zeromq.calls import Calls
+from patterns.zeromq.reactor import Reactor
+from patterns.zeromq.service import Service
+from patterns.zeromq.sockets import Monitor, make_socket
+
+if TYPE_CHECKING:
+    from dws.nodes.recording import RecordSettings
+    from dws.recording.recorder import Recorder
+
+_log = logging.getLogger("dws.balancer")
+
+_ROUND_ANSWERS = 64
+#: A PUSH, both ends of its monitor, a DEALER.
+_SOCKETS_A_SERVER = 4
+_SOCKETS_MORE = 64
+
+#: Makes the node's log, from what it needs of the node, and the endpoint for clients.
+MakeLog = Callable[["zmq.Context[zmq.Socket[bytes]]", Handle, Used, str], DecisionLog]
+
+
+class BalancerSettings(Struct):
+    data: Path
+    bind: str = "127.0.0.1"
+    port: int = 5600
+    advertise: str = ""
+    config: Config = Config()
+    rebuild: bool = False
+    record: "RecordSettings | None" = None
+    keys: Path | None = None
+    peers: str = ""
+    name: str = ""
+
+
+def make_machine(
+    settings: BalancerSettings, store: LmdbCatalogStore, now: float, warm: Warm | None = None
+) -> "tuple[Balancer, Recorder | None]":
+    """A machine that is recorded begins with the catalog alone, as it will in `dws sim replay`."""
+    if settings.record is not None:
+        from dws.nodes.recording import recorded_balancer
+
+        recorded = recorded_balancer(settings.record, store, settings.config, now)
+        if recorded is not None:
+            return recorded
+    rng = random.Random()
+    records = warm or store.load()
+    machine = Balancer(store.head, records, store.outcome, store.knows_start, settings.config, rng, now)
+    return machine, None
+
+
+class _Link:
+    """The sockets to one server: PUSH for jobs, watched; its DEALER is one of the calls' links."""
+
+    def __init__(self, push: "zmq.Socket[bytes]", monitor: Monitor, pages_endpoint: str) -> None:
+        self.push = push
+        self.monitor = monitor
+        self.pages_endpoint = pages_endpoint
+
+
+class BalancerNode:
+    """machine: the Balancer, or the Rebuild or Standby that comes before it on the same sockets.
+
+    cluster: the realm of all frames.
+    recorder: what the machine is to be driven through, if it is recorded.
+    """
+
+    def __init__(
+        self,
+        settings: BalancerSettings,
+        machine: Machine,
+        host: str,
+        cluster: bytes,
+        make_log: MakeLog,
+        recorder: "Recorder | None" = None,
+    ) -> None:
+        config = settings.config
+        repliers: list[Replier[bytes]] = [Replier(cluster), Replier(cluster)]
+        self.front = Front(machine, repliers, random.getrandbits(62) + 1, time.monotonic())
+        self._take_machine(machine, recorder)
+        self.rebuilt: Rebuilt | None = None
+        self._settings = settings
+        self.cluster = cluster
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context.set(zmq.MAX_SOCKETS, _SOCKETS_A_SERVER * SERVERS_MAX + _SOCKETS_MORE)
+        try:
+            self._guard = guard = Guard(self._context, settings.keys)
+            for_all, for_nodes = guard.listening(ALL), guard.listening(NODES)
+            clients = make_socket(self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=for_all)
+            servers = make_socket(
+                self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=for_nodes
+            )
+            self._beats = make_socket(
+                self._context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=10_000, secure=for_nodes
+            )
+            self._beats.setsockopt(zmq.SUBSCRIBE, b"")
+            port = bind_in_a_row([clients, servers, self._beats], settings.bind, settings.port)
+        except BaseException:
+            self._context.destroy(0)
+            raise
+        if guard.keyring is not None:
+            self.front.key_refusal = guard.keyring.refusal
+        self.endpoint = f"tcp://{host}:{port}"
+        self._reactor = Reactor(self._wake_at, self._on_round)
+        guard.attend(self._reactor)
+        used = self._reactor.used
+        self._services = (
+            Service(
+                clients, repliers[CLIENTS], self._client_asked, self._refuse_client, used,
+                knows_users=guard.keyring is not None, to_req=b"",
+            ),
+            Service(servers, repliers[SERVERS], self._server_asked, self._refuse_server, used, to_req=b""),
+        )  # fmt: skip
+        requester: Requester[tuple[object, Any]] = Requester(random.getrandbits(63), cluster)
+        self._calls: Calls[tuple[object, Any]] = Calls(
+            self._context, requester, self._socket_changed, frame_max_bytes=FRAME_MAX_BYTES, used=used,
+            secure=guard.connecting,
+        )  # fmt: skip
+        self.counters: dict[str, Mapping[str, int]] = {
+            "clients": self._services[CLIENTS].counters,
+            "servers": self._services[SERVERS].counters,
+            "calls": self._calls.counters,
+            "replies": requester.counters,
+            "process": OwnProcess(),
+        }
+        """What the sockets counted, for reports."""
+        self._links: dict[int, _Link] = {}
+        self._log = make_log(self._context, self.handle, used, self.endpoint)
+        self.front.log_refusal = self._log.refusal
+        self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
+        self._reactor.add(servers, self._services[SERVERS].drain, config.round_servers, is_told=True)
+        self._log.attend(self._reactor)
+        self._reactor.add(clients, self._services[CLIENTS].drain, config.round_clients, is_told=True)
+        self._perform_by: dict[type[Any], Callable[[Any], None]] = {
+            ClientAsked: self.handle,
+            ServerAsked: self.handle,
+            Reply: self._do_reply,
+            PassOn: self._do_pass_on,
+            Answer: lambda effect: self._do_reply(self.front.resolve(effect)),
+            Push: self._do_push,
+            Ask: self._do_ask,
+            Persist: lambda effect: self._log.submit(effect.decision),
+            Connect: self._do_connect,
+            Disconnect: lambda effect: self._unlink(effect.server),
+            Rebuilt: self._do_rebuilt,
+            Log: lambda effect: _log.log(logging.getLevelName(effect.level.upper()), effect.text),
+        }
+
+    def _take_machine(self, machine: Machine, recorder: "Recorder | None") -> None:
+        self.machine = machine
+        self._recorder = recorder
+        self._handle_in = (recorder or machine).handle
+        self.front.take(machine)
+        if recorder is not None:
+            self.front.locate = recorder.locate
+
+    def replace(self, machine: Balancer | Standby, recorder: "Recorder | None", cluster: bytes) -> None:
+        """From now on another machine decides, on the same sockets. What the one before has asked for is
+        dropped."""
+        for number in list(self._links):
+            self._unlink(number)
+        self.join(cluster)
+        self._take_machine(machine, recorder)
+
+    def join(self, cluster: bytes) -> None:
+        """From now on this is the realm of all frames."""
+        self.cluster = cluster
+        for service in self._services:
+            service.replier.realm = cluster
+        self._calls.requester.realm = cluster
+
+    def stop(self) -> None:
+        self._reactor.stop()
+
+    def run(self, text: str) -> None:
+        interrupts.take(lambda *_: self._reactor.stop())
+        announce(self._settings.data, "balancer", "balancer", self.endpoint)
+        _log.info("balancer at %s: %s", self.endpoint, text)
+        self._guard.warn(self._settings.bind)
+        gc.freeze()
+        self._reactor.run()
+        _log.info("balancer stops")
+
+    def close(self) -> None:
+        """Finish writing what was decided, then let go of everything, also if that failed."""
+        try:
+            self._log.close()
+        finally:
+            for number in list(self._links):
+                self._unlink(number)
+            self._calls.close()
+            for service in self._services:
+                service.socket.close(0)
+            self._beats.close(0)
+            self._guard.close()
+            self._reactor.close()
+            self._context.term()
+        if self._recorder is not None:
+            self._recorder.end("the node was stopped")
+
+    # -- events in -----------------------------------------------------------------------------
+
+    def _client_asked(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
+        step = self.front.client_asked(peer, frame, body, self._services[CLIENTS].user, time.monotonic())
+        self._perform_by[type(step)](step)
+
+    def _server_asked(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
+        if step := self.front.server_asked(peer, frame, body, time.monotonic()):
+            self._perform_by[type(step)](step)
+
+    def _refuse_client(self, peer: bytes, frame: bytes, reason: str) -> None:
+        self.machine.counters[f"refused clients: {reason}"] += 1
+        refuse(self._services[CLIENTS], peer, frame, reason)
+
+    def _refuse_server(self, peer: bytes, frame: bytes, reason: str) -> None:
+        self.machine.counters[f"refused servers: {reason}"] += 1
+        refuse(self._services[SERVERS], peer, frame, reason)
+
+    def _drain_beats(self, limit: int) -> None:
+        for _ in range(limit):
+            try:
+                frame = self._beats.recv(zmq.NOBLOCK)
+            except zmq.Again:
+                return
+            while self._beats.getsockopt(zmq.RCVMORE):
+                self._beats.recv()
+            if event := self.front.beaten(frame, time.monotonic()):
+                self.handle(event)
+
+    def _drain_calls(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
+        for _ in range(limit):
+            received = self._calls.receive(socket)
+            if received is None:
+                return
+            (asker, tag), body, _ = received
+            if asker is self.front:
+                self._do_reply(self.front.relayed(tag, body))
+            elif asker is self.machine:
+                self.handle(self.front.answered(tag, body))
+
+    def _drain_monitor(self, number: int) -> None:
+        link = self._links.get(number)
+        for came_up in link.monitor.drain() if link else []:
+            self.handle(LinkUp(number) if came_up else LinkDown(number))
+
+    def handle(self, event: Any) -> None:
+        perform = self._perform_by
+        for effect in self._handle_in(event, time.monotonic()):
+            perform[type(effect)](effect)
+
+    def _on_round(self, now: float) -> None:
+        self._guard.refresh()
+        for _, (asker, tag) in self._calls.requester.expire(now):
+            if asker is self.machine:
+                self.handle(Unanswered(tag))
+            elif asker is self.front:
+                self._do_reply(self.front.relayed(tag, None))
+        self._log.on_round()
+        if now >= self.machine.wake_at():
+            # Before any silence is judged.
+            self._drain_beats(self._settings.config.round_beats)
+            self._reactor.used(self._beats)
+            self.front.poll(now)
+            is_ordering = isinstance(self.machine, Balancer) and self.machine.listings.is_ordering
+            self.handle(Tick(time.time()))
+            if is_ordering:
+                # Else the collector would look at all names that were put in order, a million in one go.
+                gc.freeze()
+
+    def _wake_at(self) -> float:
+        wake_at = self.machine.wake_at()
+        others = self._calls.requester.wake_at(), self._log.wake_at()
+        return min([wake_at, *(each for each in others if each is not None)])
+
+    # -- effects out ------------------------------------------------------------------------------
+
+    def _do_reply(self, effect: Reply) -> None:
+        self._services[effect.port].send(effect.peer, effect.frame, effect.data)
+
+    def _do_pass_on(self, effect: PassOn) -> None:
+        leader = with_offset(effect.passed.leader, SERVERS_OFFSET)
+        self._calls.call(leader, effect.body, (self.front, effect), time.monotonic() + effect.passed.within_s)
+
+    def _do_push(self, effect: Push) -> None:
+        link = self._links.get(effect.server)
+        try:
+            if link is not None:
+                link.push.send(effect.frame, zmq.NOBLOCK)
+        except zmq.Again:
+            # Its queue is full; the job is issued again when it is overdue.
+            self.machine.counters["jobs not pushed"] += 1
+
+    def _do_ask(self, effect: Ask) -> None:
+        link = self._links.get(effect.server)
+        deadline = time.monotonic() + effect.timeout_s
+        if link is None:
+            # Nobody to send it to: it expires like any other that is not answered.
+            self._calls.requester.request(b"", (self.machine, effect.tag), deadline)
+            return
+        self._calls.call(link.pages_endpoint, encode(effect.message), (self.machine, effect.tag), deadline)
+
+    def _do_rebuilt(self, effect: Rebuilt) -> None:
+        self.rebuilt = effect
+        self._reactor.stop()
+
+    def _do_connect(self, effect: Connect) -> None:
+        self._unlink(effect.server)
+        try:
+            self._link(effect)
+        except zmq.ZMQError as error:
+            # No endpoint, or too many sockets: this server cannot be used, the others can.
+            self.machine.counters["servers not connected"] += 1
+            _log.error("cannot connect to server %d: %s", effect.server, error)
+
+    def _link(self, effect: Connect) -> None:
+        self._calls.link(effect.pages_endpoint)
+        push = make_socket(
+            self._context, zmq.PUSH, frame_max_bytes=FRAME_MAX_BYTES, secure=self._guard.connecting
+        )
+        monitor = None
+        try:
+            monitor = Monitor(push)
+            push.connect(effect.jobs_endpoint)
+        except zmq.ZMQError:
+            if monitor is not None:
+                monitor.close()
+            push.close(0)
+            raise
+        self._links[effect.server] = _Link(push, monitor, effect.pages_endpoint)
+        self._reactor.add(monitor.socket, lambda _: self._drain_monitor(effect.server), 1, is_told=True)
+
+    def _unlink(self, number: int) -> None:
+        link = self._links.pop(number, None)
+        if link is not None:
+            self._reactor.remove(link.monitor.socket)
+            link.monitor.close()
+            link.push.close(0)
+            self._calls.drop(link.pages_endpoint)
+
+    def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
+        if added:
+            drain = partial(self._drain_calls, socket)
+            self._reactor.add(socket, drain, _ROUND_ANSWERS, is_told=True)
+        else:
+            self._reactor.remove(socket)
