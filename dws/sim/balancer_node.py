@@ -6,7 +6,7 @@ decision.
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dws import messages
 from dws.balancer.balancer import Balancer
@@ -34,15 +34,13 @@ from dws.sim.nodes import (
     DiskWriter,
     Node,
     Service,
+    Surroundings,
 )
 from dws.stores.interface import Decision
 from patterns.jobs import HEADER_BYTES
 from patterns.request_reply import NO_REALM
 from patterns.sim.connections import PUSH, SUB, Frames
 from patterns.sim.network import Socket
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
 
 _QUEUE_DECISIONS = 100_000
 _BATCH_DECISIONS = 1_000
@@ -61,7 +59,7 @@ class _Link:
 class BalancerNode(Node):
     machine: Machine
 
-    def __init__(self, world: "World", name: str = BALANCER_HOST) -> None:
+    def __init__(self, world: Surroundings, name: str = BALANCER_HOST) -> None:
         super().__init__(world, name)
         ports = CLIENTS_PORT, SERVERS_PORT, BEATS_PORT
         self.clients_endpoint, self.servers_endpoint, self._beats_endpoint = (

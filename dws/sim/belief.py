@@ -7,15 +7,13 @@ where a world does not remember them.
 """
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dws.balancer.balancer import Balancer
 from dws.messages import Located
 from dws.sim.rules import require
+from dws.sim.world import World
 from dws.stores.interface import Decision
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
 
 #: A word of one server has all compared; with more than these that would cost more than the event.
 _COMPARED_SERVERS: Final = 20
@@ -24,7 +22,7 @@ _COMPARED_PAGES: Final = 100
 
 
 class Belief:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self._changes: dict[int, dict[str, int]] = {}
         """Number of a truth that the balancer does not know → what its decision changes (0: removes)."""

@@ -6,16 +6,13 @@ silence and time. What must not: which operations there are (workload.py).
 
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dws import messages
 from dws.client.balancers import AGAIN_S, PING_S, SILENT_S, Balancers
 from dws.client.operation import Directory, Operation, Send
 from dws.messages import Error, Ping, Relay, encode
-from dws.sim.nodes import Calls, Node
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
+from dws.sim.nodes import CLIENTS_PORT, Calls, Node, Surroundings
 
 Finished = Callable[[Any], None]
 
@@ -23,7 +20,7 @@ Finished = Callable[[Any], None]
 class ClientNode(Node):
     """Runs operations, any number at once. finished(operation): called when one has a result or an error."""
 
-    def __init__(self, world: "World", name: str, max_stale_s: float = 0.0, place: str = "") -> None:
+    def __init__(self, world: Surroundings, name: str, max_stale_s: float = 0.0, place: str = "") -> None:
         super().__init__(world, name)
         self.max_stale_s = max_stale_s
         self.place = place
@@ -32,7 +29,8 @@ class ClientNode(Node):
         self.directory = Directory(self.max_stale_s, self.place)
         self.running: dict[Operation, Finished] = {}
         self.calls = Calls(self, self._answered, learn_realm=True)
-        self._balancers = Balancers([each.clients_endpoint for each in self.world.balancers], self.directory)
+        endpoints = [f"tcp://{each.name}:{CLIENTS_PORT}" for each in self.world.balancers]
+        self._balancers = Balancers(endpoints, self.directory)
         self._look_at = inf
 
     def run(self, operation: Operation, finished: Finished) -> None:

@@ -9,10 +9,11 @@ costs copies is kept to one server: only one disk rots, only one is lost.
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dws.sim.balancer_node import BalancerNode
 from dws.sim.client_node import ClientNode
+from dws.sim.cluster import Cluster
 from dws.sim.disks import CatalogDisk
 from dws.sim.nodes import Node
 from dws.sim.observer import PUT, REMOVE
@@ -37,9 +38,7 @@ from dws.sim.peer_node import PeerNode
 from dws.sim.server_node import ServerNode
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.shared_store import HOST
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
+from dws.sim.workload import Workload
 
 _AWAY_S: Final = (0.01, 0.3, 1.5, 4.0)
 _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
@@ -52,7 +51,8 @@ _BACKUP_S: Final = 2.0
 
 
 class Faults:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: Cluster, workload: Workload) -> None:
+        self._workload = workload
         self._world = world
         self._rng = world.rng_faults
         self.active = False
@@ -81,14 +81,14 @@ class Faults:
         }
 
     def begin(self) -> None:
-        self.active = True
+        self._activate(True)
         self._next()
         if OLD_CATALOG in self._world.options.faults:
             self._back_up()
 
     def stop(self) -> None:
         """No new faults, and what they did to the network and the disks ends."""
-        self.active = False
+        self._activate(False)
         world = self._world
         world.network.heal_all()
         self._catalog_has_room()
@@ -106,6 +106,11 @@ class Faults:
         return self._right_catalog is not None
 
     # -- when ------------------------------------------------------------------------------
+
+    def _activate(self, active: bool) -> None:
+        self.active = active
+        if self._world.shared is not None:
+            self._world.shared.is_unreliable = active
 
     def _next(self) -> None:
         options = self._world.options
@@ -153,14 +158,14 @@ class Faults:
 
     def _abandon(self) -> bool:
         """Of a client that is changing something, if there is one."""
-        open_calls = self._world.workload.open
+        open_calls = self._workload.open
         changing = [client for call, client in open_calls.items() if call.kind in (PUT, REMOVE) and client.up]
         if not changing:
             return False
         client = self._rng.choice(changing)
         self._note(f"{client.name} is killed, and what it has sent still arrives")
         client.abandon()
-        self._world.workload.crashed(client)
+        self._workload.crashed(client)
         self._later(self._rng.choice(_AWAY_S), self._bury, client)
         return True
 

@@ -7,33 +7,79 @@ client_node.py), and any decision.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from random import Random
+from typing import Any, Final, Generic, Protocol, TypeVar
 
+from dws.balancer.effects import Rebuilt
+from dws.config import Config
+from dws.sim.disks import CatalogDisk
+from dws.sim.observer import Observer
+from dws.sim.shared_store import SharedStoreInMemory
+from dws.sim.topology import Topology
+from dws.stores.interface import Decision
 from patterns.fair import FairQueue
 from patterns.request_reply import HEADER_BYTES, NO_REALM, Replier, Requester, request_id_of
+from patterns.sim.clock import Clock
 from patterns.sim.connections import DEALER, ROUTER, Frames
-from patterns.sim.network import Host, Socket, Unreachable
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
+from patterns.sim.network import Host, Network, Socket, Unreachable
 
 BALANCER_HOST: Final = "balancer"
 CLIENTS_PORT, SERVERS_PORT, BEATS_PORT = 5600, 5601, 5602
 """Of every balancer."""
 CLIENTS_ENDPOINT: Final = f"tcp://{BALANCER_HOST}:{CLIENTS_PORT}"
 SERVERS_ENDPOINT: Final = f"tcp://{BALANCER_HOST}:{SERVERS_PORT}"
-BEATS_ENDPOINT: Final = f"tcp://{BALANCER_HOST}:{BEATS_PORT}"
 
 Job = TypeVar("Job")
 Result = TypeVar("Result")
 
 
+class Surroundings(Protocol):
+    """All that a node may use of the cluster around it; cluster.py says what each does."""
+
+    clock: Clock
+    network: Network
+    topology: Topology
+    config: Config
+    hwm: int
+    rng_nodes: Random
+    rng_disks: Random
+    observer: Observer
+    catalog: CatalogDisk
+    shared: SharedStoreInMemory | None
+
+    # Other nodes.
+    @property
+    def balancers(self) -> Sequence["Node"]: ...
+    @property
+    def balancer(self) -> "Node": ...
+    def server_at(self, jobs_endpoint: str) -> "Node | None": ...
+
+    # Checks, and the log for people.
+    def touched(self, machine: Any) -> None: ...
+    def acted(self) -> None: ...
+    def checked(self, check: Callable[[], None]) -> None: ...
+    def note(self, source: str, level: str, text: str) -> None: ...
+    def note_decision(self, decision: Decision, what: str) -> None: ...
+
+    # What the catalog names.
+    def opened(self) -> None: ...
+    def decided(self, decisions: list[Decision]) -> None: ...
+    def knows(self, decision: Decision) -> None: ...
+    def rebuilt(self, effect: Rebuilt) -> None: ...
+
+    # Disks and lives.
+    def fsync_s(self, node: "Node") -> float: ...
+    def sync_fails(self, node: "Node") -> bool: ...
+    def kill(self, node: "Node", away_s: float) -> None: ...
+    def process_ended(self, node: "Node", why: str) -> None: ...
+
+
 class Node:
     """A process: made anew by `start`, gone with `crash`. name: its host's, which never changes."""
 
-    def __init__(self, world: "World", name: str) -> None:
+    def __init__(self, world: Surroundings, name: str) -> None:
         self.world = world
         self.name = name
         self.host: Host = world.network.host(name)

@@ -8,17 +8,12 @@ follows from it. They must not change the world, draw from its randomness or
 schedule events: a run is the same with any observer.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Struct
 
 from dws.messages import Copy, Drop
 from dws.stores.interface import Decision, OpResult, PageStoreOp
-
-if TYPE_CHECKING:
-    from dws.sim.balancer_node import BalancerNode
-    from dws.sim.server_node import ServerNode
-    from dws.sim.world import World
 
 
 class BrokenInvariant(Exception):
@@ -70,9 +65,10 @@ class Call(Struct, eq=False):
 
 
 class Observer:
-    """Sees everything, and does nothing."""
+    """Sees everything, and does nothing. The world and its nodes import this, so only subclasses name their
+    types."""
 
-    def attach(self, world: "World") -> None:
+    def attach(self, world: Any) -> None:
         """The world is made; its nodes have not started."""
 
     # -- nodes ---------------------------------------------------------------------------
@@ -91,7 +87,7 @@ class Observer:
     def told(self, node: str, message: Any) -> None:
         """The balancer sends somebody this answer."""
 
-    def ordered(self, balancer: "BalancerNode", server: "ServerNode", job: Drop | Copy) -> None:
+    def ordered(self, balancer: Any, server: Any, job: Drop | Copy) -> None:
         """A job goes to a server's PUSH socket."""
 
     def handed(self, decision: Decision) -> None:
@@ -102,10 +98,10 @@ class Observer:
 
     # -- web servers ---------------------------------------------------------------------
 
-    def server_committed(self, server: "ServerNode", ops: list[PageStoreOp], results: list[OpResult]) -> None:
+    def server_committed(self, server: Any, ops: list[PageStoreOp], results: list[OpResult]) -> None:
         """Operations on a server's disk are durable (or refused: see each result's code)."""
 
-    def let_through(self, server: "ServerNode", frame: bytes) -> None:
+    def let_through(self, server: Any, frame: bytes) -> None:
         """A server takes a job's frame to be one for it, and new."""
 
     # -- requests ------------------------------------------------------------------------

@@ -10,13 +10,14 @@ rests on what is durable on the simulated disks, never on what a machine believe
 """
 
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from blake3 import blake3
 
 from dws.balancer.balancer import Balancer
 from dws.messages import Applied, Copy, Drop, Hello, Located, Outcome, Record, Reserved, Welcome, decode_job
 from dws.names import epoch_of
+from dws.sim.balancer_node import BalancerNode
 from dws.sim.belief import Belief
 from dws.sim.history import check as check_history
 from dws.sim.observer import (
@@ -37,14 +38,11 @@ from dws.sim.observer import (
 from dws.sim.operations import Operation
 from dws.sim.repeats import Repeats
 from dws.sim.rules import require
+from dws.sim.server_node import ServerNode
 from dws.sim.witness import seen
+from dws.sim.world import World
 from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, StoreBatch
 from patterns.jobs import HEADER, HEADER_BYTES
-
-if TYPE_CHECKING:
-    from dws.sim.balancer_node import BalancerNode
-    from dws.sim.server_node import ServerNode
-    from dws.sim.world import World
 
 _SHOWN: Final = 5
 #: A call's deadline is at most 10 s; then the outcome may be asked for as long again, by a client that may
@@ -84,7 +82,7 @@ class Oracle(Observer):
         self._hello: Hello
         """The last that the balancer took in."""
 
-    def attach(self, world: "World") -> None:
+    def attach(self, world: World) -> None:
         self._world = world
         self._belief = Belief(world)
         self._repeats = Repeats(world) if world.options.line_bytes_s < inf else None
@@ -219,7 +217,7 @@ class Oracle(Observer):
         text = f"a balancer on an old copy of the catalog welcomes {hello.name}, which says to know more"
         require(knows and hello.decision <= catalog.decision, "wrong-catalog", text)
 
-    def ordered(self, balancer: "BalancerNode", server: "ServerNode", job: Drop | Copy) -> None:
+    def ordered(self, balancer: BalancerNode, server: ServerNode, job: Drop | Copy) -> None:
         if isinstance(job, Copy):
             return
         require(not self._is_old, "wrong-catalog", f"a drop is ordered of {server.server_name}")
@@ -232,7 +230,7 @@ class Oracle(Observer):
             if self._world.truth.get(each.name) != each.version:
                 self._dropped.add((each.name, each.version))
 
-    def _check_drop(self, server: "ServerNode", name: str, version: int) -> None:
+    def _check_drop(self, server: ServerNode, name: str, version: int) -> None:
         world = self._world
         machine = world.balancer.machine if world.balancer.up else None
         if isinstance(machine, Balancer):
@@ -257,7 +255,7 @@ class Oracle(Observer):
 
     # -- web servers ---------------------------------------------------------------------
 
-    def server_committed(self, server: "ServerNode", ops: list[PageStoreOp], results: list[OpResult]) -> None:
+    def server_committed(self, server: ServerNode, ops: list[PageStoreOp], results: list[OpResult]) -> None:
         for op, result in zip(ops, results, strict=True):
             if result.code:
                 continue
@@ -268,7 +266,7 @@ class Oracle(Observer):
                 for each in result.change.dropped:
                     self._check_drop(server, each.name, each.version)
 
-    def _check_stored(self, server: "ServerNode", record: Record) -> None:
+    def _check_stored(self, server: ServerNode, record: Record) -> None:
         key = record.name, record.version
         self._own(record.version, record.batch)
         held = server.disk.held.get(key)
@@ -276,7 +274,7 @@ class Oracle(Observer):
             same = blake3(held.data).digest() == held.record.digest
             require(same, "bytes", f"{server.server_name} stored {key} with other bytes than its digest says")
 
-    def let_through(self, server: "ServerNode", frame: bytes) -> None:
+    def let_through(self, server: ServerNode, frame: bytes) -> None:
         _, _, _, realm, epoch, incarnation, number = HEADER.unpack_from(frame)
         identity = server.disk.identity
         text = f"{server.server_name} takes job {number}, which is for another life of it, or of its balancer"

@@ -6,7 +6,7 @@ own catalog. What must not: any decision.
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
@@ -17,14 +17,11 @@ from dws.balancer.succession import FOLLOWING, LEADING, Pace, Succession
 from dws.effects import Effects, Log
 from dws.errors import Full
 from dws.sim.balancer_node import BalancerNode
-from dws.sim.nodes import DiskWriter
+from dws.sim.nodes import DiskWriter, Surroundings
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.stores.interface import Decision, Step
 from dws.stores.shared_log import Transacted
 from patterns.request_reply import NO_REALM
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
 
 #: So short that the log is trimmed, and balancers fall behind it, within some seconds.
 PACE: Final = Pace(kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after_s=0.1)
@@ -32,7 +29,7 @@ _AGAIN_S: Final = 0.3
 
 
 class PeerNode(BalancerNode):
-    def __init__(self, world: "World", name: str, disk: SharedCatalogDisk) -> None:
+    def __init__(self, world: Surroundings, name: str, disk: SharedCatalogDisk) -> None:
         super().__init__(world, name)
         self.disk = disk
         self._perform_log: dict[type[Any], Callable[[Any], None]] = {
@@ -97,7 +94,7 @@ class PeerNode(BalancerNode):
             self.arm()
 
         assert self.world.shared is not None
-        self.world.shared.ask(self, effect, told)
+        self.world.shared.ask(self.host, effect, told)
 
     def persist(self, decision: Decision) -> None:
         self.perform_log(self.succession.append(decision, self.now))

@@ -8,22 +8,20 @@ read the same page; so may a copy that the balancer had begin anew, by naming an
 Judged where lines are slow.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from dws.messages import Fetch, Read, decode_page_request
 from dws.sim.rules import require
+from dws.sim.world import World
 from patterns.sim.connections import Way
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
 
 _ASKED_MAX: Final = 10_000
 
 
 class Repeats:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
         self._asked: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
         """(Who, in which operation, whom, for what) → the last request, and when."""

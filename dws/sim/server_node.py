@@ -6,14 +6,14 @@ decision.
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dws import messages
 from dws.effects import Answer, Log
 from dws.errors import TryAgain
 from dws.messages import Error, Fetch, Read, encode
 from dws.sim.disks import PageDisk
-from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, DiskWriter, Node, Service
+from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, DiskWriter, Node, Service, Surroundings
 from dws.stores.interface import OpResult
 from dws.webserver.copying import Question
 from dws.webserver.effects import (
@@ -45,9 +45,6 @@ from patterns.request_reply import NO_REALM
 from patterns.sim.connections import PUB, PULL, Frames
 from patterns.sim.network import Socket
 
-if TYPE_CHECKING:
-    from dws.sim.world import World
-
 _BEATS_HWM = 16
 _JOBS_PORT, _PAGES_PORT = 30_000, 10_000
 _FIGURES = Figures()
@@ -58,7 +55,7 @@ class ServerNode(Node):
 
     machine: WebServer
 
-    def __init__(self, world: "World", number: int, disk: PageDisk) -> None:
+    def __init__(self, world: Surroundings, number: int, disk: PageDisk) -> None:
         super().__init__(world, f"web-{number}")
         self.disk = disk
         self.server_name = self.name

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dws.balancer.effects import Transact
 from dws.balancer.succession import LANES
@@ -28,10 +28,7 @@ from dws.stores.shared_log import (
     Transaction,
     Unchanged,
 )
-
-if TYPE_CHECKING:
-    from dws.sim.nodes import Node
-    from dws.sim.world import World
+from patterns.sim.network import Host, Network
 
 HOST: Final = "etcd"
 #: Shares of transactions, while there are faults: whose answer is lost, and which take effect long after
@@ -126,25 +123,35 @@ class _Connections:
 class SharedStoreInMemory:
     """written: told of every Put that takes effect."""
 
-    def __init__(self, world: "World", rng: Random, written: Callable[[str, bytes], None]) -> None:
-        self.host = world.network.host(HOST)
+    def __init__(
+        self,
+        network: Network,
+        rng: Random,
+        fsync_longest_s: Callable[[], float],
+        written: Callable[[str, bytes], None],
+    ) -> None:
+        self.host = network.host(HOST)
         self.items = Items(written)
         self.is_away = False
         """Whether there is no majority."""
         self.answers_s = rng.choice(_ANSWERS_S)
         self.bytes_s = rng.choice(_BYTES_S)
-        self._world = world
+        self.is_unreliable = False
+        """Whether some requests come late, and some answers are lost."""
+        self._network = network
+        self._clock = network.clock
+        self._fsync_longest_s = fsync_longest_s
         self._rng = rng
         self._times: list[float] = []
         """When each revision took effect."""
         self._connections: dict[tuple[str, int], _Connections] = {}
 
-    def ask(self, node: "Node", question: Transact, told: Told) -> None:
+    def ask(self, node: Host, question: Transact, told: Told) -> None:
         """told: called in the node's life, once, when the time is over without an answer at the latest."""
         key = node.name, question.lane
         connections = self._connections.get(key)
-        if connections is None or connections.life != node.host.life:
-            connections = self._connections[key] = _Connections(node.host.life)
+        if connections is None or connections.life != node.life:
+            connections = self._connections[key] = _Connections(node.life)
 
         def tell(answer: Transacted | None, is_refused: bool) -> None:
             connections.used -= 1
@@ -161,15 +168,15 @@ class SharedStoreInMemory:
         else:
             connections.waiting.append(send)
 
-    def _send(self, node: "Node", question: Transact, told: Told) -> None:
-        rng, world = self._rng, self._world
+    def _send(self, node: Host, question: Transact, told: Told) -> None:
+        rng = self._rng
         begun: list[bool] = []
 
         def answered(answer: Transacted | None, is_refused: bool) -> None:
             if not begun:
                 begun.append(True)
                 size = sum(len(item.value) for items in answer.found for item in items) if answer else 0
-                node.host.after(size / self.bytes_s, told, answer, is_refused)
+                node.after(size / self.bytes_s, told, answer, is_refused)
 
         def give_up() -> None:
             if not begun:
@@ -179,33 +186,33 @@ class SharedStoreInMemory:
         transaction = question.transaction
         size = sum(len(step.value) for step in transaction.then if isinstance(step, Put))
         sent_s = size / self.bytes_s
-        node.host.after(sent_s + question.timeout_s, give_up)
+        node.after(sent_s + question.timeout_s, give_up)
         if self._cannot(node, "there"):
             return
-        delay_s = sent_s + world.network.draw_delay_s()
-        if world.faults.active and rng.random() < _LATE:
+        delay_s = sent_s + self._network.draw_delay_s()
+        if self.is_unreliable and rng.random() < _LATE:
             delay_s += rng.random() * _LATE_S
-        world.clock.after(delay_s, self._arrive, node, transaction, node.host.life, answered)
+        self._clock.after(delay_s, self._arrive, node, transaction, node.life, answered)
 
-    def _arrive(self, node: "Node", transaction: Transaction, life: int, answered: Told) -> None:
+    def _arrive(self, node: Host, transaction: Transaction, life: int, answered: Told) -> None:
         may_lag = transaction.may_lag and not any(not isinstance(each, Read) for each in transaction.then)
         if self.is_away and not may_lag:
             return
         answer = self.items.transact(transaction, self._lagging() if may_lag else None)
         if self.items.revision > len(self._times):
-            self._times.append(self._world.now)
-        if self._cannot(node, "back") or (self._world.faults.active and self._rng.random() < _LOST):
+            self._times.append(self._clock.now)
+        if self._cannot(node, "back") or (self.is_unreliable and self._rng.random() < _LOST):
             return
-        if node.host.life == life:
-            commit_s = 0.0 if may_lag else self._rng.uniform(0.1, 1) * self._world.fsync_longest_s
-            delay_s = self._world.network.draw_delay_s() + commit_s + self.answers_s
-            node.host.after(delay_s, answered, answer, answer is None)
+        if node.life == life:
+            commit_s = 0.0 if may_lag else self._rng.uniform(0.1, 1) * self._fsync_longest_s()
+            delay_s = self._network.draw_delay_s() + commit_s + self.answers_s
+            node.after(delay_s, answered, answer, answer is None)
 
-    def _cannot(self, node: "Node", way: str) -> bool:
-        network = self._world.network
-        ends = (node.host, self.host) if way == "there" else (self.host, node.host)
+    def _cannot(self, node: Host, way: str) -> bool:
+        network = self._network
+        ends = (node, self.host) if way == "there" else (self.host, node)
         return network.is_cut(*ends)
 
     def _lagging(self) -> int:
         """The revision that some member has got to."""
-        return bisect_right(self._times, self._world.now - self._rng.random() ** 4 * _LAG_S)
+        return bisect_right(self._times, self._clock.now - self._rng.random() ** 4 * _LAG_S)

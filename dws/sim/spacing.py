@@ -6,16 +6,13 @@ the balancer, since a mistake there would then be one here too.
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from dws.sim.rules import require
-
-if TYPE_CHECKING:
-    from dws.sim.server_node import ServerNode
-    from dws.sim.world import World
+from dws.sim.server_node import ServerNode
+from dws.sim.world import World
 
 
-def holders_of(world: "World") -> dict[str, list["ServerNode"]]:
+def holders_of(world: World) -> dict[str, list[ServerNode]]:
     """Visible page → the servers that have it on their disks."""
     having = defaultdict(list)
     for server in world.servers:
@@ -24,7 +21,7 @@ def holders_of(world: "World") -> dict[str, list["ServerNode"]]:
     return {name: having[name, version] for name, version in world.truth.items()}
 
 
-def check_spacing(world: "World") -> None:
+def check_spacing(world: World) -> None:
     """Raises BrokenInvariant."""
     wanted = world.options.copies
     for name, holders in holders_of(world).items():
@@ -33,7 +30,7 @@ def check_spacing(world: "World") -> None:
     require(not text, "apart", text)
 
 
-def too_near(world: "World") -> str:
+def too_near(world: World) -> str:
     """The first page that could be in more places, in words; empty if there is none."""
     levels = range(1, 1 + max(len(_path(server)) for server in world.servers))
     possible = {level: min(world.options.copies, _places(world.servers, level)) for level in levels}
@@ -45,10 +42,10 @@ def too_near(world: "World") -> str:
     return ""
 
 
-def _places(servers: Iterable["ServerNode"], level: int) -> int:
+def _places(servers: Iterable[ServerNode], level: int) -> int:
     return len({_path(server)[:level] for server in servers})
 
 
-def _path(server: "ServerNode") -> tuple[str, ...]:
+def _path(server: ServerNode) -> tuple[str, ...]:
     said = server.place.split("/") if server.place else []
     return (*said, server.host_name)

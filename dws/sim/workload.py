@@ -6,7 +6,7 @@ whether what they were told is right (oracle.py).
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from blake3 import blake3
 
@@ -20,6 +20,7 @@ from dws.errors import Conflict, NotFound, OutcomeUnknown
 from dws.limits import KIB, MIB
 from dws.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Stat, Status
 from dws.sim.client_node import ClientNode
+from dws.sim.cluster import Cluster
 from dws.sim.observer import (
     ASK,
     CONFLICT,
@@ -34,9 +35,6 @@ from dws.sim.observer import (
     UNKNOWN,
     Call,
 )  # fmt: skip
-
-if TYPE_CHECKING:
-    from dws.sim.world import World
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)
 _WEIGHTS: Final = (8, 2, 5, 2, 1)
@@ -66,7 +64,7 @@ class Bytes:
 
 
 class Workload:
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: Cluster) -> None:
         self._world = world
         self._rng = world.rng_work
         self.names = [f"/page-{number}" for number in range(world.options.pages)]

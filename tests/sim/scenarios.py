@@ -18,12 +18,13 @@ from dws.balancer.events import ClientAsked, Event, ServerAsked
 from dws.effects import Answer
 from dws.limits import MIB
 from dws.messages import Await, Hello, Outcome, Rebalance, Remove, RemovePage, Stored, encode
+from dws.sim.cluster import BEGIN_S
 from dws.sim.disks import Held
 from dws.sim.nodes import CLIENTS_ENDPOINT, SERVERS_ENDPOINT
 from dws.sim.observer import DONE, FAILED, PUT, REMOVE, Call
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
-from dws.sim.world import BEGIN_S, World
+from dws.sim.world import World
 from dws.stores.interface import DropRecords, OpResult, PageStoreOp
 
 _EVERY_S = 0.2
