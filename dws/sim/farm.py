@@ -102,9 +102,11 @@ class Farm:
         self._loads.beat(
             number,
             Beat(
-                0, 0, book.served, 0, waiting, service_s, self.workers,
-                server.stored_bytes, _ROOM_BYTES, server.stored_pages, book.visits, book.visits_last,
-                book.left_s(now), 0.0, 0, -1.0, -1.0,
+                number=0, sums_digest=0, served=book.served, failed=0, waiting=waiting, service_s=service_s,
+                workers=self.workers, bytes_stored=server.stored_bytes, bytes_free=_ROOM_BYTES,
+                pages=server.stored_pages, visits=book.visits, visits_last=book.visits_last,
+                period_left_s=book.left_s(now), cpu_share=0.0, bytes_sent=0, last_write_age_s=-1.0,
+                last_read_age_s=-1.0,
             ),
             now,
         )  # fmt: skip

@@ -354,10 +354,16 @@ def test_impossible_figures_leave_loads_that_can_be_compared() -> None:
     absurd = [
         beat(),
         Beat(
-            MOST, MOST, MOST, MOST, MOST, 3600.0, 1, MOST, MOST, MOST, MOST,
-            MOST, 86_400.0, 4096.0, MOST, nan, nan,
+            number=MOST, sums_digest=MOST, served=MOST, failed=MOST, waiting=MOST, service_s=3600.0,
+            workers=1, bytes_stored=MOST, bytes_free=MOST, pages=MOST, visits=MOST, visits_last=MOST,
+            period_left_s=86_400.0, cpu_share=4096.0, bytes_sent=MOST, last_write_age_s=nan,
+            last_read_age_s=nan,
         ),
-        Beat(0, 0, 0, 0, MOST, 0.0, 4096, 0, MOST, 0, 0, 0, 0.0, 0.0, 0, inf, -inf),
+        Beat(
+            number=0, sums_digest=0, served=0, failed=0, waiting=MOST, service_s=0.0, workers=4096,
+            bytes_stored=0, bytes_free=MOST, pages=0, visits=0, visits_last=0, period_left_s=0.0,
+            cpu_share=0.0, bytes_sent=0, last_write_age_s=inf, last_read_age_s=-inf,
+        ),
     ]  # fmt: skip
     for number in range(1, 4):
         made.add(number)
