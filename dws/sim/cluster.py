@@ -17,6 +17,7 @@ from dws.balancer.effects import Rebuilt
 from dws.balancer.log import CLUSTER, LOG, decode_entry, decode_founding, next_step
 from dws.balancer.rebuild import Rebuild
 from dws.names import format_version
+from dws.sim.app_node import AppNode
 from dws.sim.balancer_node import BalancerNode
 from dws.sim.client_node import ClientNode
 from dws.sim.disks import BIG_BYTES, CatalogDisk, PageDisk
@@ -100,6 +101,7 @@ class Cluster:
         if options.clients > 1:
             # The first one reads everything at the end, as it is then.
             self.clients[-1].max_stale_s = options.max_stale_s
+        self.apps = [AppNode(self, number) for number in range(1, options.apps + 1)]
         self._draw_lines()
         self._failing: set[Node] = set()
         self._check_all_at = CHECK_ALL_EVENTS
@@ -132,7 +134,7 @@ class Cluster:
 
     @property
     def nodes(self) -> list[Node]:
-        return [*self.balancers, *self.servers, *self.clients]
+        return [*self.balancers, *self.servers, *self.clients, *self.apps]
 
     @property
     def server_names(self) -> list[str]:

@@ -135,7 +135,7 @@ class Faults:
     def _node(self) -> Node:
         """Servers are hit most: there are most of them."""
         world = self._world
-        return self._rng.choice([*world.balancers, *world.servers, *world.servers, *world.clients[:1]])
+        return self._rng.choice([*world.balancers, *world.servers * 2, *world.clients[:1], *world.apps])
 
     def _crash(self) -> bool:
         node = self._node()

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.rebuild import Rebuild
+from dws.sim.app_node import is_up_to_date
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
@@ -136,6 +137,8 @@ def unrest(world: World) -> str:
             return f"{node.name} has not read all that came while it was paused"
         if isinstance(node, PeerNode) and not node.is_settled:
             return f"{node.name} has not taken in the whole log"
+        if not is_up_to_date(node.front.apps, world.apps, world.now):
+            return f"{node.name} has a wrong picture of the processes of apps"
         for client in world.clients:
             if client.up and (unread := client.calls.unread(node.clients_endpoint)):
                 return f"{unread} requests of {client.name} are on their way"

@@ -52,6 +52,7 @@ _FAR_S: Final = (0.0, 0.02, 0.15)
 _LINES_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
 _PAIR_SHARE: Final = 0.15
 _HOT_SHARE: Final = 0.25
+_APPS_SHARE: Final = 0.1
 
 NONE, HOSTS, REGIONS, ROOMS = "none", "hosts", "regions", "rooms"
 #: Each server on a host of its own; two on each host; in regions; in rooms of regions.
@@ -112,6 +113,8 @@ class Options(Struct, frozen=True, kw_only=True):
     """Whether some begin without their region, and a server that comes back may name another."""
     hot: bool = False
     """Whether a few visits make a page hot, for a few seconds."""
+    apps: int = 0
+    """Processes of apps, which are drained, killed and cut off like web servers."""
 
     def __post_init__(self) -> None:
         unknown = [fault for fault in self.faults if fault not in FAULTS]
@@ -123,6 +126,7 @@ class Options(Struct, frozen=True, kw_only=True):
                 f"balancers: {self.balancers} is not within 1 and {BALANCERS_MAX}",
             ),
             (1 <= self.clients <= 100, f"clients: {self.clients} is not within 1 and 100"),
+            (0 <= self.apps <= 100, f"apps: {self.apps} is not within 0 and 100"),
             (1 <= self.copies <= 16, f"copies: {self.copies} is not within 1 and 16"),
             (
                 self.copies <= self.servers,
@@ -225,6 +229,7 @@ def drawn(seed: int, **said: Any) -> Options:
         "regions": where.choice([2, 2, 3]),
         "places_change": where.random() < 0.5,
         "hot": Random(f"hot {seed}").random() < _HOT_SHARE,
+        "apps": 3 if Random(f"apps {seed}").random() < _APPS_SHARE else 0,
     }
     if "regions" in said and values["places"] != ROOMS:
         values["places"] = REGIONS

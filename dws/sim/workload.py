@@ -207,7 +207,7 @@ class Workload:
         return StreamPage(client.directory, self._world.clock.now, self._deadline_s(), call.names[0])
 
     def _ask(self, client: ClientNode, call: Call) -> Operation:
-        server = self._rng.choice(self._world.server_names)
+        server = self._rng.choice([*self._world.server_names, *(app.app_name for app in self._world.apps)])
         spread = [Rebalance(), Rebalance(), Rebalance(stop=True)] if self._world.options.rebalance else []
         message = self._rng.choice([
             Status(), Stat(self.names[:_STAT_NAMES]), List("/", "", 100),

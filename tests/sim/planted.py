@@ -43,7 +43,7 @@ class Planted(Struct, kw_only=True):
 
 
 #: What a hunt does not leave to the seed, so that one bug is not found in many ways.
-PLAIN = {"balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False}
+PLAIN = {"balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False, "apps": 0}
 
 #: Clients that die in the middle of a put or removal, at a cluster where that takes long.
 DYING = {"faults": ("abandon",), "fault_s": 0.4, "fsync_s": 0.5, "think_s": 0.1}
@@ -670,6 +670,24 @@ PLANTED = [
         new="if count > 1 and",
         found_by={"surplus"},
         said=HOT,
+    ),
+    Planted(
+        name="dead-apps-get-requests",
+        breaks="the process of an app that is silent gets no requests",
+        module="dws/balancer/front.py",
+        old="self.apps.poll(now)",
+        new="pass",
+        found_by={RESTLESS},
+        said={"apps": 3, "faults": ("crash",), "fault_s": 0.4},
+    ),
+    Planted(
+        name="out-of-touch-and-answering",
+        breaks="a leader that may have been replaced answers no client",
+        module="dws/balancer/front.py",
+        old="isinstance(message, Status | NodeStats) and ",
+        new="",
+        found_by={"located", "linearizable", "version-reused", "presence"},
+        said=SEVERAL,
     ),
 ]  # fmt: skip
 

@@ -1,0 +1,63 @@
+"""The process of an app in virtual time, as far as balancers know it: its hellos and heartbeats.
+
+What lives here: that, and what each balancer must have made of it at rest. Requests to apps pass no balancer,
+and are not simulated.
+"""
+
+from typing import Any, Final
+
+from dws.balancer.apps import AppRegistry
+from dws.messages import AppBeat, AppHello, Apps, AppWelcome, decode_server_reply, encode
+from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, Surroundings
+from patterns.heartbeat import Beater
+from patterns.request_reply import NO_REALM
+from patterns.sim.connections import PUB
+from patterns.sim.network import Socket
+
+_EVERY_S: Final = 1.0
+_PORT: Final = 6000
+_IDLE: Final = encode(AppBeat(0, 0, 0, 0, 0.0, [], 0.0))
+
+
+class AppNode(Node):
+    """The processes belong in turn to two apps, which want the same prefix."""
+
+    def __init__(self, world: Surroundings, number: int) -> None:
+        super().__init__(world, f"app-{number}")
+        self.app_name = "blue" if number % 2 else "green"
+
+    def begin(self) -> None:
+        peer, endpoint = self.world.rng_nodes.randbytes(16), f"tcp://{self.name}:{_PORT + self.host.life}"
+        self.hello = AppHello(peer, f"shop:{self.app_name}", self.app_name, "/shop/", endpoint, 8, self.now)
+        self._calls = Calls(self, self._welcomed, learn_realm=True)
+        self._beater = Beater(NO_REALM, peer, 1)
+        self._beats = {each.name: Socket(self.host, PUB, self.world.hwm) for each in self.world.balancers}
+        for host, socket in self._beats.items():
+            socket.connect(f"tcp://{host}:{BEATS_PORT}")
+        self._next_at = self.now
+
+    def wake_at(self) -> float:
+        return self._next_at
+
+    def woken(self) -> None:
+        self._next_at = self.now + _EVERY_S
+        self._calls.expire(self.now)
+        self._beater.realm = self._calls.requester.realm
+        beat = self._beater.beat(_IDLE)
+        for host, socket in self._beats.items():
+            self._calls.call(f"tcp://{host}:{SERVERS_PORT}", encode(self.hello), host, self._next_at)
+            socket.send((beat,))
+
+    def _welcomed(self, tag: Any, body: memoryview, data: Any) -> None:
+        welcome = decode_server_reply(body)
+        assert isinstance(welcome, AppWelcome), welcome
+        self.hello.draining = welcome.draining
+
+
+def is_up_to_date(registry: AppRegistry, apps: list[AppNode], now: float) -> bool:
+    """Whether it names just the processes that run, and gives the prefix to the oldest app not drained."""
+    hellos = sorted((app.hello for app in apps if app.up), key=lambda each: (each.since, each.peer))
+    owner = next((each.app for each in hellos if not each.draining), None)
+    told = registry.told(Apps(), now).apps or []
+    gets_none = {each.endpoint: each.draining for each in told}
+    return gets_none == {each.endpoint: each.app != owner for each in hellos}
