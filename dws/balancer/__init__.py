@@ -1,4 +1,4 @@
-"""The balancer: who holds what, what is visible, whom to choose, what to repair. Pure.
+"""The balancer: where pages are, what is visible, which server to choose, what to repair. Pure.
 
 Start with balancer.py, which hands each event to the part that it concerns. A put
 is decided in batches.py, a reader's server is chosen in policy.py, what a server's

@@ -1,11 +1,11 @@
 """The leader's decisions on their way into the log that balancers share.
 
-What lives here: groups of decisions, one transaction each, and what its answer means. What must not: who
-leads (succession.py).
+What lives here: groups of decisions, one transaction each, and what its answer means. What must not: which
+balancer leads (succession.py).
 
 Guarantees
-  - An entry is in the log once, in the next free place, and only if this balancer leads at that moment: the
-    transaction that puts it says so.
+  - An entry is in the log once, at the next free position, and only if this balancer leads at that moment:
+    the transaction that puts it says so.
   - A transaction without an answer is asked again as it was, of another member of the store if that was just
     late: the first answer counts. Whether it had taken effect is read from the log, never guessed.
 """
@@ -19,7 +19,7 @@ from dws.balancer.effects import TakeIn, Transact
 from dws.balancer.log import END, LEADER, end_at, key_of, next_step
 from dws.effects import Effects, Purpose
 from dws.messages import encode
-from dws.stores.interface import Decision, Entry, Place, Step
+from dws.stores.interface import Decision, Entry, Position, Step
 from dws.stores.shared_log import Has, Put, Read, Transacted, Transaction
 
 #: Of one entry, about, if it has more than one decision. One decision alone may have more: a thousand names.
@@ -49,11 +49,11 @@ class _Group(Struct):
 class Appending:
     """leader: this balancer's own word that it leads, as it is in the shared store."""
 
-    def __init__(self, lane: int, leader: bytes, start: Entry, place: Place) -> None:
+    def __init__(self, lane: int, leader: bytes, start: Entry, position: Position) -> None:
         self._lane = lane
         self._leader = leader
         self._start = start
-        self._place = place
+        self._position = position
         self._waiting: deque[tuple[Decision, int]] = deque()
         self._group: _Group | None = None
         self._tries = 0
@@ -87,7 +87,7 @@ class Appending:
         self._tries += 1
         self._again_at = now + _LATE_S
         group = self._group
-        number = group.step.place.number
+        number = group.step.position.number
         key = key_of(number)
         transaction = Transaction(
             (Has(LEADER, self._leader), Has(END, end_at(number - 1))),
@@ -104,14 +104,14 @@ class Appending:
             decisions.append(decision)
             size_bytes += decision_bytes
         start = self._start
-        entry = Entry(self._place.digest, start.cluster, start.epoch, start.nonce, decisions)
+        entry = Entry(self._position.digest, start.cluster, start.epoch, start.nonce, decisions)
         value = encode(entry)
-        return _Group(next_step(self._place, entry, value), value)
+        return _Group(next_step(self._position, entry, value), value)
 
     def answered(self, number: int, answer: Transacted, now: float) -> Effects | None:
         """None: this balancer does not lead any more, and the decisions that wait are none."""
         group = self._group
-        if group is None or group.step.place.number != number:
+        if group is None or group.step.position.number != number:
             return []  # another try was faster
         if not answer.done:
             # An earlier try of the same may have taken effect, even if another balancer leads since.
@@ -121,7 +121,7 @@ class Appending:
         self._group = None
         self._tries = 0
         self._again_at = 0.0
-        self._place = group.step.place
+        self._position = group.step.position
         if not self._ahead:
             self._owed_since = now
         self._ahead += 1
@@ -129,7 +129,7 @@ class Appending:
 
     def unanswered(self, number: int, is_refused: bool, now: float) -> Effects:
         """It is asked again. is_refused: nothing was done, since the store has no room, say."""
-        if self._group is not None and self._group.step.place.number == number:
+        if self._group is not None and self._group.step.position.number == number:
             self._tries -= 1
             # Where nothing listens the next answer comes as soon.
             self._again_at = now + (_FULL_AGAIN_S if is_refused else _AGAIN_S)

@@ -116,7 +116,7 @@ class AppRegistry:
         self._look(now)
 
     def _look(self, now: float) -> None:
-        """Find out who gets requests. Not with each hello: thousands may come at once."""
+        """Find out which processes get requests. Not with each hello: thousands may come at once."""
         if not self._has_changed:
             return
         self._has_changed = False
@@ -127,7 +127,7 @@ class AppRegistry:
         # One that died may be started again, and is drained still; one that was stopped has ended its drain.
         self._drained &= {each.hello.name for each in self._processes.values() if not each.hello.ending}
         owners: dict[str, AppHello] = {}
-        # Who was there first keeps a prefix, whomever a balancer hears of first.
+        # The oldest process keeps a prefix, whichever a balancer hears of first.
         for process in sorted(self._live(), key=lambda each: (each.hello.since, each.hello.peer)):
             hello = process.hello
             process.text = ""
@@ -156,7 +156,7 @@ class AppRegistry:
         assert heard_at is not None
         return heard_at
 
-    # -- who asks ------------------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------------
 
     def told(self, request: Apps, now: float) -> AppsAre:
         """All live processes: those that get no new requests may have some to end."""

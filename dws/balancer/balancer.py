@@ -43,7 +43,7 @@ from dws.balancer.maintenance import Maintenance
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Pairs, Reaching
 from dws.balancer.placement import Placement
-from dws.balancer.plausibility import NO_ORDER, OUT_OF_PLACE, Plausibility
+from dws.balancer.plausibility import NO_ORDER, WRONG_BUCKET, Plausibility
 from dws.balancer.rebalance import Rebalancer
 from dws.balancer.rejected_hellos import RejectedHellos
 from dws.balancer.repair import Repair, SecondLook
@@ -354,7 +354,7 @@ class Balancer:
             case Reading() if isinstance(answer, ManifestPage):
                 effects, misplaced = self.sync.page(server.number, purpose.comparison, answer, now)
                 if misplaced:
-                    effects += self.plausibility.refuse(server, OUT_OF_PLACE, misplaced)
+                    effects += self.plausibility.refuse(server, WRONG_BUCKET, misplaced)
                 effects += self._holds(server.number, answer.records, now)
                 return self._compared(server, effects, now)
             case Catching() if isinstance(answer, ChangesAre):

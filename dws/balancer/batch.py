@@ -1,7 +1,7 @@
 """One batch: the unit of upload, and the states it passes through.
 
 What lives here: the record of a batch, the table of its transitions, and faults
-that show in the request for one alone. What must not: who stores it
+that show in the request for one alone. What must not: which servers store it
 (placement.py), its conditions, and when it is decided (batches.py).
 """
 

@@ -2,7 +2,7 @@
 
 What lives here: requests about batches, when one is decided, and the answers
 that are owed. What must not: sockets, the order of decisions and the writer
-(decisions.py), who stores a batch (placement.py).
+(decisions.py), which servers store a batch (placement.py).
 
 A batch is decided when enough live servers have stored it: conditions are
 checked against the catalog *and* the decisions already handed to the writer,
@@ -63,7 +63,7 @@ _ANSWER_S: Final = 60.0
 #: wait for its next answer, for so long at the most.
 _ANSWERS_MAX: Final = 8
 _TURN_S: Final = 1.0
-#: Copies seen and patience of one who waits for the last word, however long a write takes.
+#: Copies seen and patience of a client that waits for the last word, however long a write takes.
 _THE_END: Final = (1 << 30, inf)
 
 
@@ -190,7 +190,7 @@ class Batches:
         conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
         deadline = now + request.deadline_s
         batch = Batch(request.batch, self._next_version(), {}, conditions, names, 0, deadline)
-        # It may have been on its way for long: alive is who knew of the last decision when it was sent.
+        # It may have been on its way for long: it is a sign of life only if it knows the last decision.
         batch.alive = min(request.decision, self._decisions.handed)
         batch.waiters.append((token, *_THE_END))
         self._open(batch)
@@ -237,7 +237,7 @@ class Batches:
     def _persisted(self, batch: Batch, number: int, now: float) -> Effects:
         """The batch's decision is durable: with that it is visible."""
         for record in batch.records.values():
-            # Whoever reported it, dead or alive by now: presence is the disks' word.
+            # Any server that reported it, dead or alive by now: presence is the disks' word.
             self._catalog.show(record, batch.found, now)
         for name, record in batch.renewed.items():
             self._catalog.renew(record)
@@ -310,7 +310,7 @@ class Batches:
         self._names_bytes += batch.memory_bytes
 
     def _review(self, batch: Batch, now: float) -> None:
-        """Order missing copies, tell who waits, decide if it can be decided."""
+        """Order missing copies, tell waiting clients, decide if it can be decided."""
         if batch.state != OPEN:
             return
         holders = self._placement.holders(batch)
@@ -381,7 +381,7 @@ class Batches:
         return not set(other.changes).isdisjoint(batch.changes)
 
     def _ask(self, batch: Batch, now: float) -> None:
-        """Whoever waits for it is asked to say so once more; who comes later, then."""
+        """Have the batch's client confirm that it still waits: now, or in reply to its next Await."""
         if not batch.is_unanswered:
             batch.answer_until = now + _ANSWER_S
         batch.asked = self._decisions.handed
@@ -393,7 +393,7 @@ class Batches:
         self._effects += [Answer(token, outcome) for token, _, _ in waiters]
 
     def _end(self, batch: Batch, event: str) -> None:
-        """The batch reached a last state: tell who waits, forget it."""
+        """The batch reached a last state: tell waiting clients, forget it."""
         batch.step(event)
         outcome = self._outcome(batch)
         for token, _, _ in batch.waiters:
@@ -492,7 +492,7 @@ class Batches:
             self._refused.popitem(last=False)
 
     def _tell(self, batch: Batch) -> None:
-        """Answer those who wait for more copies, or who should know that the primary is lost."""
+        """Answer clients that wait for more copies, or that should know that the primary is lost."""
         if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
             return
         outcome = self._outcome(batch)

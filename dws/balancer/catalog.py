@@ -3,7 +3,7 @@
 What lives here: the balancer's picture, as two truths side by side: what the
 durable catalog names (`pages`), and what each server was reported to hold
 (holders of the visible version, and *strays*: everything else on a disk). What
-must not: who is alive, who is chosen, when garbage goes.
+must not: which servers are alive or chosen, when garbage goes.
 
 Sums over each server's manifest are kept as records come and go, so that the
 picture can be compared with the server's own sums at any moment. Pages are
@@ -24,7 +24,7 @@ from dws.names import bucket_of, page_key, record_hash
 _MASK_64 = (1 << 64) - 1
 #: What unpack_page would say of a page that is not in the catalog: no version is 0.
 _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
-#: Pages that go from one group to another: both groups, the pages' places, their sizes.
+#: Pages that go from one group to another: both groups, the pages' slots, their sizes.
 _Move = tuple[Group, Group, list[int], list[int]]
 
 
@@ -62,15 +62,15 @@ class _Joining:
         self._server = server
         self._moves: dict[int, _Move] = {}
 
-    def take(self, number: int, place: int, size: int) -> int | None:
+    def take(self, number: int, slot: int, size: int) -> int | None:
         """A page of this group: the number of its group from now on; None if the server had it already."""
         move = self._moves.get(number)
         if move is None:
             move = self._moves[number] = self._joined(self._groups.numbered[number])
-        old, new, places, sizes = move
+        old, new, slots, sizes = move
         if old is new:
             return None
-        places.append(place)
+        slots.append(slot)
         sizes.append(size)
         return new.number
 
@@ -82,9 +82,9 @@ class _Joining:
 
     def end(self) -> None:
         """Not earlier: the number of a group that ended, given anew, would lead to another group's move."""
-        for old, new, places, sizes in self._moves.values():
-            if places:
-                self._groups.move(places, sum(sizes), old, new)
+        for old, new, slots, sizes in self._moves.values():
+            if slots:
+                self._groups.move(slots, sum(sizes), old, new)
 
 
 class Catalog:
@@ -116,9 +116,9 @@ class Catalog:
 
     def renew(self, record: Record) -> None:
         """The visible version has another end, and lies where it lay."""
-        version, _, _, _, number, _, place = unpack_page(self.packed[record.name])
+        version, _, _, _, number, _, slot = unpack_page(self.packed[record.name])
         assert version == record.version
-        self.packed[record.name] = pack(record, number, place)
+        self.packed[record.name] = pack(record, number, slot)
         self.ends.note(record.name, record.expires)
 
     def hide(self, name: str, now: float) -> bool:
@@ -147,9 +147,9 @@ class Catalog:
         packed = self.packed.get(name)
         if packed is None:
             return None
-        version, size, _, _, number, _, place = unpack_page(packed)
+        version, size, _, _, number, _, slot = unpack_page(packed)
         group = self.groups.numbered[number]
-        name = self.groups.remove(place, size, group)
+        name = self.groups.remove(slot, size, group)
         for server in group.holders:
             self.pictures[server].strays[(name, version)] = now
         self.bytes_visible -= size
@@ -171,7 +171,7 @@ class Catalog:
         packed = self.packed.get(name)
         return None if packed is None else self.groups.numbered[unpack_head(packed)[-1]].key
 
-    # -- who holds what --------------------------------------------------------------
+    # -- holders ---------------------------------------------------------------------
 
     def hold(self, server: int, record: Record, now: float) -> bool:
         """The server was reported to hold this record. False if that was known.
@@ -194,14 +194,14 @@ class Catalog:
             if strays and (name, version) in strays:
                 continue
             packed = pages.get(name)
-            visible, size, digest, _, number, known_hash, place = (
+            visible, size, digest, _, number, known_hash, slot = (
                 unpack_page(packed) if packed is not None else _NO_PAGE
             )
             if packed is None or visible != version or digest != record.digest or (name, version) in disowned:
                 strays[name, version] = now
                 known_hash = record_hash(page_key(name), version)
             else:
-                joined = join(number, place, size)
+                joined = join(number, slot, size)
                 if joined is None:
                     continue
                 known_hash = known_hash or record_hash(page_key(name), version)
@@ -289,11 +289,11 @@ class Catalog:
     def _take_from(self, server: int, name: str) -> None:
         """The server's copy of a page counts no more."""
         packed = self.packed[name]
-        _, size, _, _, number, known_hash, place = unpack_page(packed)
+        _, size, _, _, number, known_hash, slot = unpack_page(packed)
         old = self.groups.numbered[number]
         new = self.groups.of(old.copies, tuple(holder for holder in old.holders if holder != server))
         self.packed[name] = regroup(packed, new.number, known_hash)
-        self.groups.move([place], size, old, new)
+        self.groups.move([slot], size, old, new)
 
     # -- listing -------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 What lives here: decision numbers, the queue of what the writer has in hand, what
 the catalog will name once that is durable, and which pages were decided on lately.
-What must not: what a decision is made for; whoever hands one over says what is to
+What must not: what a decision is made for; the caller says what is to
 happen when it is durable.
 """
 
@@ -41,7 +41,7 @@ class Decisions:
         self, decision: Decision, done: Done, conditions: Mapping[str, int] = _NO_CONDITIONS
     ) -> tuple[int, Effects]:
         """Give it the next number and hand it to the writer. conditions: page → version that it rests on:
-        who put the bytes that a page already had has put them all the same."""
+        a client that put the bytes that a page already had has put them all the same."""
         self.handed = number = self.handed + 1
         decision.number = number
         versions = dict(conditions)

@@ -1,4 +1,4 @@
-"""What the balancer, and the rebuild that runs in its place, asks its shell to do.
+"""What the balancer, and the rebuild that runs before it, asks its shell to do.
 
 What lives here: effects as plain values. What must not: doing them.
 """

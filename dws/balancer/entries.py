@@ -1,7 +1,7 @@
 """A visible page as the balancer keeps it in memory: one bytes object.
 
-What lives here: how it is packed, and the entry that is made of it for whoever wants
-more than lookups do. What must not: which pages there are and who holds them (catalog.py).
+What lives here: how it is packed, and the entry that is made of it for code that wants
+more than lookups do. What must not: which pages there are and where they are (catalog.py).
 
 There may be millions, and a lookup finds each in memory that no cache holds: as an
 object with one more for each of its fields a page took twice the bytes, and a lookup
@@ -15,7 +15,7 @@ waited for memory twice as often. What lookups need comes first:
 | 1 | length of the list digest |
 | 4 | number of the group it is in (groups.py) |
 | 8 | its record hash (names.py), 0 until it was needed |
-| 4 | its place in the group |
+| 4 | its slot in the group |
 | 0 to 32 | list digest |
 | 16 | batch |
 | the rest | content type, modified, format, and its end if it has one, in msgpack |
@@ -38,7 +38,7 @@ _MOVED: Final = Layout("<IQ")
 _MOVED_AT: Final = Layout("<QQ32sB").size
 _MOVED_END: Final = _MOVED_AT + _MOVED.size
 _BATCH_BYTES: Final = 16
-#: (version, size, digest, length of the list digest, which follows at HEAD_BYTES, group, record hash, place)
+#: (version, size, digest, length of the list digest, which follows at HEAD_BYTES, group, record hash, slot)
 unpack_page: Final = _HEAD.unpack_from
 #: The same up to the group: what lookups need.
 unpack_head: Final = Layout("<QQ32sBI").unpack_from
@@ -80,10 +80,10 @@ class Entry(Struct, gc=False):
         )  # fmt: skip
 
 
-def pack(record: Record, group: int, place: int) -> bytes:
+def pack(record: Record, group: int, slot: int) -> bytes:
     assert len(record.batch) == _BATCH_BYTES
     list_digest = record.list_digest
-    head = _HEAD.pack(record.version, record.size, record.digest, len(list_digest), group, 0, place)
+    head = _HEAD.pack(record.version, record.size, record.digest, len(list_digest), group, 0, slot)
     fields = record.content_type, record.modified, record.format
     rest = encode((*fields, record.expires) if record.expires else fields)
     return b"".join((head, list_digest, record.batch, rest))

@@ -1,4 +1,4 @@
-"""What can happen to a balancer (and to the rebuild that runs in its place).
+"""What can happen to a balancer (and to the rebuild that runs before it).
 
 What lives here: events as plain values. What must not: handling them.
 """

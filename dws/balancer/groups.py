@@ -3,11 +3,11 @@
 What lives here: the groups, their sums, and their pages in the order in which they came. What
 must not: what else is known of a page (entries.py), and when it moves (catalog.py).
 
-Each page has a place, a number that it keeps for as long as its version is visible, and so has
-each group. A group's pages are a ring of places that is linked both ways and closed by the
+Each page has a slot, a number that it keeps for as long as its version is visible, and so has
+each group. A group's pages are a ring of slots that is linked both ways and closed by the
 group's own, as in Knuth's circular lists: whichever page it is, to move it costs the same few
 steps, and neither a dictionary for each group nor an object for each page. All rings are two
-arrays. A place that is free is given anew before there are more.
+arrays. A slot that is free is given anew before there are more.
 """
 
 from array import array
@@ -22,7 +22,7 @@ GroupKey = tuple[int, tuple[int, ...]]
 class Group(Struct):
     """Pages that want the same number of copies and lie on the same servers.
 
-    number: its place in its ring; no other group has it.
+    number: its slot in its ring; no other group has it.
     pages, size_bytes: how many, and of how many bytes together.
     """
 
@@ -44,7 +44,7 @@ class Groups(Mapping[GroupKey, Group]):
         self.numbered: dict[int, Group] = {}
         """The same groups by their numbers, which is what pages have of them."""
         self._by_key: dict[GroupKey, Group] = {}
-        # All by place; a group's name is empty.
+        # All by slot; a group's name is empty.
         self._next = array("I")
         self._previous = array("I")
         self._names: list[str] = []
@@ -63,49 +63,49 @@ class Groups(Mapping[GroupKey, Group]):
         """The group of such pages. One that was not there is made; it ends with its last page."""
         group = self._by_key.get((copies, holders))
         if group is None:
-            place = self._take_place("")
-            self._next[place] = self._previous[place] = place
-            group = self._by_key[copies, holders] = self.numbered[place] = Group(place, copies, holders)
+            slot = self._take_slot("")
+            self._next[slot] = self._previous[slot] = slot
+            group = self._by_key[copies, holders] = self.numbered[slot] = Group(slot, copies, holders)
         return group
 
     def add(self, name: str, size: int, group: Group) -> int:
-        """A page that was in none. Returns its place."""
-        place, ring = self._take_place(name), group.number
+        """A page that was in none. Returns its slot."""
+        slot, ring = self._take_slot(name), group.number
         last = self._previous[ring]
-        self._next[last] = self._previous[ring] = place
-        self._next[place], self._previous[place] = ring, last
+        self._next[last] = self._previous[ring] = slot
+        self._next[slot], self._previous[slot] = ring, last
         group.pages += 1
         group.size_bytes += size
-        return place
+        return slot
 
-    def remove(self, place: int, size: int, group: Group) -> str:
+    def remove(self, slot: int, size: int, group: Group) -> str:
         """A page leaves its group, for none. Returns the object that was kept of its name."""
-        before, after = self._previous[place], self._next[place]
+        before, after = self._previous[slot], self._next[slot]
         self._next[before], self._previous[after] = after, before
-        name, self._names[place] = self._names[place], ""
-        self._free.append(place)
+        name, self._names[slot] = self._names[slot], ""
+        self._free.append(slot)
         group.pages -= 1
         group.size_bytes -= size
         self._end_if_empty(group)
         return name
 
-    def move(self, places: Sequence[int], size_bytes: int, old: Group, new: Group) -> None:
+    def move(self, slots: Sequence[int], size_bytes: int, old: Group, new: Group) -> None:
         """Pages of `old`, of so many bytes together, are those of `new`, another group, from now on."""
-        assert places and old is not new
+        assert slots and old is not new
         after, before, ring = self._next, self._previous, new.number
         last = before[ring]
-        for place in places:
-            left, right = before[place], after[place]
+        for slot in slots:
+            left, right = before[slot], after[slot]
             after[left] = right
             before[right] = left
-            after[last] = place
-            before[place] = last
-            last = place
+            after[last] = slot
+            before[slot] = last
+            last = slot
         after[last] = ring
         before[ring] = last
-        new.pages += len(places)
+        new.pages += len(slots)
         new.size_bytes += size_bytes
-        old.pages -= len(places)
+        old.pages -= len(slots)
         old.size_bytes -= size_bytes
         self._end_if_empty(old)
 
@@ -114,18 +114,18 @@ class Groups(Mapping[GroupKey, Group]):
         group = self._by_key.get(key)
         if group is None:
             return
-        place = group.number
+        slot = group.number
         for _ in range(group.pages):
-            place = self._next[place]
-            yield self._names[place]
-        assert self._next[place] == group.number, "pages moved while they were told"
+            slot = self._next[slot]
+            yield self._names[slot]
+        assert self._next[slot] == group.number, "pages moved while they were told"
 
     @property
-    def places(self) -> int:
+    def slots(self) -> int:
         return len(self._names)
 
     def names_at(self, start: int, end: int) -> list[str]:
-        """The pages at these places, whatever their groups: for who goes through all a piece at a time."""
+        """The pages at these slots, whatever their groups: to go through all, a piece at a time."""
         return [name for name in self._names[start:end] if name]
 
     def _end_if_empty(self, group: Group) -> None:
@@ -133,28 +133,28 @@ class Groups(Mapping[GroupKey, Group]):
             del self._by_key[group.key], self.numbered[group.number]
             self._free.append(group.number)
 
-    def _take_place(self, name: str) -> int:
+    def _take_slot(self, name: str) -> int:
         if self._free:
-            place = self._free.pop()
-            self._names[place] = name
-            return place
+            slot = self._free.pop()
+            self._names[slot] = name
+            return slot
         self._names.append(name)
         self._next.append(0)
         self._previous.append(0)
         return len(self._names) - 1
 
     def check(self) -> None:
-        """Every place is free or in one ring, and every ring reads the same both ways. Costs a walk."""
-        places = list(self._free)
+        """Every slot is free or in one ring, and every ring reads the same both ways. Costs a walk."""
+        slots = list(self._free)
         for key, group in self._by_key.items():
             assert group.pages > 0 and key == group.key and self.numbered[group.number] is group
-            places.append(group.number)
-            place = group.number
+            slots.append(group.number)
+            slot = group.number
             for _ in range(group.pages):
-                assert self._previous[self._next[place]] == place
-                place = self._next[place]
-                places.append(place)
-            assert self._next[place] == group.number and self._previous[group.number] == place
+                assert self._previous[self._next[slot]] == slot
+                slot = self._next[slot]
+                slots.append(slot)
+            assert self._next[slot] == group.number and self._previous[group.number] == slot
         assert len(self.numbered) == len(self._by_key)
-        assert sorted(places) == list(range(len(self._names)))
+        assert sorted(slots) == list(range(len(self._names)))
         assert len(self._names) == len(self._next) == len(self._previous)

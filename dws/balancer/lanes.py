@@ -19,7 +19,7 @@ _SAVED_S: Final = 0.25
 
 class Queue(Struct):
     """Pages of one group, the next one last. None: all of the group, listed when they are wanted. to: the
-    server that is to have them; 0: whoever may."""
+    server that is to have them; 0: any that may."""
 
     key: GroupKey
     names: list[str] | None = None

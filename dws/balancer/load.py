@@ -1,13 +1,13 @@
 """How loaded each server is, for readers and for uploads.
 
 What lives here: the figures that beats and probes bring, and the two loads made
-of them. What must not: who is chosen (policy.py), who is alive (membership.py).
+of them. What must not: which server is chosen (policy.py) or alive (membership.py).
 
   download load = rtt + (waiting + assigned but not yet served)
                         × service time / workers                       [seconds]
   upload load   = stored / mean + visits / mean + rtt / mean           [no unit]
 
-What is assigned keeps readers from herding to whoever beat last. It is taken to be
+What is assigned keeps readers from herding to the server that beat last. It is taken to be
 served in the time that it takes: what is kept of a server is when its work ends.
 """
 
@@ -90,7 +90,7 @@ class Loads:
             self._restart_clock(number, now)
 
     def assign(self, number: int, pages: int, now: float) -> None:
-        """A lookup was sent there. The data plane does the same in place (Lookup.locate)."""
+        """A lookup was sent there. The data plane does the same inline (Lookup.locate)."""
         idle = now + self.far_s[number]
         self.download[number] = max(self.download[number], idle) + pages * self.per_page_s[number]
 

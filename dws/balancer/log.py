@@ -1,18 +1,18 @@
 """The log that several balancers share: its keys, and how entries follow each other.
 
-What lives here: what succession.py and appending.py both have to know of it. What must not: who may write.
+What lives here: what succession.py and appending.py both have to know of it. What must not: when to write.
 
 | key | value |
 | --- | --- |
 | `cluster` | Founding: which cluster's log this is, and which log |
-| `leader` | Leader: who leads; changes when another one does |
+| `leader` | Leader: which balancer leads; changes when another one does |
 | `alive` | changes as long as the leader is there; GONE: it has left on purpose |
 | `end` | number of the last entry, as 16 hexadecimal digits |
 | `log/NUMBER` | Entry; numbers have 16 hexadecimal digits, without a gap from the oldest that is kept |
 | `balancer/ENDPOINT` | Standing: a balancer that did not lead when it wrote that, and how far it was |
 
-An entry is put on the condition that `end` is still the number before its own. That its place is empty would
-not do: once the log is trimmed, that is true again for a question that was long on its way.
+An entry is put on the condition that `end` is still the number before its own. That its position is empty
+would not do: once the log is trimmed, that is true again for a question that was long on its way.
 """
 
 from collections import deque
@@ -23,7 +23,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.stores.interface import Entry, Place, Step
+from dws.stores.interface import Entry, Position, Step
 from dws.stores.shared_log import Item
 
 CLUSTER: Final = "cluster"
@@ -87,9 +87,9 @@ def digest_of(value: bytes) -> bytes:
     return blake3(value).digest(_DIGEST_BYTES)
 
 
-def next_step(place: Place, entry: Entry, value: bytes) -> Step:
+def next_step(position: Position, entry: Entry, value: bytes) -> Step:
     """Where a catalog is after this entry, the next one."""
-    return Step(Place(place.log, place.number + 1, digest_of(value)), entry, len(value))
+    return Step(Position(position.log, position.number + 1, digest_of(value)), entry, len(value))
 
 
 class Sizes:
@@ -103,7 +103,7 @@ class Sizes:
 
     def add(self, steps: Iterable[Step]) -> None:
         for step in steps:
-            self._sizes.append((step.place.number, step.size_bytes))
+            self._sizes.append((step.position.number, step.size_bytes))
             self._bytes += step.size_bytes
 
     def oldest(self, most_bytes: int) -> int:

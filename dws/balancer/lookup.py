@@ -1,7 +1,7 @@
 """The balancer's data plane: where pages are, best holder first.
 
 What lives here: Locate, what it remembers between two changes of a server's state,
-and a sample of recent choices. What must not: who is best (policy.py), and any
+and a sample of recent choices. What must not: which server is best (policy.py), and any
 object or call a name more than it needs; it is asked for a hundred thousand names
 a second.
 """
@@ -71,7 +71,7 @@ class Lookup:
         self._health = health
         self._epoch = epoch
         self._policy = POLICIES[config.policy]()
-        # To save messages it departs from the policy's choice; whoever sets another policy wants that choice.
+        # To save messages it departs from the policy's choice; any other policy is followed to the letter.
         self._gathers = config.policy == "least-load"
         self._private = [below(prefix) for prefix in config.private]
         self._counters = counters

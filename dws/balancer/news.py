@@ -1,7 +1,7 @@
-"""What one of several balancers tells its operator: whom it follows, and what is wrong with their log.
+"""What one of several balancers tells its operator: which one it follows, and what is wrong with their log.
 
 What lives here: when that is worth a line, and in which words. What must not: any decision about the cluster;
-who leads (succession.py).
+which one leads (succession.py).
 
 Each change is told once, when it has lasted: members of etcd that change their own leader are silent for a
 moment, and a balancer that starts reads of a leader that may be gone.

@@ -1,6 +1,6 @@
 """The names of the catalog in order, for listings, brought up to date step by step.
 
-What lives here: where each name belongs. What must not: who asks, and when there is time for a step
+What lives here: where each name belongs. What must not: requests, and when there is time for a step
 (listing.py).
 
 Names lie in blocks, each in order, and are found by halving. A name that came or went is noted, and laid
@@ -71,7 +71,7 @@ class Order:
             self._noted.extend(names)
             self._are_new.extend([True] * len(names))
             self._seen += STEP
-            self.is_complete = self._seen >= self._groups.places
+            self.is_complete = self._seen >= self._groups.slots
         return bool(self._noted)
 
     def _lay(self, name: str, is_new: bool) -> int:

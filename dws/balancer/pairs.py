@@ -1,7 +1,7 @@
 """Pairs of web servers that cannot talk, though the balancer reaches both: a firewall's mistake does that.
 
-What lives here: which pairs rest, who found that out, and when it is tried again. What must not: what
-is placed and copied meanwhile, which is for those who ask `apart` (placement.py, repair.py, rebalance.py,
+What lives here: which pairs rest, which server noticed, and when it is tried again. What must not: what
+is placed and copied meanwhile, which is for the callers of `apart` (placement.py, repair.py, rebalance.py,
 surplus.py); and servers that nobody reaches, which are the watcher's and the probes'.
 
 A pair rests as soon as one of the two reports that a copy failed since the other was silent. Besides, the
@@ -243,7 +243,7 @@ class Pairs:
         return Ask(server.number, Reach(server.incarnation, other.ref()), purpose, _TIMEOUT_S)
 
     def check(self) -> None:
-        """Whoever rests is noted with the reason, and bounds hold."""
+        """A pair that rests is noted with the reason, and bounds hold."""
         assert self.resting == {pair for pair, doubt in self._doubts.items() if doubt.since}
         assert len(self._doubts) <= PAIRS_MAX
 

@@ -1,4 +1,4 @@
-"""Which servers store a batch, and who must still copy it.
+"""Which servers store a batch, and which must still copy it.
 
 What lives here: the choice of primary and backups, the live holders of an open
 batch, and copy orders. What must not: conditions, decisions, answers to clients
@@ -141,9 +141,9 @@ class Placement:
     def _backups(
         self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
     ) -> list[int]:
-        """Who is to copy it: its own targets, then others that may take it, then targets that are suspect,
-        then who reaches no source, as far as is known. The last two are not asked only because others are
-        slow, who make up `slow` of the missing."""
+        """Servers to copy it: its own targets, then others that may take it, then targets that are suspect,
+        then those that reach no source, as far as is known. The last two are not asked only because others
+        are slow, which make up `slow` of the missing."""
         by_number, reaches = self._members.by_number, self._pairs.reaches
         targets = [number for number in batch.targets if by_number[number].stays]
         unasked = [number for number in targets if number not in taken]
@@ -205,7 +205,7 @@ class Placement:
         return not self._members.by_number[batch.targets[0]].stays
 
     def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
-        """To whom the client is bringing it yet. One that is suspect is not waited for."""
+        """Where the client is still uploading it. One that is suspect is not waited for."""
         if now >= batch.direct_until:
             return []
         by_number = self._members.by_number
@@ -237,7 +237,7 @@ class Placement:
         )
 
     def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
-        """Primary and backups for an upload, or why there are none. Who is to be avoided is no primary, and
+        """Primary and backups for an upload, or why there are none. A server to avoid is no primary, and
         a backup only where no other lies as far away."""
         candidates = self.candidates(size_bytes)
         targets = self._pairs.choose(self._in_order(candidates, copies, [], avoid), copies)
@@ -279,8 +279,8 @@ class Placement:
             self._loads.reserve(number, size_bytes)
 
     def place_again(self, batch: Batch, avoid: set[int]) -> Error | None:
-        """New targets if the primary, which does not have it yet, is of no use; or why there are none. Who
-        has it is the primary then: it answers for what it has at once."""
+        """New targets if the primary, which does not have it yet, is of no use; or why there are none.
+        A server that has it is the primary then: it answers for what it has at once."""
         primary, holders = batch.targets[0], self.holders(batch)
         if primary in holders or (primary not in avoid and self._members.by_number[primary].stays):
             return None
@@ -320,7 +320,7 @@ class Placement:
                 text = f"{size_bytes:,} bytes wanted on {copies} servers, room for "
                 return Error(Full.code, f"{text}{max(0, room[copies - 1]):,}: remove pages, or add a server")
             return Error(TryAgain.code, "the servers that have room are the ones to avoid", _RETRY_S)
-        # Whoever is not dead may yet be of use: a server that the catalog knows and that has still to come,
+        # Any but the dead may yet be of use: a server that the catalog knows and that has still to come,
         # after a start, or one that is silent for the moment.
         if sum(server.heard != DEAD and not server.draining for server in servers) >= copies:
             text = f"{len(alive)} of the {copies} servers that {copies} copies need are in sync"
@@ -330,6 +330,6 @@ class Placement:
 
 
 def _is_copy(first: Record, record: Record) -> bool:
-    """Of one page of one batch: whoever serves it must say the same of it."""
+    """Of one page of one batch: every server that serves it must say the same of it."""
     told = (record.size, record.digest, record.content_type, record.modified)
     return told == (first.size, first.digest, first.content_type, first.modified)

@@ -19,7 +19,7 @@ from dws.names import format_version
 FIGURES: Final = "figures that cannot be"
 NEVER_GIVEN: Final = "versions that were never given"
 OTHER_BYTES: Final = "other bytes for a visible version"
-OUT_OF_PLACE: Final = "records in the wrong bucket"
+WRONG_BUCKET: Final = "records in the wrong bucket"
 NO_ORDER: Final = "failures of copies that nobody ordered"
 
 

@@ -1,4 +1,4 @@
-"""Whom to choose: pure functions behind one name each.
+"""Which server to choose: pure functions behind one name each.
 
 What lives here: the order of a page's live holders for a reader, and the draw of
 servers for an upload. What must not: how loads come about (load.py).

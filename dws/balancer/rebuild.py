@@ -1,7 +1,7 @@
 """A catalog made anew from what the servers hold, when the balancer's disk is lost.
 
 What lives here: reading every server's manifest, and the rule: the highest
-version of each name is visible; for whom it waits, and for how long. What must
+version of each name is visible; for which servers it waits, and for how long. What must
 not: disks and sockets; the same shell as the balancer's runs this machine in its
 place.
 
@@ -35,7 +35,7 @@ from dws.stores.interface import KnownServer
 _TICK_S: Final = 0.1
 _ANSWER_S: Final = 5.0
 _RETRY_S: Final = 0.5
-#: How often it says how far it is, and for whom it waits.
+#: How often it says how far it is, and for which servers it waits.
 PROGRESS_S: Final = 5.0
 #: Decision numbers jump, too, past every number that an absent server may have been told.
 _DECISION_STEP: Final = 1 << 32

@@ -1,6 +1,6 @@
 """Servers whose hello was refused, for reports.
 
-What lives here: who they are and why, until they are let in; of so many that tries
+What lives here: which they are and why, until they are let in; of so many that tries
 without end take no more memory. What must not: the reasons (membership.py).
 """
 

@@ -255,7 +255,7 @@ class Repair:
         return job
 
     def _target(self, lane: Lane, name: str, to: int, sources: list[int], now: float) -> int | None:
-        """Who is to have one more copy: of those who may take it now `to`, or the farthest from its holders,
+        """Where one more copy goes: of servers that may take it now `to`, or the farthest from its holders,
         by upload load. Where none of them can talk with a holder, as far as is known, a missing copy is tried
         all the same."""
         entry = self._catalog.pages[name]
@@ -284,7 +284,7 @@ class Repair:
         # A far server that is busy is waited for, or the page would have to be copied twice.
         candidates = spread.next(staying, reaching or candidates)
         if reaching:
-            # One that reaches only those who are busy waits for them.
+            # One that reaches only busy holders waits for them.
             candidates = [number for number in candidates if self._pairs.reaches(number, sources)]
         elif lane is not self._missing:
             return None

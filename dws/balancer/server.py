@@ -2,7 +2,7 @@
 
 What lives here: the facts of a server, the table of what they allow, and all code that
 changes them. What must not: how they are found out (membership.py, health.py, sync.py),
-and who is chosen among the servers that may be (policy.py, placement.py).
+and which is chosen among the servers that may be (policy.py, placement.py).
 
 A server is *joining* from the moment it is known until the picture of its copies is that
 of its disk; then it is what the watcher says: alive, suspect or dead. One that beats and

@@ -9,7 +9,7 @@ servers come and go. A copy counts on a live server that is not being drained an
 has not been unhealthy for long. One on a server that died does not, but is awaited for
 repair_after_s, or until the end of a pause: meanwhile no other is made. Pages with
 the fewest live copies come first, the most visited of them before the rest; which
-those are is known to those who serve them, so they are asked.
+those are is known to the servers that serve them, so they are asked.
 """
 
 from collections import Counter
@@ -79,7 +79,7 @@ class Shortage:
                 yield key
 
     def _to_copy(self) -> Iterator[GroupKey]:
-        """Those of the missing that lack a copy even if all who are awaited come back."""
+        """Those of the missing that lack a copy even if all awaited servers come back."""
         for key in self.missing():
             copies, holders = key
             if self.found(holders) + len(self.awaited.intersection(holders)) < self.wanted(copies):
@@ -120,7 +120,7 @@ class Shortage:
         return self.counting != before
 
     def _await_those_gone(self, before: frozenset[int], now: float) -> frozenset[int]:
-        """Who of those that counted before, or earlier, may come back with its copies."""
+        """Which of those that counted before, or earlier, may come back with its copies."""
         by_number, by_id = self._members.by_number, self._members.by_id
         for number in before - self.counting:
             if not by_number[number].synced:
@@ -139,7 +139,7 @@ class Shortage:
         return max(grace, self._members.by_number[number].paused_until)
 
     def awaiting(self, now: float) -> str:
-        """Who is awaited, and for how long yet; empty if nobody is."""
+        """Which servers are awaited, and for how long yet; empty if none is."""
         if not self.awaited:
             return ""
         last = max(self.awaited, key=self._awaited_until)

@@ -1,6 +1,6 @@
 """Where the copies of a page are to lie: as far apart as the servers' places allow.
 
-What lives here: who is next, whether copies lie too near, which copy may go, and how much each server holds
+What lives here: which is next, whether copies lie too near, which copy may go, and how much each server holds
 when all is even. Uploads, repair, drain, rebalance and surplus all ask this. What must not: which servers are
 well or have room (callers hand in those alone), loads, and orders.
 

@@ -1,7 +1,7 @@
 """A balancer that does not lead: it knows what the leader knows, as far as it can without deciding anything.
 
 What lives here: the catalog as the shared log has it, and the picture of what web servers hold, by their own
-word. What must not: any decision or order; who leads (succession.py).
+word. What must not: any decision or order; which balancer leads (succession.py).
 
 A server's hello is left unanswered until this balancer leads: then it is answered at once. The picture may be
 a moment old; the server's changes since are asked for before its copies count (sync.py).
@@ -95,7 +95,7 @@ class Standby:
         return not_leading()
 
     def warm(self) -> Warm:
-        """What the balancer that follows in this one's place begins with."""
+        """What this balancer begins to lead with."""
         numbers = {number: self._sync.applied(number) for number in self._by_number}
         return Warm(
             self.catalog,
@@ -107,7 +107,7 @@ class Standby:
         )
 
     def held(self) -> list[ServerAsked]:
-        """Hellos that await an answer; whoever takes them owes it."""
+        """Hellos that await an answer; the caller owes it."""
         held, self._held = list(self._held.values()), {}
         return held
 
@@ -218,5 +218,5 @@ class Standby:
 
 
 def not_leading() -> Error:
-    """What is said where nobody can tell who leads."""
+    """What is said where no leader is known."""
     return Error(TryAgain.code, "this balancer does not lead", 0.1, leader="")

@@ -8,8 +8,8 @@ Guarantees
   - At most one balancer answers at a time. A leader says again and again that it is there, and answers only
     until ANSWERS_S after the moment at which it last *asked* to say so, with success. Another one takes over
     only when it has *seen* no new word of the leader for LEASE_S.
-  - Whoever takes over has the whole log: the transaction that makes it the leader also puts its start into
-    the place after the last entry that it has, which must be the last of all.
+  - A new leader has the whole log: the transaction that makes it the leader also puts its start into
+    the position after the last entry that it has, which must be the last of all.
   - A lease alone stops nobody. Each entry is put on the condition that its writer leads.
   - A leader whose words reach the store leads on, if their answers take up to ANSWERS_S - ALIVE_EVERY_S: it
     does not wait for one answer before it says the next word.
@@ -53,7 +53,7 @@ from dws.effects import Effects, Log, Purpose
 from dws.errors import TryAgain
 from dws.limits import BALANCERS_MAX, EPOCH_BITS, MIB
 from dws.messages import BalancerStatus, Error, Maintained, encode
-from dws.stores.interface import Decision, Entry, Place, Step
+from dws.stores.interface import Decision, Entry, Position, Step
 from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
 
 #: How long a leader is not heard of before another balancer takes over, and how long it may answer by itself.
@@ -62,11 +62,11 @@ ANSWERS_S: Final = 1.4
 #: Between two words of a leader that it is there; between two looks of the others.
 ALIVE_EVERY_S: Final = 0.25
 LOOK_EVERY_S: Final = 0.2
-#: Whoever has no answer for so long looks again: the member of the store that was asked may be gone.
+#: A balancer with no answer for so long looks again: the member of the store that was asked may be gone.
 LOOK_AGAIN_S: Final = 0.5
 #: A leader that was not heard of for so long may be gone: clients are not sent there any more.
 SILENT_S: Final = 0.9
-#: Between two looks that ask the majority, and compare the own place in the log as well.
+#: Between two looks that ask the majority, and compare the own position in the log as well.
 CHECK_EVERY_S: Final = 5.0
 #: So many times as long as a check took passes at least until the next.
 _CHECKED_SHARE: Final = 10
@@ -74,7 +74,7 @@ STANDING_EVERY_S: Final = 1.0
 #: A leader that etcd does not answer for so long ends: what it says may still arrive there, and keep the
 #: others from leading.
 LOST_S: Final = 5.0
-#: A leader that hears no web server for so long, while another balancer does, makes way for it; and whoever
+#: A leader that hears no web server for so long, while another balancer does, makes way for it; and one that
 #: hears none waits so much longer before it takes over.
 DEAF_S: Final = 1.5
 #: A leader whose own disk owes an answer for so long lets another one lead.
@@ -94,12 +94,12 @@ class Pace(Struct, frozen=True):
 
 _PACE: Final = Pace()
 
-#: What is asked about who leads does not wait for what is asked about the log.
+#: What is asked about the leader does not wait for what is asked about the log.
 LEASE_LANE: Final = 0
 LOG_LANE: Final = 1
 #: Lane → how many of its questions may be under way. A leader's words fill the first one if none is answered.
 LANES: Final = {LEASE_LANE: 6, LOG_LANE: 6}
-#: An answer about who leads that takes longer proves nothing any more.
+#: An answer about the leader that takes longer proves nothing any more.
 _LEASE_ANSWER_S: Final = ANSWERS_S
 #: etcd itself gives up what it cannot write for so long.
 _LOG_ANSWER_S: Final = 5.0
@@ -116,7 +116,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 
 class Looked(Purpose, frozen=True):
-    """Who leads, and how far the log goes. checks: the majority was asked."""
+    """Which one leads, and how far the log goes. checks: the majority was asked."""
 
     checks: bool
     asked_at: float
@@ -142,9 +142,9 @@ class Housekeeping(Purpose, frozen=True):
 
 
 class _Proposal(Struct, frozen=True):
-    """To lead from this place of the log on. word, start: as they are to be in the store."""
+    """To lead from this position of the log on. word, start: as they are to be in the store."""
 
-    place: Place
+    position: Position
     epoch: int
     nonce: int
     word: bytes
@@ -153,8 +153,8 @@ class _Proposal(Struct, frozen=True):
 
 
 class Succession:
-    """me: this life of this balancer. place, cluster, epoch: as of its catalog; is_new: if there is nothing
-    in it.
+    """me: this life of this balancer. position, cluster, epoch: as of its catalog; is_new: if that is
+    empty.
 
     Belongs to one life of a balancer, which ends with the effect Leave.
     """
@@ -162,7 +162,7 @@ class Succession:
     def __init__(
         self,
         me: Standing,
-        place: Place,
+        position: Position,
         cluster: bytes,
         epoch: int,
         is_new: bool,
@@ -172,13 +172,13 @@ class Succession:
     ) -> None:
         self.state = FOLLOWING
         self.leader: Leader | None = None
-        """Who leads, as far as this balancer has heard."""
+        """Which one leads, as far as this balancer has heard."""
         self.hears = 0
-        """Web servers whose heartbeats come; whoever calls `poll` keeps it up to date."""
+        """Web servers whose heartbeats come; the caller of `poll` keeps it up to date."""
         self._heard_servers_at = now
         self._me = me
         self._standing_key = BALANCERS[0] + me.endpoint
-        self._place = place
+        self._position = position
         self._cluster = cluster
         self._epoch = epoch
         self._is_new = is_new
@@ -193,7 +193,7 @@ class Succession:
         self._heard_at = now
         self._is_gone = False
         self._asked = 0
-        """Questions about who leads that are under way."""
+        """Questions about the leader that are under way."""
         self._reader = LogReader(LOG_LANE)
         self._taking_in = False
         self._look_at = now
@@ -322,7 +322,7 @@ class Succession:
 
     def taken_in(self, steps: Sequence[Step], now: float) -> Effects:
         """The own catalog has these entries, durably."""
-        self._place = steps[-1].place
+        self._position = steps[-1].position
         self._sizes.add(steps)
         self._epoch = max(self._epoch, steps[-1].entry.epoch)
         self._is_new = False
@@ -342,7 +342,7 @@ class Succession:
         self._say_at = now
         # Words of an earlier claim, made while it was cut off from the store, say nothing of this one.
         self._unanswered_since = None
-        self._appending = Appending(LOG_LANE, own.word, last, self._place)
+        self._appending = Appending(LOG_LANE, own.word, last, self._position)
         return [Lead(), *self.poll(now)]
 
     def append(self, decision: Decision, now: float) -> Effects:
@@ -354,7 +354,7 @@ class Succession:
         return self._appending.poll(now)
 
     def refusal(self, now: float) -> Error | None:
-        """What a client is told who asks now. None: this balancer leads, and what it knows is the latest."""
+        """What a client is told now. None: this balancer leads, and what it knows is the latest."""
         if self.state == LEADING:
             if now < self._answers_until:
                 return None
@@ -381,10 +381,10 @@ class Succession:
     def status(self, now: float) -> list[BalancerStatus]:
         """Of all balancers, as the leader sees them."""
         own = BalancerStatus(self._me.name, self._me.endpoint, self.state)
-        return [own, *self._followers.status(self._place.number, now)][:BALANCERS_MAX]
+        return [own, *self._followers.status(self._position.number, now)][:BALANCERS_MAX]
 
     def forget(self, name: str, now: float) -> Maintained | Error | None:
-        """What the leader answers whoever gives up a balancer; as Followers.forget."""
+        """The leader's answer to a request to give up a balancer; as Followers.forget."""
         answer = self._followers.forget(name, now)
         if isinstance(answer, Error) and answer.code == TryAgain.code:
             self._trim_at = now
@@ -415,14 +415,14 @@ class Succession:
         if fault := self._joins(decode_founding(cluster[0].value), leader, oldest):
             return fault
         self._oldest = number_of(oldest[0]) if oldest else 0
-        self._has_all = bool(end) and int(end[0].value, 16) <= self._place.number
+        self._has_all = bool(end) and int(end[0].value, 16) <= self._position.number
         return self._read(tag.checks, now) if tag.checks or not self._has_all else []
 
     def _no_log(self, now: float) -> Effects:
         """Nobody has begun one, or it is gone."""
-        if self._place.digest:
+        if self._position.digest:
             return self._leave(
-                f"etcd has no log any more, and this catalog has taken in {self._place.number} entries of "
+                f"etcd has no log any more, and this catalog has taken in {self._position.number} entries of "
                 "one: etcd's data were lost, or this is another etcd. Nothing was dropped. Start the "
                 "balancer with the newest catalog once with `--peers none`, then again with --peers",
                 error=True,
@@ -433,10 +433,10 @@ class Succession:
             self._founded = self._rng.randbytes(16)
             self._cluster = self._cluster or self._rng.randbytes(16)
             # Only a catalog in which there was nothing can be had from the log alone.
-            self._place = Place(self._founded, 0 if self._is_new else 1)
+            self._position = Position(self._founded, 0 if self._is_new else 1)
         self._founding = Founding(self._cluster, self._founded)
         own = self._propose(now)
-        first = self._place.number + 1
+        first = self._position.number + 1
         then = (
             Put(CLUSTER, encode(self._founding)), Put(LEADER, own.word), Put(ALIVE, b""),
             Put(key_of(first), own.start), Put(END, end_at(first)),
@@ -450,12 +450,12 @@ class Succession:
             # Another balancer was faster to begin one.
             self._founded, self._proposal = b"", None
             self._claims_until = -inf
-            self._place = Place()
-        if self._place.log == founding.log:
+            self._position = Position()
+        if self._position.log == founding.log:
             return []
-        if self._is_new and not self._place.log:
+        if self._is_new and not self._position.log:
             if oldest and number_of(oldest[0]) == 1:
-                self._place = Place(founding.log)
+                self._position = Position(founding.log)
                 self._cluster = founding.cluster
                 return []
             return self._leave("the log does not go back to its beginning: copying the catalog", copy=True)
@@ -466,7 +466,7 @@ class Succession:
                 "etcd://HOST:2379/PREFIX",
                 error=True,
             )
-        if self._place.log and leader and decode_leader(leader[0].value).epoch >= self._epoch:
+        if self._position.log and leader and decode_leader(leader[0].value).epoch >= self._epoch:
             return self._leave("the log was begun anew, from another catalog: copying that", copy=True)
         return self._leave(
             "this catalog went on without the log that etcd has of its cluster. If it is the one to go on "
@@ -484,11 +484,11 @@ class Succession:
             self.leader = decode_leader(leader[0].value) if leader else None
 
     def _read(self, checks: bool, now: float) -> Effects:
-        """The entries after the own place, and with a check that place's own."""
+        """The entries after the own position, and with a check that position's own."""
         if self._reader.is_asking or self._taking_in:
             return []
         assert self._founding is not None
-        return [self._reader.ask(self._founding, self._place, checks, now)]
+        return [self._reader.ask(self._founding, self._position, checks, now)]
 
     def _have_read(self, tag: Entries, answer: Transacted, now: float) -> Effects:
         found = self._reader.answered(tag, answer, now)
@@ -522,7 +522,7 @@ class Succession:
         assert self._founding is not None
         own = self._propose(now)
         leader, alive = self._revisions
-        number = self._place.number
+        number = self._position.number
         conditions = (
             Has(CLUSTER, encode(self._founding)), Unchanged(LEADER, leader), Unchanged(ALIVE, alive),
             Has(END, end_at(number)),
@@ -544,16 +544,16 @@ class Succession:
         return [effect]
 
     def _propose(self, now: float) -> _Proposal:
-        """The own word as the leader, and the start that goes with it; the same as long as the place is."""
-        if self._proposal is None or self._proposal.place != self._place:
+        """This balancer's word as the leader, and its start entry; they change only with the position."""
+        if self._proposal is None or self._proposal.position != self._position:
             epoch = max(self._epoch, self.leader.epoch if self.leader else 0) + 1
             if epoch >= 1 << EPOCH_BITS:
                 raise OverflowError(f"epochs are used up: {epoch} would not fit in {EPOCH_BITS} bits")
             nonce = self._rng.getrandbits(63)
             word = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
-            start = encode(Entry(self._place.digest, self._cluster, epoch, nonce, []))
+            start = encode(Entry(self._position.digest, self._cluster, epoch, nonce, []))
             # The first time counts: an unanswered question may have taken effect right then.
-            self._proposal = _Proposal(self._place, epoch, nonce, word, start, now)
+            self._proposal = _Proposal(self._position, epoch, nonce, word, start, now)
         return self._proposal
 
     def _took(self, answer: Transacted, now: float) -> Effects:
@@ -609,7 +609,7 @@ class Succession:
         pace = self._pace
         self._trim_at = now + pace.trim_every_s
         there = [other.number for other in self._followers.heard_within(AWAY_S, now)]
-        least, number = min([self._place.number, *there]), self._place.number
+        least, number = min([self._position.number, *there]), self._position.number
         keep = max(self._oldest, min(least, number - pace.kept_least), self._sizes.oldest(pace.kept_bytes))
         gone = self._followers.trim(now)
         old = (Delete(key_of(self._oldest), key_of(keep)),) if keep > self._oldest else ()
@@ -624,7 +624,7 @@ class Succession:
         return [Leave(text, error, copy)]
 
     def _standing(self) -> Standing:
-        return Standing(self._me.id, self._me.name, self._me.endpoint, self._place.number, self.hears)
+        return Standing(self._me.id, self._me.name, self._me.endpoint, self._position.number, self.hears)
 
     def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
         self._asked += 1

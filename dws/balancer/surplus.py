@@ -223,7 +223,7 @@ class Surplus:
         return entry is not None and entry.version == version and (entry.copies, entry.holders) == check.key
 
     def _are_as_they_were(self, check: _Check) -> bool:
-        """Whether those who gave their proof live on, and their copies count and are enough."""
+        """Whether the servers that gave their proof live on, and their copies count and are enough."""
         same = all(
             number in self._shortage.counting and self._members.by_number[number].incarnation == incarnation
             for number, incarnation in check.asked.items()

@@ -188,7 +188,7 @@ class Sync:
                 # A cursor that does not rise would be followed for ever.
                 self.unanswered(number, asked, now)
                 break
-            records, elsewhere = _in_place(page)
+            records, elsewhere = _in_bucket(page)
             misplaced = elsewhere or misplaced
             effects += self._take_in(number, session, page, records, now)
             page = session.ahead.pop(session.follower.part, None) if not page.after else None
@@ -273,7 +273,7 @@ class Sync:
             session.follower.check()
 
 
-def _in_place(page: ManifestPage) -> tuple[list[Record], str]:
+def _in_bucket(page: ManifestPage) -> tuple[list[Record], str]:
     """The records that belong in the page's bucket, and one that does not ("": there is none)."""
     buckets = {bucket_of(record.version) for record in page.records}
     if buckets <= {page.bucket}:

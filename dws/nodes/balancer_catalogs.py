@@ -42,7 +42,7 @@ def has_been_alone(data: Path) -> bool:
     if not SharedLmdbCatalogStore.exists(data / FIRST):
         return False
     with closing(SharedLmdbCatalogStore(data / FIRST)) as store:
-        return not store.place.log
+        return not store.position.log
 
 
 def set_others_aside(data: Path) -> None:

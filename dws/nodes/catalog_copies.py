@@ -3,7 +3,7 @@
 What lives here: making a copy in a thread and handing it out by pieces; fetching one. What must not: when
 that is needed (dws/balancer/succession.py).
 
-A copy is a file beside the catalog. There is one at a time, for whoever asks; it goes when nobody has asked
+A copy is a file beside the catalog. There is one at a time, for all that ask; it goes when nobody has asked
 for it for a while.
 """
 
@@ -28,7 +28,7 @@ from patterns.zeromq.curve import Secure
 
 _KEPT_S: Final = 30.0
 _RETRY_S: Final = 0.2
-#: Whoever fetches gives up after so long without a new piece. To make a copy of a large catalog may
+#: A fetch gives up after so long without a new piece. To make a copy of a large catalog may
 #: take that.
 _PROGRESS_S: Final = 120.0
 _ANSWER_S: Final = 5.0
@@ -96,7 +96,7 @@ class _Copy:
         try:
             self._store.copy_to(self._path)
             self.is_made = True
-        except Exception as error:  # told to whoever asks next
+        except Exception as error:  # told to the next balancer that asks
             self.failure = str(error) or type(error).__name__
         while (left_s := self.asked_at + _KEPT_S - time.monotonic()) > 0 and not self._ending.wait(left_s):
             pass

@@ -1,7 +1,7 @@
 """The process of one of several balancers: it stands by, leads, and begins anew whenever another one leads.
 
 What lives here: the lives of such a balancer, one after the other, and the machine that each has at which
-time. What must not: who leads (dws/balancer/succession.py), sockets (balancer_node.py).
+time. What must not: which one leads (dws/balancer/succession.py), sockets (balancer_node.py).
 """
 
 import logging
@@ -54,14 +54,14 @@ def serve_one_of_several(settings: BalancerSettings) -> int:
             return 0
         if left.error:
             raise Refused(left.text)
-        # Whoever listened on a free port is to be found there again.
+        # A balancer that listened on a free port is to be found there again.
         settings.port = life.port
         if left.copy and not _copy_from(settings, life.leader):
             return 0
 
 
 def _copy_from(settings: BalancerSettings, leader: str) -> bool:
-    """Put the leader's catalog in the place of the own. False if the process is to end."""
+    """Replace this balancer's catalog with the leader's. False if the process is to end."""
     stopped = threading.Event()
     interrupts.take(lambda *_: stopped.set())
     keyring = keyring_of(settings.keys)
@@ -73,7 +73,7 @@ def _copy_from(settings: BalancerSettings, leader: str) -> bool:
             _log.info("the catalog is copied from %s", leader)
         except DwsError as error:
             _log.warning("the catalog cannot be copied from %s: %s; trying on", leader, error)
-    # Also after a failure: who leads may be another one by then.
+    # Also after a failure: the leader may be another one by then.
     return not stopped.wait(_AGAIN_S)
 
 
@@ -101,7 +101,7 @@ class _Life:
 
     @property
     def leader(self) -> str:
-        """Who leads, as far as this balancer has heard: where it takes the requests of clients."""
+        """The leader, as far as this balancer has heard: where it takes the requests of clients."""
         leader = self._succession.leader
         return leader.endpoint if leader is not None else ""
 
@@ -123,10 +123,10 @@ class _Life:
     ) -> SharedLog:
         store, head = self._store, self._store.head
         name = self._settings.name or socket.gethostname()
-        me = Standing(os.urandom(16), name, endpoint, store.place.number)
+        me = Standing(os.urandom(16), name, endpoint, store.position.number)
         is_new = not head.epoch
         self._succession = Succession(
-            me, store.place, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
+            me, store.position, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
         )
         self._log = SharedLog(
             context, store, self._succession, Etcd.parse(self._settings.peers), used,

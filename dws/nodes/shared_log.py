@@ -4,7 +4,7 @@ succession.py.
 What lives here: carrying out what the succession wants of etcd and of the own catalog, and bringing it
 answers. What must not: any decision.
 
-Some threads ask etcd about who leads, so that this never waits for an entry; others about the log; one writes
+Some threads ask etcd about the lease, so that this never waits for an entry; others about the log; one writes
 the own catalog.
 """
 

@@ -136,7 +136,7 @@ class Shape(Struct):
 
 
 def _tagged() -> Any:
-    """All wire messages that say what they are, whoever sends them to whom."""
+    """All wire messages that say what they are, between any two nodes."""
     found = [each for each in vars(messages).values() if isinstance(each, type) and issubclass(each, Struct)]
     union: Any = None
     for each in found:
@@ -217,7 +217,7 @@ def _without_counts(effect: Effect) -> Effect:
         bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[])
         return replace(effect, message=bare)
     if isinstance(message, Because):
-        # Who would be chosen next depends on how many were before.
+        # Which server would be chosen next depends on how many were before.
         return replace(effect, message=replace(message, chosen=""))
     return effect
 

@@ -137,7 +137,7 @@ class Belief:
         self._check_holders(machine)
 
     def _check_holders(self, machine: Balancer) -> None:
-        """Who counts as a holder is one, by its disk."""
+        """A server that counts as a holder is one, by its disk."""
         disks = {disk.identity.server: disk for disk in self._world.disks}
         members = machine.members.by_number
         for name, entry in machine.catalog.pages.items():

@@ -68,7 +68,7 @@ class ClientNode(Node):
         return operation.hoped_until(tag) if operation in self.running else 0.0
 
     def _heard(self) -> None:
-        """One who has others to ask looks for them when it has heard nothing for a while."""
+        """A client with other balancers to ask looks for them when it has heard nothing for a while."""
         self._look_at = self.now + SILENT_S if self._balancers.others else inf
 
     def _look_for_leader(self) -> None:

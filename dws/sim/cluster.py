@@ -30,7 +30,7 @@ from dws.sim.server_node import ServerNode
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.shared_store import SharedStoreInMemory
 from dws.sim.topology import Topology
-from dws.stores.interface import Decision, Place
+from dws.stores.interface import Decision, Position
 from patterns.sim.clock import Clock, Trace
 from patterns.sim.network import DEFAULT_HWM, Network
 
@@ -251,10 +251,10 @@ class Cluster:
         catalog = self.catalog
         assert isinstance(catalog, SharedCatalogDisk)
         if key == CLUSTER:
-            catalog.place = Place(decode_founding(value).log)
+            catalog.position = Position(decode_founding(value).log)
         elif key.startswith(LOG[0]):
             entry = decode_entry(value)
-            catalog.write_steps([next_step(catalog.place, entry, value)])
+            catalog.write_steps([next_step(catalog.position, entry, value)])
             catalog.sync()
             self.decided(entry.decisions)
 

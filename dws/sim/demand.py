@@ -1,7 +1,7 @@
-"""Who asks for which page, and when: the load of a what-if study.
+"""Which page is asked for, and when: the load of a what-if study.
 
 What lives here: moments and pages, drawn from a seed or taken from a recording of
-loadgen. What must not: servers, and who is chosen. Every policy is shown the very
+loadgen. What must not: servers, and the choice of one. Every policy is shown the very
 same demand, so that what differs between them is theirs.
 
 Arrivals are a Poisson process; pages are drawn independently of each other, the

@@ -1,7 +1,7 @@
 """Web servers as queues, and what a balancer hears of them.
 
 What lives here: the model of a server that serves reads, its heartbeats and its
-answers to probes. What must not: whom requests are sent to, and how loads are made
+answers to probes. What must not: where requests are sent to, and how loads are made
 of what is heard: that is the balancer's load.py and policy.py themselves.
 
 The model

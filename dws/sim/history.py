@@ -155,7 +155,7 @@ def _origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[V
             violations.append(Violation(VERSION_REUSED, [name], text, [operation, earlier]))
         if not reused and (operation.outcome != FAILED or operation.unlike):
             kept.append(operation)
-    for place, operation in enumerate(kept):
+    for index, operation in enumerate(kept):
         strange = [
             (item, writer)
             for item in operation.reads.items()
@@ -174,12 +174,12 @@ def _origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[V
             reads = {
                 name: version for name, version in operation.reads.items() if (name, version) not in wrong
             }
-            kept[place] = replace(operation, reads=reads)
+            kept[index] = replace(operation, reads=reads)
     return violations, kept
 
 
 def _abandoned(operations: list[Operation]) -> list[Violation]:
-    """Puts of clients that had died, seen after the page was put or removed by somebody who began later."""
+    """Puts of clients that had died, seen after the page was put or removed by a client that began later."""
     died = {
         (name, version): each
         for each in operations

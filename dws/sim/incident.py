@@ -244,10 +244,10 @@ class Player:
             raise ValueError("there is no such event")
         values = [decode(bytes(raw)) for decode, raw in zip(shape.decoders, frame.fields, strict=False)]
         if "tag" in shape.names:
-            place = shape.names.index("tag")
-            if values[place] < 1:
+            index = shape.names.index("tag")
+            if values[index] < 1:
                 raise ValueError("it answers what was never asked")
-            values[place] = self._tags[values[place] - 1]
+            values[index] = self._tags[values[index] - 1]
         return shape.make(*values)
 
     def _compare(self, frame: Happened, effects: Effects) -> None:

@@ -152,7 +152,7 @@ class _Mending:
         """Order the first that may be: no server sends or takes more than repair_jobs at once."""
         most = self._config.repair_jobs
         free = [number for number in self._live if self._taking[number] < most]
-        for place, short in enumerate(self._waiting):
+        for index, short in enumerate(self._waiting):
             sources = [number for number in short.holders if self._sending[number] < most]
             targets = [number for number in free if number not in short.holders]
             if sources and targets:
@@ -160,7 +160,7 @@ class _Mending:
                 target = choose_targets(self._loads.upload(targets), 1, self._rng)[0]
                 self._begin(short.orders.pop(), source, target, now)
                 if not short.orders:
-                    del self._waiting[place]
+                    del self._waiting[index]
                 return True
         return False
 

@@ -9,7 +9,7 @@ answer comes or when another one needs it: G. Lowe, "Testing for
 linearizability", 2017, after J. M. Wing and C. Gong, 1993. What makes it near
 linear here is that versions are unique (P. B. Gibbons and E. Korach, "Testing
 shared memories", 1997): a version that somebody will yet see may not be
-overwritten, and whoever sees what is there may be given that moment at once.
+overwritten, and a step that sees what is there may be given that moment at once.
 """
 
 from bisect import bisect_right
@@ -43,21 +43,21 @@ class TooManyStatesError(Exception):
 
 
 class _Step(Struct):
-    """An operation with its pages as places in the state."""
+    """An operation with its pages as slots in the state."""
 
     operation: Operation
     reads: tuple[tuple[int, int], ...]
     writes: tuple[tuple[int, int], ...]
     unlike: tuple[tuple[int, int], ...]
     returns_s: float
-    places: frozenset[int]
+    slots: frozenset[int]
     optional: bool  # it may never have happened, and nothing that was seen says that it did
-    unseen: int = -1  # the place of a put that nobody saw and nothing depends on; -1: it is none
+    unseen: int = -1  # the slot of a put that nobody saw and nothing depends on; -1: it is none
 
     def fits(self, state: tuple[int, ...]) -> bool:
-        if any(state[place] != version for place, version in self.reads):
+        if any(state[slot] != version for slot, version in self.reads):
             return False
-        return not self.unlike or any(state[place] != version for place, version in self.unlike)
+        return not self.unlike or any(state[slot] != version for slot, version in self.unlike)
 
 
 class Writes:
@@ -89,29 +89,29 @@ class Writes:
 
 
 class _Wants:
-    """Whether it can be of use at a time that an optional step has happened: only for somebody who sees a
+    """Whether it can be of use at a time that an optional step has happened: only for a step that sees a
     page absent, or was told that it is not as he wished, before the page is sure to be written again."""
 
     def __init__(self, steps: list[_Step], names: list[str], writes: Writes) -> None:
         self._names = names
         self._writes = writes
         self._done: set[int] = set()
-        #: For each place, those who want, the last one invoked first.
+        #: For each slot, the steps that want it, the last one invoked first.
         self._wanting: list[list[tuple[float, int]]] = [[] for _ in names]
         unsure = {item for step in steps if step.optional for item in step.writes if item[1]}
-        #: Those who want → where.
+        #: Step → the slots that it wants.
         self._at: dict[int, set[int]] = {}
         for number, step in enumerate(steps):
             at = {
-                place
-                for place, version in step.reads
-                if ((place, version) in unsure if step.optional else not version)
+                slot
+                for slot, version in step.reads
+                if ((slot, version) in unsure if step.optional else not version)
             }
-            at |= {place for place, _ in step.unlike}
+            at |= {slot for slot, _ in step.unlike}
             if at:
                 self._at[number] = at
-            for place in at:
-                self._wanting[place].append((step.operation.invoked_s, number))
+            for slot in at:
+                self._wanting[slot].append((step.operation.invoked_s, number))
         for wanting in self._wanting:
             wanting.sort(reverse=True)
 
@@ -120,21 +120,21 @@ class _Wants:
 
     def is_of_use(self, step: _Step, now: float) -> bool:
         return any(
-            self._first(place) <= self._writes.again_by_s(self._names[place], now) for place, _ in step.writes
+            self._first(slot) <= self._writes.again_by_s(self._names[slot], now) for slot, _ in step.writes
         )
 
     def wanted(self, pending: Mapping[int, _Step], had: frozenset[int]) -> set[int]:
-        """Places where somebody who has asked and not had his moment wants something of an optional step."""
-        return {place for number in (pending.keys() & self._at.keys()) - had for place in self._at[number]}
+        """Slots where a step that is invoked and still to happen wants something of an optional step."""
+        return {slot for number in (pending.keys() & self._at.keys()) - had for slot in self._at[number]}
 
-    def _first(self, place: int) -> float:
-        wanting = self._wanting[place]
+    def _first(self, slot: int) -> float:
+        wanting = self._wanting[slot]
         while wanting and wanting[-1][1] in self._done:
             wanting.pop()
         return wanting[-1][0] if wanting else inf
 
 
-#: Steps that were given their moment and have not returned, and the versions of all places after them.
+#: Steps that were given their moment and have not returned, and the versions of all slots after them.
 _State = tuple[frozenset[int], tuple[int, ...]]
 
 
@@ -146,11 +146,11 @@ class Search:
     ) -> None:
         self._names = names
         self._states_max = states_max
-        places = {name: place for place, name in enumerate(names)}
+        slots = {name: slot for slot, name in enumerate(names)}
         due_s = due(operations)
         writes = Writes(operations, due_s)
-        self._steps = self._made(operations, due_s, writes, places, start)
-        #: (place, version) → steps that are to see it and have not returned.
+        self._steps = self._made(operations, due_s, writes, slots, start)
+        #: (slot, version) → steps that are to see it and have not returned.
         self._seers: dict[tuple[int, int], set[int]] = defaultdict(set)
         for number, step in enumerate(self._steps):
             if not step.optional:
@@ -165,10 +165,10 @@ class Search:
         operations: list[Operation],
         due_s: list[float],
         all_writes: Writes,
-        places: dict[str, int],
+        slots: dict[str, int],
         start: Mapping[str, int],
     ) -> list[_Step]:
-        possible = {(name, 0) for name in places} | {(name, start.get(name, 0)) for name in places}
+        possible = {(name, 0) for name in slots} | {(name, start.get(name, 0)) for name in slots}
         possible |= {item for operation in operations for item in operation.writes.items()}
         refused = [each.unlike if each.unlike.items() <= possible else {} for each in operations]
         doubts: dict[str, list[Operation]] = defaultdict(list)
@@ -177,7 +177,7 @@ class Search:
                 doubts[name].append(operation)
 
         def is_doubted(operation: Operation, name: str, returns_s: float) -> bool:
-            """Whether who was told that the name is not as he wished may have met this operation's page."""
+            """Whether a client that was told of a conflict on the name may have met this operation's page."""
             until_s = inf if returns_s == inf else all_writes.again_by_s(name, returns_s)
             return any(
                 doubt.invoked_s <= until_s
@@ -186,18 +186,18 @@ class Search:
             )
 
         read = {item for each in operations if each.outcome != FAILED for item in each.reads.items()}
-        named = {(name, 0) for name in places} | read
+        named = {(name, 0) for name in slots} | read
         named |= {item for unlike in refused for item in unlike.items()}
         steps = []
         for operation, returns_s, wished in zip(operations, due_s, refused, strict=True):
             happened = operation.outcome != FAILED
-            reads = _placed(operation.reads, places) if happened else ()
-            writes = _placed(operation.writes, places) if happened else ()
+            reads = _by_slot(operation.reads, slots) if happened else ()
+            writes = _by_slot(operation.writes, slots) if happened else ()
             writes = tuple(
-                (place, version if (self._names[place], version) in named else _NOBODYS)
-                for place, version in writes
+                (slot, version if (self._names[slot], version) in named else _NOBODYS)
+                for slot, version in writes
             )
-            unlike = _placed(wished, places)
+            unlike = _by_slot(wished, slots)
             optional = operation.outcome == UNKNOWN and returns_s == inf
             matters = any(
                 version == 0 or (name, version) in read or is_doubted(operation, name, returns_s)
@@ -205,7 +205,7 @@ class Search:
             )
             if optional and not matters:
                 continue
-            touched = frozenset(place for place, _ in (*reads, *writes, *unlike))
+            touched = frozenset(slot for slot, _ in (*reads, *writes, *unlike))
             step = _Step(operation, reads, writes, unlike, returns_s, touched, optional)
             if len(touched) == len(writes) == 1 and not (reads or matters):
                 step.unseen = writes[0][0]
@@ -261,15 +261,15 @@ class Search:
 
     def _connected(self, number: int) -> list[int]:
         """Pending steps that change something, as far as shared pages connect them with this one."""
-        reached = set(self._steps[number].places)
+        reached = set(self._steps[number].slots)
         rest = dict(self._pending)
         found: list[int] = []
         grows = True
         while grows:
             grows = False
             for each, step in list(rest.items()):
-                if not reached.isdisjoint(step.places):
-                    reached |= step.places
+                if not reached.isdisjoint(step.slots):
+                    reached |= step.slots
                     del rest[each]
                     found.append(each)
                     grows = True
@@ -284,7 +284,7 @@ class Search:
                 continue
             step = self._steps[number]
             if step.optional:
-                if len(step.places) == 1 and wanted.isdisjoint(step.places):
+                if len(step.slots) == 1 and wanted.isdisjoint(step.slots):
                     continue  # on one page it can as well wait until somebody asks for it
                 # Of several that would do the same, and need never happen, the first one stands for all.
                 deed = (step.reads, step.writes)
@@ -295,10 +295,10 @@ class Search:
                 yield self._moved(number, had, versions)
 
     def _may_overwrite(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> bool:
-        """A version does not come back: all who are to see it must have had their moment."""
-        for place, _ in self._steps[number].writes:
-            if versions[place]:
-                seers = self._seers.get((place, versions[place]))
+        """A version does not come back: all steps that are to see it must have had their moment."""
+        for slot, _ in self._steps[number].writes:
+            if versions[slot]:
+                seers = self._seers.get((slot, versions[slot]))
                 if seers and not seers <= had and not seers - had <= {number}:
                     return False
         return True
@@ -307,16 +307,16 @@ class Search:
         step = self._steps[number]
         after = list(versions)
         moved = {number}
-        seen = {place for place, _ in step.reads}
-        for place, version in step.writes:
-            after[place] = version
-            if place not in seen:
+        seen = {slot for slot, _ in step.reads}
+        for slot, version in step.writes:
+            after[slot] = version
+            if slot not in seen:
                 # Puts that nobody saw can have come just before, which never does harm.
-                moved |= {each for each, other in self._pending.items() if other.unseen == place}
+                moved |= {each for each, other in self._pending.items() if other.unseen == slot}
         return self._settled(had | moved, tuple(after))
 
     def _settled(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
-        """Whoever sees what is there now and changes nothing is given this moment."""
+        """A step that sees what is there now and changes nothing is given this moment."""
         more = [
             number
             for number, step in self._pending.items()
@@ -325,13 +325,13 @@ class Search:
         return (had.union(more) if more else had, versions)
 
     def _unexplained(self, step: _Step, before: set[_State]) -> Unexplained:
-        places = sorted(step.places)
-        names = [self._names[place] for place in places]
-        possible = sorted({tuple(versions[place] for place in places) for _, versions in before})
+        slots = sorted(step.slots)
+        names = [self._names[slot] for slot in slots]
+        possible = sorted({tuple(versions[slot] for slot in slots) for _, versions in before})
         near = [
             other.operation
             for other in self._pending.values()
-            if other is not step and not step.places.isdisjoint(other.places)
+            if other is not step and not step.slots.isdisjoint(other.slots)
         ]
         return Unexplained(step.operation, step.returns_s, names, possible, near)
 
@@ -358,8 +358,8 @@ def due(operations: list[Operation]) -> list[float]:
     return due_s
 
 
-def _placed(pages: dict[str, int], places: dict[str, int]) -> tuple[tuple[int, int], ...]:
-    return tuple((places[name], version) for name, version in pages.items())
+def _by_slot(pages: dict[str, int], slots: dict[str, int]) -> tuple[tuple[int, int], ...]:
+    return tuple((slots[name], version) for name, version in pages.items())
 
 
 def _undominated(states: set[_State], steps: list[_Step]) -> set[_State]:

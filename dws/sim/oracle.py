@@ -71,7 +71,7 @@ class Oracle(Observer):
         self._newest: dict[tuple[str, str], int] = {}
         """(Client that allows pages to be old, page) → the truth by which the newest version appeared that it
         has seen or written."""
-        self._place_of: dict[Call, int] = {}
+        self._index_of: dict[Call, int] = {}
         """Put or removal → the truth that it made."""
         self._open: dict[Call, None] = {}
         self._asked: set[int] = set()
@@ -106,7 +106,7 @@ class Oracle(Observer):
 
     def crashed(self, node: Any) -> None:
         """Its next life has seen nothing."""
-        self._newest = {key: place for key, place in self._newest.items() if key[0] != node.name}
+        self._newest = {key: index for key, index in self._newest.items() if key[0] != node.name}
 
     # -- decisions -------------------------------------------------------------------------
 
@@ -178,7 +178,7 @@ class Oracle(Observer):
             require(sorted(decision.removes) == sorted(call.names), "acknowledged", text)
         self._decision_of[call] = decision
         self._truth_of[call] = truth
-        self._place_of[call] = len(world.truths)
+        self._index_of[call] = len(world.truths)
         self._durable.add(decision.version)
 
     def _own(self, version: int, batch: bytes) -> None:
@@ -222,7 +222,7 @@ class Oracle(Observer):
             return
         require(not self._is_old, "wrong-catalog", f"a drop is ordered of {server.server_name}")
         if job.start_nonce != server.disk.identity.start_nonce:
-            # It refuses that. Who ordered it may not know yet that another balancer leads, which counts the
+            # It refuses that. The sender may not know yet that another balancer leads, which counts the
             # copies without it; should the server drop anything all the same, that is judged then.
             return
         for each in job.records:
@@ -328,7 +328,7 @@ class Oracle(Observer):
             text = f"{call.client} was told that {call.names} took effect, and nothing is decided"
             require(decision is not None, "acknowledged", text)
             if call.max_stale_s:
-                self._newest |= {(call.client, name): self._place_of[call] for name in call.names}
+                self._newest |= {(call.client, name): self._index_of[call] for name in call.names}
         elif call.outcome not in (UNKNOWN, CRASHED):
             changes = decision is not None and (decision.puts or decision.removes)
             text = f"{call.names} is decided, and {call.client} was told: {call.error}"
@@ -379,17 +379,17 @@ class Oracle(Observer):
         keys = [(call.client, name) for name in call.names]
         newest = max(self._newest.get(key, 0) for key in keys)
         fitting = [
-            place
-            for place in range(max(call.since, newest), len(truths))
-            if all(self._fits(call, name, truths[place]) for name in call.names)
+            index
+            for index in range(max(call.since, newest), len(truths))
+            if all(self._fits(call, name, truths[index]) for name in call.names)
         ]
         text = f"{call.client} read {call.names} older than it had seen or written one of them"
         require(fitting, "stale", text)
         for name, key in zip(call.names, keys, strict=True):
-            place = fitting[0]
-            while place and truths[place - 1].get(name) == truths[place].get(name):
-                place -= 1
-            self._newest[key] = max(place, self._newest.get(key, 0))
+            index = fitting[0]
+            while index and truths[index - 1].get(name) == truths[index].get(name):
+                index -= 1
+            self._newest[key] = max(index, self._newest.get(key, 0))
 
     def _fits(self, call: Call, name: str, moment: dict[str, int]) -> bool:
         version = moment.get(name, 0)
@@ -400,7 +400,7 @@ class Oracle(Observer):
     # -- judging -------------------------------------------------------------------------
 
     def check(self) -> None:
-        """After every event: what became visible by it, and transfers of those who asked for something."""
+        """After every event: what became visible by it, and transfers of nodes that asked for something."""
         self._belief.check_shown()
         self._belief.check_alone()
         if self._transfers:

@@ -53,9 +53,9 @@ class PeerNode(BalancerNode):
         self.machine = Standby(head, disk.load(), world.config, self.now)
         self.open_sockets(head.cluster or NO_REALM)
         rng = Random(world.rng_nodes.getrandbits(63))
-        me = Standing(rng.randbytes(16), self.name, self.clients_endpoint, disk.place.number)
+        me = Standing(rng.randbytes(16), self.name, self.clients_endpoint, disk.position.number)
         self.succession = Succession(
-            me, disk.place, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
+            me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
         )
         self.front.log_refusal = lambda: self.succession.refusal(self.now)
         self.entries: DiskWriter[list[Step], None] = DiskWriter(
@@ -128,7 +128,7 @@ class PeerNode(BalancerNode):
             self.handle(Decided([decision for step in steps for decision in step.entry.decisions]))
         self.perform_log(self.succession.taken_in(steps, self.now))
 
-    # -- who leads -------------------------------------------------------------------------------
+    # -- leading ---------------------------------------------------------------------------------
 
     def _lead(self) -> None:
         standby, world, disk = self.machine, self.world, self.disk
@@ -168,7 +168,7 @@ class PeerNode(BalancerNode):
     def has_all(self) -> bool:
         """Whether its disk has all that the log says."""
         log = self.world.catalog
-        return isinstance(log, SharedCatalogDisk) and self.disk.place == log.place
+        return isinstance(log, SharedCatalogDisk) and self.disk.position == log.position
 
     @property
     def is_settled(self) -> bool:

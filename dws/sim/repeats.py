@@ -1,4 +1,4 @@
-"""Who asks again for what is on its way, wastes a slow line.
+"""To ask again for what is on its way wastes a slow line.
 
 What lives here: the judge of that. What must not: all other invariants (oracle.py).
 
@@ -24,7 +24,7 @@ class Repeats:
     def __init__(self, world: World) -> None:
         self._world = world
         self._asked: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
-        """(Who, in which operation, whom, for what) → the last request, and when."""
+        """(Node, operation, endpoint, what is asked) → the last request, and when."""
         self._answers: dict[int, tuple[Way, int]] = {}
         """Request → by which way its answer comes, and the how manieth of it that is."""
 

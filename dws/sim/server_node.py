@@ -104,8 +104,8 @@ class ServerNode(Node):
         self._beater = Beater(realm, identity.server, identity.incarnation)
         self.calls = Calls(self, self._answered, realm)
         self._balancers = [f"tcp://{host}:{SERVERS_PORT}" for host in hosts]
-        for place, balancer in enumerate(self._balancers):
-            self.calls.link(balancer).on_link = partial(self._linked, place)
+        for index, balancer in enumerate(self._balancers):
+            self.calls.link(balancer).on_link = partial(self._linked, index)
         self.writer: DiskWriter[Write, OpResult] = DiskWriter(
             self,
             write_classes(world.config.write_queue_bytes),
@@ -166,9 +166,9 @@ class ServerNode(Node):
     def _answered(self, asked: Report | AskPeer, body: memoryview, data: memoryview) -> None:
         self.handle(answered(asked, body, data))
 
-    def _linked(self, place: int, came_up: bool) -> None:
+    def _linked(self, index: int, came_up: bool) -> None:
         if came_up:
-            self.handle(BalancerUp(place))
+            self.handle(BalancerUp(index))
             self.arm()
 
     # -- effects out ---------------------------------------------------------------------------

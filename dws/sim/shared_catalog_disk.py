@@ -10,14 +10,14 @@ from random import Random
 
 from dws.errors import Full
 from dws.sim.disks import CatalogDisk
-from dws.stores.interface import CatalogHead, Decision, Place, RememberedBatch, Step
+from dws.stores.interface import CatalogHead, Decision, Position, RememberedBatch, Step
 
 
 class SharedCatalogDisk(CatalogDisk):
     def __init__(self, rng: Random, clock: Callable[[], float] = lambda: 0.0) -> None:
         super().__init__(rng, clock)
         self.cluster = b""
-        self.place = Place()
+        self.position = Position()
         self.nonce = 0
         self._steps: list[Step] = []
         self._coming: dict[bytes, RememberedBatch] = {}
@@ -46,16 +46,17 @@ class SharedCatalogDisk(CatalogDisk):
     def sync(self) -> None:
         steps, self._steps = self._steps, []
         for step in steps:
-            entry, place = step.entry, self.place
-            follows = not place.log or (place.log, place.number + 1) == (step.place.log, step.place.number)
-            assert follows and entry.previous == place.digest, f"{step.place.number} after {place.number}"
+            entry, position = step.entry, self.position
+            expected = position.log, position.number + 1
+            follows = not position.log or (step.position.log, step.position.number) == expected
+            assert follows and entry.previous == position.digest, f"{step.position} after {position}"
             if (entry.epoch, entry.nonce) not in self.starts:
                 self.cluster, self.epoch, self.nonce = entry.cluster, entry.epoch, entry.nonce
                 self.starts.add((entry.epoch, entry.nonce))
             for decision in entry.decisions:
                 self.decide(decision)
                 self._coming.pop(decision.batch, None)
-            self.place = step.place
+            self.position = step.position
         self._renew()
 
     def crash(self) -> list[Decision]:

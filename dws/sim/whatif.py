@@ -3,7 +3,7 @@
 What lives here: a study's options and their checks, and the run of each policy
 over the same demand. What must not: a policy, or how loads are made: the balancer's
 policy.py and load.py are what production runs. The model of servers is farm.py's, that of
-places and repair layout.py's, that of demand demand.py's.
+placement and repair layout.py's, that of demand demand.py's.
 """
 
 from array import array

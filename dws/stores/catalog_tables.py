@@ -10,7 +10,7 @@ shared_catalog_store.py make.
 | meta | `decision` | number of the last decision (8 bytes, big endian) |
 | meta | `last-number` | the highest number that a server was given (8 bytes, big endian) |
 | meta | `journal` | with JOURNAL_FORMAT: the last step of the journal that is in here (8 bytes, big endian) |
-| meta | `place` | Place in the log that several balancers share; with it the format is SHARED_FORMAT |
+| meta | `place` | Position in the log that several balancers share; with it the format is SHARED_FORMAT |
 | pages | page key (16 bytes) | Record of the visible version |
 | batches | batch id | RememberedBatch |
 | forget | forget_at in seconds, rounded up (8 bytes, big endian), batch id | empty |

@@ -245,7 +245,7 @@ class Entry(Struct, array_like=True):
     decisions: list[Decision]
 
 
-class Place(Struct, frozen=True):
+class Position(Struct, frozen=True):
     """How far a catalog has taken in a shared log. log: its id; empty: it follows none."""
 
     log: bytes = b""
@@ -256,7 +256,7 @@ class Place(Struct, frozen=True):
 class Step(Struct, frozen=True):
     """An entry, and where a catalog is with it."""
 
-    place: Place
+    position: Position
     entry: Entry
     size_bytes: int = 0  # of the entry in the log
 
@@ -319,12 +319,12 @@ class SharedCatalogStore(CatalogStore, Protocol):
     """The catalog of one of several balancers. Opening it writes no start: starts are in the log."""
 
     @property
-    def place(self) -> Place: ...
+    def position(self) -> Position: ...
 
     def coming(self, steps: Sequence[Step]) -> None:
         """These entries are in the log, and so durable, and will be taken in: `outcome` knows them from now
         on."""
 
     def take_in(self, steps: Sequence[Step]) -> None:
-        """Make entries durable, in order, with the place after them; all, or it raises. Refused, if the first
+        """Make entries durable, in order, with the new position; all, or it raises. Refused, if the first
         does not follow the last that was taken in. `head` is as of the last start among them."""

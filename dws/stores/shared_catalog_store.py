@@ -28,7 +28,7 @@ from dws.stores.catalog_tables import (
     read_fixed,
     write_start,
 )
-from dws.stores.interface import CatalogHead, Place, RememberedBatch, Step
+from dws.stores.interface import CatalogHead, Position, RememberedBatch, Step
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 
 _COPYING: Final = f"{CATALOG_NAME}.copying"
@@ -37,19 +37,19 @@ REPLACED_NAME: Final = f"{CATALOG_NAME}.replaced"
 #: A copy that is made for another balancer.
 COPY_NAME: Final = "catalog-copy.mdb"
 
-_decode_place = msgspec.msgpack.Decoder(Place).decode
+_decode_position = msgspec.msgpack.Decoder(Position).decode
 
 
 class SharedLmdbCatalogStore(LmdbCatalogStore):
     """Opening it writes no start. `take_in` is for the writer's thread, as `commit`."""
 
-    place: Place
+    position: Position
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
         self._coming: dict[bytes, RememberedBatch] = {}
         with self._environment.begin() as txn:
             raw = txn.get(PLACE, db=self._tables.meta)
-            self.place = Place() if raw is None else _decode_place(raw)
+            self.position = Position() if raw is None else _decode_position(raw)
             last = read_fixed(txn, self._tables) or Fixed(SHARED_FORMAT, b"", 0, False)
             return head_of(txn, self._tables, last, last_nonce(txn, self._tables))
 
@@ -67,12 +67,13 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
 
     def take_in(self, steps: Sequence[Step]) -> None:
         """As the interface says. Raises what `commit` raises."""
-        place = self.place
+        position = self.position
         for step in steps:
-            follows = not place.log or (place.log, place.number + 1) == (step.place.log, step.place.number)
-            if not follows or step.entry.previous != place.digest:
-                raise Refused(f"{self.path}: entry {step.place.number} does not follow {place.number}")
-            place = step.place
+            expected = position.log, position.number + 1
+            follows = not position.log or (step.position.log, step.position.number) == expected
+            if not follows or step.entry.previous != position.digest:
+                raise Refused(f"{self.path}: entry {step.position.number} does not follow {position.number}")
+            position = step.position
         head = self.head
         with self._writing([decision for step in steps for decision in step.entry.decisions]) as txn:
             for step in steps:
@@ -82,10 +83,10 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                     write_start(txn, self._tables, last, entry.nonce)
                     head = head_of(txn, self._tables, last, entry.nonce)
                 self._decide(txn, Decided(self._wall_clock(), entry.decisions))
-            txn.put(PLACE, encode(place), db=self._tables.meta)
+            txn.put(PLACE, encode(position), db=self._tables.meta)
             last = read_fixed(txn, self._tables) or last
             head = head_of(txn, self._tables, last, head.nonce)
-        self.place, self.head = place, head
+        self.position, self.head = position, head
         for step in steps:
             for decision in step.entry.decisions:
                 self._coming.pop(decision.batch, None)

@@ -1,4 +1,4 @@
-"""Rings of places, compared at every step with lists of names."""
+"""Rings of slots, compared at every step with lists of names."""
 
 from typing import Any
 
@@ -13,13 +13,13 @@ NAMES = st.sampled_from(["/a", "/b", "/c", "/d", "/e", "/f"])
 
 
 class GroupsBesideLists(RuleBasedStateMachine):
-    """The model: each group's pages in a list, and each page's place and size."""
+    """The model: each group's pages in a list, and each page's slot and size."""
 
     def __init__(self) -> None:
         super().__init__()
         self.groups = Groups()
         self.lists: dict[GroupKey, list[str]] = {}
-        self.places: dict[str, int] = {}
+        self.slots: dict[str, int] = {}
         self.sizes: dict[str, int] = {}
 
     def key_of(self, name: str) -> GroupKey | None:
@@ -32,9 +32,9 @@ class GroupsBesideLists(RuleBasedStateMachine):
 
     @rule(name=NAMES, size=st.integers(0, 1 << 40), key=KEYS)
     def add(self, name: str, size: int, key: GroupKey) -> None:
-        if name in self.places:
+        if name in self.slots:
             return
-        self.places[name] = self.groups.add(name, size, self.groups.of(*key))
+        self.slots[name] = self.groups.add(name, size, self.groups.of(*key))
         self.sizes[name] = size
         self.lists.setdefault(key, []).append(name)
 
@@ -42,7 +42,7 @@ class GroupsBesideLists(RuleBasedStateMachine):
     def remove(self, name: str) -> None:
         key = self.key_of(name)
         if key is not None:
-            kept = self.groups.remove(self.places.pop(name), self.sizes.pop(name), self.groups[key])
+            kept = self.groups.remove(self.slots.pop(name), self.sizes.pop(name), self.groups[key])
             assert kept == name
             self.take(key, [name])
 
@@ -52,8 +52,8 @@ class GroupsBesideLists(RuleBasedStateMachine):
         if not names or old == new:
             return
         size_bytes = sum(self.sizes[name] for name in names)
-        places = [self.places[name] for name in names]
-        self.groups.move(places, size_bytes, self.groups[old], self.groups.of(*new))
+        slots = [self.slots[name] for name in names]
+        self.groups.move(slots, size_bytes, self.groups[old], self.groups.of(*new))
         self.take(old, names)
         self.lists.setdefault(new, []).extend(names)
 
@@ -70,8 +70,8 @@ class GroupsBesideLists(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_kept_of_what_is_gone(self) -> None:
-        assert len(self.groups._names) <= 6 + 4, "no more places than pages and groups there were at once"
-        assert sorted(filter(None, self.groups._names)) == sorted(self.places)
+        assert len(self.groups._names) <= 6 + 4, "no more slots than pages and groups there were at once"
+        assert sorted(filter(None, self.groups._names)) == sorted(self.slots)
 
 
 TestGroupsBesideLists: Any = GroupsBesideLists.TestCase

@@ -14,7 +14,7 @@ from dws.balancer.succession import ANSWERS_S, LEASE_S, LOST_S, SILENT_S, STUCK_
 from dws.effects import Effects, Log
 from dws.messages import Error
 from dws.sim.shared_store import Items
-from dws.stores.interface import Decision, Place, Step
+from dws.stores.interface import Decision, Position, Step
 from dws.stores.shared_log import Delete, Put, Read, Transacted, Transaction
 
 STEP_S = 0.05
@@ -31,7 +31,7 @@ class Peer:
     def __init__(self, lab: "Lab", name: str, pace: Pace) -> None:
         self.lab = lab
         self.name = name
-        self.place = Place()
+        self.position = Position()
         self.cluster, self.epoch = b"", 0
         self.decided: list[int] = []
         self.pace = pace
@@ -43,9 +43,9 @@ class Peer:
         self.left: Leave | None = None
         self.led = False
         self.unread: list[Step] = []
-        me = Standing(self.lab.rng.randbytes(16), self.name, f"tcp://{self.name}:5600", self.place.number)
+        me = Standing(self.lab.rng.randbytes(16), self.name, f"tcp://{self.name}:5600", self.position.number)
         self.machine = Succession(
-            me, self.place, self.cluster, self.epoch, not self.epoch, self.lab.rng, self.lab.now, self.pace
+            me, self.position, self.cluster, self.epoch, not self.epoch, self.lab.rng, self.lab.now, self.pace
         )
         self.machine.hears = 1
 
@@ -82,8 +82,8 @@ class Peer:
     def take_in(self) -> None:
         steps, self.unread = self.unread, []
         for step in steps:
-            assert step.place.number == self.place.number + 1 or not self.place.log
-            self.place, self.cluster, self.epoch = step.place, step.entry.cluster, step.entry.epoch
+            assert step.position.number == self.position.number + 1 or not self.position.log
+            self.position, self.cluster, self.epoch = step.position, step.entry.cluster, step.entry.epoch
             self.decided += [each.number for each in step.entry.decisions]
         self.perform(self.machine.taken_in(steps, self.lab.now))
 
@@ -208,7 +208,7 @@ def test_a_leader_that_cannot_say_so_answers_no_longer_than_others_wait() -> Non
     assert "nobody answers" in lab["a"].machine.trouble(lab.now)
     lab.cut = set()
     lab.run(0.5)
-    assert lab["a"].leads and lab["a"].epoch == 1  # nobody had taken its place
+    assert lab["a"].leads and lab["a"].epoch == 1  # nobody had taken over
 
 
 def test_one_that_ends_on_purpose_is_not_waited_for() -> None:
@@ -371,14 +371,14 @@ def test_a_log_that_went_on_from_a_backup_is_refused() -> None:
     lab = Lab("a", "b").led_by("a")
     lab["a"].decide(1)
     lab.run(0.5)
-    lab["b"].place = Place(lab["b"].place.log, lab["b"].place.number, b"another entry   ")
+    lab["b"].position = Position(lab["b"].position.log, lab["b"].position.number, b"another entry   ")
     left = restart(lab, "b")
     assert left.error and "is not the one that this catalog has" in left.text
 
 
 def test_the_log_of_another_cluster_is_refused() -> None:
     lab = Lab("a", "b").led_by("a")
-    lab["b"].place, lab["b"].cluster, lab["b"].epoch = Place(), CLUSTER_ID, 3
+    lab["b"].position, lab["b"].cluster, lab["b"].epoch = Position(), CLUSTER_ID, 3
     left = restart(lab, "b")
     assert left.error and CLUSTER_ID.hex() in left.text
 
@@ -388,7 +388,7 @@ def test_a_log_that_was_begun_anew_is_followed_by_a_copy() -> None:
     lab["a"].decide(1)
     lab.run(0.5)
     lab.store = Items()
-    lab["a"].place = Place()
+    lab["a"].position = Position()
     lab["b"].is_up = False
     lab["a"].begin()
     lab.run(2.0, lambda: lab["a"].leads)

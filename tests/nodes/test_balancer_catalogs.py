@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dws.nodes.balancer_catalogs import has_been_alone, set_others_aside, take_newest
 from dws.stores.catalog_store import LmdbCatalogStore
-from dws.stores.interface import Entry, Place, Step
+from dws.stores.interface import Entry, Position, Step
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 
 
@@ -40,7 +40,7 @@ def test_the_first_ones_catalog_may_be_lost(tmp_path: Path) -> None:
 def test_whoever_follows_a_log_is_not_alone(tmp_path: Path) -> None:
     assert not has_been_alone(tmp_path), "there is none yet"
     with closing(SharedLmdbCatalogStore(tmp_path / "balancer")) as store:
-        store.take_in([Step(Place(b"log", 1, b"digest"), Entry(b"", b"c" * 16, 1, 1, []))])
+        store.take_in([Step(Position(b"log", 1, b"digest"), Entry(b"", b"c" * 16, 1, 1, []))])
     assert not has_been_alone(tmp_path)
     with closing(LmdbCatalogStore(tmp_path / "balancer", leaves_peers=True)):
         pass

@@ -34,7 +34,7 @@ def test_a_copy_is_whole_and_goes_when_nobody_asks(tmp_path: Path, monkeypatch: 
     copies = CatalogCopies(store)
     install_copy(tmp_path / "b", [whole(copies)])
     copied = SharedLmdbCatalogStore(tmp_path / "b")
-    assert (names(copied), copied.place) == (names(store), store.place)
+    assert (names(copied), copied.position) == (names(store), store.position)
     copied.close()
     file = tmp_path / "a" / "catalog-copy.mdb"
     until(lambda: not file.exists(), "the copy is gone")

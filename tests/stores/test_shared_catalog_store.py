@@ -11,11 +11,11 @@ from dws.errors import Refused, Stale
 from dws.limits import RECORD_FORMAT
 from dws.messages import Record, encode
 from dws.stores.catalog_store import LmdbCatalogStore
-from dws.stores.interface import Decision, Entry, KnownServer, Place, SharedCatalogStore, Step
+from dws.stores.interface import Decision, Entry, KnownServer, Position, SharedCatalogStore, Step
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 
 CLUSTER = b"c" * 16
-LOG = Place(b"l" * 16)
+LOG = Position(b"l" * 16)
 WEB_1 = KnownServer(1, b"s" * 16, "web-1")
 
 
@@ -24,13 +24,13 @@ def put(number: int, *names: str) -> Decision:
     return Decision(number, number.to_bytes(16, "big"), number, records, [], 600.0)
 
 
-def log_of(place: Place, *entries: tuple[int, Sequence[Decision]]) -> list[Step]:
-    """(epoch, decisions) of each entry, from a place on."""
+def log_of(position: Position, *entries: tuple[int, Sequence[Decision]]) -> list[Step]:
+    """(epoch, decisions) of each entry, from a position on."""
     steps = []
     for epoch, decisions in entries:
-        entry = Entry(place.digest, CLUSTER, epoch, 7 * epoch, list(decisions))
-        steps.append(next_step(place, entry, encode(entry)))
-        place = steps[-1].place
+        entry = Entry(position.digest, CLUSTER, epoch, 7 * epoch, list(decisions))
+        steps.append(next_step(position, entry, encode(entry)))
+        position = steps[-1].position
     return steps
 
 
@@ -41,16 +41,16 @@ def names(store: LmdbCatalogStore) -> dict[str, int]:
     return {record.name: record.version for record in store.load()}
 
 
-def test_entries_are_taken_in_with_their_place(tmp_path: Path) -> None:
+def test_entries_are_taken_in_with_their_position(tmp_path: Path) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     kept: SharedCatalogStore = store
-    assert (kept.place, store.head.epoch, store.head.cluster) == (Place(), 0, b"")
+    assert (kept.position, store.head.epoch, store.head.cluster) == (Position(), 0, b"")
     store.take_in(STEPS[:2])
     store.take_in(STEPS[2:])
     store.close()
     again = SharedLmdbCatalogStore(tmp_path)
     assert names(again) == {"/a": 2, "/b": 1, "/c": 3}
-    assert again.place == STEPS[-1].place
+    assert again.position == STEPS[-1].position
     head = again.head
     assert (head.cluster, head.epoch, head.nonce, head.decision) == (CLUSTER, 2, 14, 3)
     assert again.knows_start(1, 7) and again.knows_start(2, 14) and not again.knows_start(3, 21)
@@ -59,13 +59,13 @@ def test_entries_are_taken_in_with_their_place(tmp_path: Path) -> None:
     again.close()
 
 
-@pytest.mark.parametrize("wrong", [STEPS[2:], STEPS[:1], log_of(Place(b"other"), (1, []), (1, []))[1:]])
+@pytest.mark.parametrize("wrong", [STEPS[2:], STEPS[:1], log_of(Position(b"other"), (1, []), (1, []))[1:]])
 def test_an_entry_that_does_not_follow_is_refused(tmp_path: Path, wrong: list[Step]) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     store.take_in(STEPS[:1])
     with pytest.raises(Refused, match="does not follow 1"):
         store.take_in(wrong)
-    assert store.place == STEPS[0].place
+    assert store.position == STEPS[0].position
     store.close()
 
 
@@ -77,7 +77,7 @@ def test_a_single_balancers_catalog_becomes_the_first_of_several_and_back(tmp_pa
     shared = SharedLmdbCatalogStore(tmp_path)
     assert (shared.head.cluster, shared.head.epoch, names(shared)) == (cluster, 1, {"/a": 1})
     entry = Entry(b"", cluster, 2, 9, [])
-    shared.take_in([next_step(Place(b"l" * 16, 1), entry, encode(entry))])
+    shared.take_in([next_step(Position(b"l" * 16, 1), entry, encode(entry))])
     shared.close()
     with pytest.raises(Refused, match="--peers none"):
         LmdbCatalogStore(tmp_path)
@@ -100,11 +100,11 @@ def test_a_copy_takes_the_place_of_a_catalog_which_is_kept(tmp_path: Path) -> No
     copied = (tmp_path / "copy").read_bytes()
     install_copy(target, [copied[:1000], copied[1000:]])
     new = SharedLmdbCatalogStore(target)
-    assert (names(new), new.place) == ({"/a": 2, "/b": 1, "/c": 3}, STEPS[-1].place)
+    assert (names(new), new.position) == ({"/a": 2, "/b": 1, "/c": 3}, STEPS[-1].position)
     new.close()
     (target / "catalog.mdb.replaced").rename(target / "catalog.mdb")
     before = SharedLmdbCatalogStore(target)
-    assert before.place == STEPS[1].place
+    assert before.position == STEPS[1].position
     before.close()
 
 
