@@ -212,7 +212,9 @@ def digest_of(effects: Effects) -> bytes:
 def _without_counts(effect: Effect) -> Effect:
     message = getattr(effect, "message", None)
     if isinstance(message, ClusterStatus):
-        return replace(effect, message=replace(message, counters={}, choices=[], lookups=0))
+        # Apps and other balancers are known outside the machine that is recorded.
+        own = replace(message, counters={}, choices=[], lookups=0, apps=[], balancers=[], log="")
+        return replace(effect, message=own)
     if isinstance(message, NodeStatsAre):
         bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[])
         return replace(effect, message=bare)

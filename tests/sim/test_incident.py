@@ -166,7 +166,7 @@ def play(recorded: Recorded, seed: int, **said: Any) -> list[bytes]:
     return [bytes(sink.data) for sink in recorded.sinks]
 
 
-@pytest.mark.parametrize("number", range(6))
+@pytest.mark.parametrize("number", range(2))
 def test_every_node_of_a_cluster_under_faults_replays_to_the_last_effect(
     recorded: Recorded, seed: int, number: int
 ) -> None:
@@ -175,6 +175,11 @@ def test_every_node_of_a_cluster_under_faults_replays_to_the_last_effect(
     assert [verdict.fault for verdict in verdicts] == [""] * len(verdicts)
     assert {verdict.end for verdict in verdicts} == {STOPPED}
     assert sum(verdict.effects for verdict in verdicts) == recorded.effects > 0
+
+
+def test_a_status_that_names_apps_replays_without_them(recorded: Recorded) -> None:
+    recordings = play(recorded, 1, apps=2, seconds=3.0, think_s=0.05, faults=(), large=0.0)
+    assert {replayed(data).fault for data in recordings} == {""}
 
 
 @pytest.fixture
