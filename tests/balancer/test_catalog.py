@@ -149,7 +149,7 @@ class CatalogBesideAModel(RuleBasedStateMachine):
 
 
 TestCatalogBesideAModel: Any = CatalogBesideAModel.TestCase
-TestCatalogBesideAModel.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
+TestCatalogBesideAModel.settings = settings(stateful_step_count=25, deadline=None)
 
 
 # -- listing ---------------------------------------------------------------------------

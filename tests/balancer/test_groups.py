@@ -75,7 +75,7 @@ class GroupsBesideLists(RuleBasedStateMachine):
 
 
 TestGroupsBesideLists: Any = GroupsBesideLists.TestCase
-TestGroupsBesideLists.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestGroupsBesideLists.settings = settings(stateful_step_count=40, deadline=None)
 
 
 def test_a_group_that_is_not_there_has_no_pages() -> None:

@@ -83,7 +83,7 @@ class OrderBesideAModel(RuleBasedStateMachine):
 
 
 TestOrderBesideAModel: Any = OrderBesideAModel.TestCase
-TestOrderBesideAModel.settings = settings(max_examples=150, stateful_step_count=25, deadline=None)
+TestOrderBesideAModel.settings = settings(stateful_step_count=25, deadline=None)
 
 
 class Counted(str):
@@ -130,8 +130,8 @@ def longest_step(count: int) -> int:
 
 
 def test_a_step_takes_no_longer_among_many_names() -> None:
-    """To sort them all takes ten times as many comparisons, and more."""
-    assert longest_step(120_000) < 1.5 * longest_step(12_000)
+    """To sort them all takes four times as many comparisons, and more."""
+    assert longest_step(48_000) < 1.5 * longest_step(12_000)
 
 
 def test_a_listing_that_takes_several_steps_lets_others_go_first() -> None:

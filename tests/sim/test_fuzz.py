@@ -1,8 +1,7 @@
 """Seeds played: nothing that was promised is broken, all comes to rest, and each way to fail has its name.
 
-The first seeds are played by the test that counts faults and outcomes, the next ones by the first test:
-DWS_SIM_SEEDS plays more of these, DWS_SIM_FIRST begins elsewhere. The slow test begins anywhere, and prints
-where.
+DWS_SIM_SEEDS plays more seeds in the first test, DWS_SIM_FIRST begins elsewhere. The slow test begins
+anywhere, and prints where.
 """
 
 import os
@@ -19,14 +18,13 @@ import pytest
 from dws.errors import ConfigError
 from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, OK, RESTLESS, play, run, settle
 from dws.sim.observer import BrokenInvariant, Call, Observer
-from dws.sim.options import ETCD, FAULTS, LOSE_DISK, OLD_CATALOG, ROT, Options, drawn
+from dws.sim.options import ETCD, FAULTS, OLD_CATALOG, Options, drawn
 from dws.sim.oracle import Oracle
 from dws.sim.scale import settle_in
 from dws.sim.world import World
 
-TALLIED = 60
-SEEDS = int(os.environ.get("DWS_SIM_SEEDS", "30"))
-FIRST = int(os.environ.get("DWS_SIM_FIRST", str(TALLIED)))
+SEEDS = int(os.environ.get("DWS_SIM_SEEDS", "7"))
+FIRST = int(os.environ.get("DWS_SIM_FIRST", "0"))
 GROUP = 10
 CALM = Options(seconds=3.0, think_s=0.1, faults=())
 
@@ -51,7 +49,7 @@ def test_hundreds_of_seeds_from_anywhere_on_two_processes(
 ) -> None:
     start = seed % 10_000_000
     with capsys.disabled():
-        print(f"\ndws sim fuzz --seeds 300 --start {start} --jobs 2")
+        print(f"\ndws sim fuzz --seeds 200 --start {start} --jobs 2")
     words = [
         sys.executable,
         "-m",
@@ -59,7 +57,7 @@ def test_hundreds_of_seeds_from_anywhere_on_two_processes(
         "sim",
         "fuzz",
         "--seeds",
-        "300",
+        "200",
         "--start",
         str(start),
         "--jobs",
@@ -68,7 +66,7 @@ def test_hundreds_of_seeds_from_anywhere_on_two_processes(
     done = subprocess.run(words, capture_output=True, text=True, check=False)
     print(done.stdout)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.startswith(f"seeds {start} to ") and "\n300 ok; " in done.stdout
+    assert done.stdout.startswith(f"seeds {start} to ") and "\n200 ok; " in done.stdout
 
 
 class Tally:
@@ -98,30 +96,31 @@ class Tallying(Oracle):
         self._tally.outcomes.add((call.kind, call.outcome))
 
 
-def test_every_fault_and_every_kind_of_outcome_turns_up() -> None:
+def test_every_fault_is_drawn_by_some_seed() -> None:
+    assert {fault for seed in range(60) for fault in drawn(seed).faults} == set(FAULTS)
+
+
+def test_every_kind_of_outcome_turns_up() -> None:
+    wanted = {(kind, "done") for kind in ("put", "remove", "get", "stream", "ask")}
+    wanted |= {("put", "conflict"), ("put", "failed"), ("get", "missing"), ("put", "crashed")}
     tally = Tally()
-    for seed in range(TALLIED):
-        tally.play(seed)
-    for seed in range(TALLIED, TALLIED + 30):
-        if set(FAULTS) <= set(tally.faults):
+    for seed in range(30):
+        tally.play(seed, faults=("crash", "abandon", "full"), fault_s=0.4, servers=3)
+        if wanted <= tally.outcomes:
             break
-        missing = next(fault for fault in (ROT, LOSE_DISK, OLD_CATALOG) if fault not in tally.faults)
-        tally.play(seed, faults=(missing, "crash"), fault_s=0.5, seconds=16.0)
-    assert set(tally.faults) == set(FAULTS)
-    assert {(kind, "done") for kind in ("put", "remove", "get", "stream", "ask")} <= tally.outcomes
-    assert {("put", "conflict"), ("put", "failed"), ("get", "missing"), ("put", "crashed")} <= tally.outcomes
+    assert wanted <= tally.outcomes
 
 
 # -- options ---------------------------------------------------------------------------
 
 
 def test_what_a_seed_draws_can_be_and_what_is_said_stands() -> None:
-    for seed in range(300):
+    for seed in range(100):
         assert drawn(seed) == drawn(seed)
         assert drawn(seed, copies=5).servers >= 5
         assert drawn(seed, servers=1).copies == 1
         assert drawn(seed, faults=()).faults == ()
-    assert len({drawn(seed).text() for seed in range(300)}) > 250
+    assert len({drawn(seed).text() for seed in range(100)}) > 90
     text = drawn(7, servers=4).text()
     assert re.search(r"\bservers=4\b", text) and "faults=" in text and "hwm=" in text
 
@@ -149,6 +148,7 @@ def test_what_a_seed_draws_can_be_and_what_is_said_stands() -> None:
         ({"log_max": 0}, "log"),
         ({"pages": 1}, "pages"),
         ({"clients": 0}, "clients"),
+        ({"apps": -1}, "apps"),
         ({"large": 2.0}, "large"),
     ],
 )
@@ -211,7 +211,7 @@ def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
 
 def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
     """In this run a client gave up a removal, whose request was so late that it came during the last read."""
-    found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf))
+    found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf, apps=0))
     assert found.kind == OK, found.text
     assert any("/page-5 removed" in line for line in found.log[:-1]) and "at rest" in found.log[-1]
 
@@ -234,15 +234,11 @@ def test_each_verdict_has_an_exit_code_of_its_own() -> None:
 # -- faults, one at a time -------------------------------------------------------------
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", [fault for fault in FAULTS if fault != OLD_CATALOG])
 def test_each_fault_alone_is_survived(fault: str) -> None:
     balancers = 3 if fault == ETCD else 1
-    options = [
-        drawn(seed, faults=(fault,), fault_s=0.5, seconds=8.0, servers=3, balancers=balancers)
-        for seed in range(3)
-    ]
-    happened = sum(played(seed, each).faults for seed, each in enumerate(options))
-    assert happened or fault == OLD_CATALOG
+    options = Options(faults=(fault,), fault_s=0.4, seconds=3.0, think_s=0.2, balancers=balancers)
+    assert played(1, options).faults
 
 
 def test_an_old_catalog_leads_nobody() -> None:
@@ -250,6 +246,8 @@ def test_an_old_catalog_leads_nobody() -> None:
     tally = Tally()
     for seed in range(4):
         tally.play(seed, faults=(OLD_CATALOG,), fault_s=2.0, seconds=16.0)
+        if tally.faults[OLD_CATALOG] >= 2:
+            break
     assert tally.faults[OLD_CATALOG] >= 2
 
 

@@ -294,7 +294,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
     return operations
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=5 * settings().max_examples, deadline=None)
 @given(histories())
 def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
     verdict = check(operations)

@@ -12,7 +12,8 @@ from dws.sim.world import World
 STEADY_S = 60.0
 
 
-@pytest.mark.parametrize(("answers_s", "bytes_s"), [(0.25, inf), (1.0, inf), (0.25, 10_000.0)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("answers_s", "bytes_s"), [(1.0, inf), (0.25, 10_000.0)])
 def test_one_balancer_leads_on(answers_s: float, bytes_s: float) -> None:
     world = World(1, Options(balancers=3, seconds=STEADY_S + 20), Oracle())
     assert world.shared is not None

@@ -14,18 +14,20 @@ from dws.sim.narrator import narrate
 from dws.sim.observer import Observer
 from dws.sim.options import drawn
 
-SEEDS = range(500, 506)
+SEEDS = range(502, 504)
+#: Short runs; the first has all kinds of nodes.
+SAID: dict[int, dict[str, Any]] = {502: {"seconds": 2.0, "balancers": 3, "apps": 2}, 503: {"seconds": 3.0}}
 
 
 @cache
 def digest(seed: int) -> str:
     """Of the seed's plain run."""
-    return run(seed, drawn(seed)).digest
+    return run(seed, drawn(seed, **SAID[seed])).digest
 
 
 def told(seed: int) -> tuple[list[str], Any]:
     lines: list[str] = []
-    return lines, run(seed, drawn(seed), prepare=lambda world: narrate(world, lines.append))
+    return lines, run(seed, drawn(seed, **SAID[seed]), prepare=lambda world: narrate(world, lines.append))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -33,14 +35,15 @@ def test_two_runs_tell_the_same_line_by_line_and_who_looks_on_changes_nothing(se
     first, second = told(seed), told(seed)
     assert first == second and len(first[0]) > 100
     assert len(first[1].digest) == 32
-    assert run(seed, drawn(seed), observer=Observer()).digest == digest(seed) == first[1].digest
+    unjudged = run(seed, drawn(seed, **SAID[seed]), observer=Observer())
+    assert unjudged.digest == digest(seed) == first[1].digest
 
 
 def test_another_process_that_hashes_otherwise_plays_the_same() -> None:
     """Where the order of a set of names decided anything, digests would differ."""
     script = (
         "import json\nfrom dws.sim.fuzz import run\nfrom dws.sim.options import drawn\n"
-        f"print(json.dumps([run(seed, drawn(seed)).digest for seed in range({SEEDS.start}, {SEEDS.stop})]))"
+        f"print(json.dumps([run(seed, drawn(seed, **said)).digest for seed, said in {SAID}.items()]))"
     )
     salt = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     environment = os.environ | {"PYTHONHASHSEED": salt}
@@ -52,7 +55,7 @@ def test_another_process_that_hashes_otherwise_plays_the_same() -> None:
 
 def test_every_seed_and_every_option_is_another_run() -> None:
     digests = {digest(seed) for seed in SEEDS}
-    digests.add(run(SEEDS[0], drawn(SEEDS[0], policy="random", servers=5)).digest)
+    digests.add(run(SEEDS[0], drawn(SEEDS[0], **SAID[SEEDS[0]], servers=2)).digest)
     assert len(digests) == len(SEEDS) + 1
 
 

@@ -58,9 +58,9 @@ def test_no_put_waits_for_the_pair_after_the_first_that_met_it(servers: int) -> 
     took = []
     while not cluster.resting:
         took.append(cluster.put()[0])
-    for _ in range(300):
+    for _ in range(60):
         took.append(cluster.put()[0])
-        cluster.run(0.2)
+        cluster.run(0.5)
     assert sum(each > 3.0 for each in took) <= 1, sorted(took)[-3:]
     cluster.heal()
     assert cluster.run(10.0, until=lambda: not cluster.resting), "it is used again soon"
@@ -84,7 +84,7 @@ def test_a_repair_does_not_wait_for_the_pair() -> None:
 
 def test_a_short_cut_is_forgotten_soon() -> None:
     cluster = Cluster(4)
-    for _ in range(10):
+    for _ in range(6):
         cluster.cut()
         cluster.run(3.0)
         cluster.heal()

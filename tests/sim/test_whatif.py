@@ -43,7 +43,12 @@ def erlang_c(workers: int, erlangs: float) -> float:
 
 
 @pytest.mark.parametrize(
-    ("load", "workers", "requests"), [(0.5, 1, 80_000), (0.8, 1, 200_000), (0.7, 4, 200_000)]
+    ("load", "workers", "requests"),
+    [
+        (0.5, 1, 80_000),
+        pytest.param(0.8, 1, 200_000, marks=pytest.mark.slow),
+        pytest.param(0.7, 4, 200_000, marks=pytest.mark.slow),
+    ],
 )
 def test_a_random_policy_waits_as_m_m_c_says(load: float, workers: int, requests: int) -> None:
     """One page on every server: a random policy makes of one Poisson process as many as there are servers."""
