@@ -118,6 +118,7 @@ def test_rates_add_up_and_cpu_is_by_unit() -> None:
     }
 
 
+@pytest.mark.slow
 def test_an_echo_is_driven_and_ends() -> None:
     with serving("echo") as endpoint:
         many = drive([Echoes(endpoint, 8, 64, 0.2, 0.05)])
@@ -126,6 +127,7 @@ def test_an_echo_is_driven_and_ends() -> None:
     assert 0 < alone.p50_s <= alone.p99_s
 
 
+@pytest.mark.slow
 def test_chunks_commits_and_appends_do_what_they_say(tmp_path: Path) -> None:
     with serving("chunks") as endpoint:
         assert drive([Chunks(endpoint, 20 << 20)]).units == 20 << 20
@@ -134,6 +136,7 @@ def test_chunks_commits_and_appends_do_what_they_say(tmp_path: Path) -> None:
     assert not (tmp_path / "appended").exists()
 
 
+@pytest.mark.slow
 def test_a_driver_that_fails_says_why(tmp_path: Path) -> None:
     with pytest.raises(DriverFailed, match=r"commits: .*no-such"):
         drive([Commits(str(tmp_path / "no-such" / "place"), 1, 1, 0.1, 0.0)])
@@ -144,6 +147,7 @@ def test_a_driver_that_fails_says_why(tmp_path: Path) -> None:
 # -- a round ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_missing_peer_is_named_and_the_others_are_measured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
