@@ -20,8 +20,7 @@ from patterns.mutex.resource import Resource
 from patterns.mutex.ricart_agrawala import RicartAgrawala
 from patterns.mutex.token_ring import TokenRing
 from patterns.sim.clock import Clock
-from patterns.sim.connections import PULL, PUSH, Frames
-from patterns.sim.network import Network, Socket
+from patterns.sim.network import PULL, PUSH, Frames, Network, Socket
 
 COORDINATOR, RICART_AGRAWALA, TOKEN_RING = "coordinator", "ricart-agrawala", "token-ring"
 ALGORITHMS: Final = (COORDINATOR, RICART_AGRAWALA, TOKEN_RING)
