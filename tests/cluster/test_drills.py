@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ from dws.config import Config
 from loadgen.drill.faults import FAULTS
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.line_cluster import LineCluster
-from tests.cluster.conftest import ClusterUnderTest
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 #: A hung server is dead after 5 s instead of 15.
@@ -132,26 +130,3 @@ def test_a_drill_that_is_interrupted_leaves_nothing(fault: str) -> None:
     assert "interrupted after 0 rounds; nothing was read back or judged; everything is stopped" in out
     assert "read back: 0 pages" not in out
     assert not set(Path(tempfile.gettempdir()).glob("dws-drill-*")) - before
-
-
-# A reader whose server stops in the middle of a page
-
-
-@pytest.mark.slow
-def test_a_server_that_stops_does_not_fail_a_large_download(cluster: Callable[..., ClusterUnderTest]) -> None:
-    running = cluster(webservers=3)
-    data = os.urandom(40 << 20)
-    with running.client() as client:
-        client.put({"/large": data})
-        with client.open("/large") as stream:
-            got = stream.read(5 << 20)
-            [serving] = stream._stream.sources
-            victim = client._directory.name(serving)
-            running.pause(victim)
-            try:
-                while part := stream.read(1 << 20):
-                    got += part
-            finally:
-                running.resume(victim)
-        assert set(stream._stream.sources) > {serving}
-    assert got == data

@@ -261,12 +261,17 @@ def test_a_store_that_is_cut_off_is_set_aside_and_filled_again(cluster: Make) ->
 
 
 @pytest.mark.slow
-def test_a_server_that_is_killed_again_and_again_keeps_its_store(cluster: Make) -> None:
+def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(cluster: Make) -> None:
     running = cluster(webservers=2, **HASTY)
     pages = many_pages(200)
     with running.client() as client:
         client.put(pages)
     before = running.identity("web-1").server
+    # A clean stop needs no look at the store.
+    running.stop("web-1")
+    assert not (running.data("web-1") / "life.json").exists()
+    running.start("web-1")
+    assert "the last life" not in running.log("web-1")
     for _ in range(3):
         running.kill("web-1")
         running.start("web-1")
@@ -294,18 +299,6 @@ def test_two_deaths_by_a_fault_signal_set_the_store_aside(cluster: Make) -> None
     assert "twice" in aside(running, server)[0]
     running.wait_alive(server)
     wait_two_good_copies(running)
-    check_all(running)
-
-
-def test_a_clean_stop_needs_no_look(cluster: Make) -> None:
-    running = cluster(webservers=1, copies=1)
-    with running.client() as client:
-        client.put(PAGES)
-    running.stop("web-1")
-    assert not (running.data("web-1") / "life.json").exists()
-    running.start("web-1")
-    assert "the last life" not in running.log("web-1")
-    running.wait_alive()
     check_all(running)
 
 
@@ -353,11 +346,12 @@ os.preadv, os.pwritev = refusing(os.preadv, "reads"), refusing(os.pwritev, "writ
 """
 
 
+@pytest.mark.slow
 def test_a_disk_that_refuses_is_told_as_one_and_its_pages_are_served(
     cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(REFUSING.format(flags=str(tmp_path)), "utf-8")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     running = cluster(webservers=2, disk_check_s=0.5, sick_s=1.0, **UNSCRUBBED)
     with running.client() as client:
         client.put(PAGES)
@@ -397,7 +391,7 @@ def test_a_failed_fsync_ends_the_process_and_the_next_one_looks_first(
 ) -> None:
     flag = tmp_path / "the disk fails"
     (tmp_path / "sitecustomize.py").write_text(FAILING.format(flag=str(flag)), "utf-8")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **UNSCRUBBED)
     with running.client() as client:
         client.put(PAGES)

@@ -119,11 +119,17 @@ def test_a_port_for_nodes_takes_no_clients(keyed: ClusterUnderTest) -> None:
 def test_whoever_has_no_right_key_is_told(keyed: ClusterUnderTest) -> None:
     other = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
     stale = replace(key_for(keyed, "read"), pair=other.pair)
-    for key, says in ((None, "no key was given"), (other, "another cluster"), (stale, "does not take")):
+
+    def is_told(key: ClientKey | None, says: str) -> None:
         with keyed.client(key=key, timeout_s=WITHIN_S) as client:
             for _ in range(2):
                 with pytest.raises(NotAllowed, match=says):
                     client.get("/a")
+
+    # Side by side: each waits a while for an answer before it asks why there is none.
+    with ThreadPoolExecutor() as pool:
+        reasons = ("no key was given", "another cluster", "does not take")
+        list(pool.map(is_told, (None, other, stale), reasons))
     with keyed.client(key=key_for(keyed, "read").line()) as reader:
         assert reader.get("/a") == b"a"
         with pytest.raises(NotAllowed, match="takes a key for write, and yours is for read"):
@@ -144,6 +150,7 @@ def test_a_client_of_the_release_before_gets_no_answer(keyed: ClusterUnderTest) 
         wire.ask(keyed.endpoint, Ping(), within_s=1.0)
 
 
+@pytest.mark.slow
 def test_a_key_at_a_cluster_without_any(tmp_path: Path) -> None:
     key = ClusterKeys.new(datetime.now(UTC)).client("read", datetime.now(UTC))
     with running_cluster(tmp_path, 1, copies=1) as running:
@@ -205,6 +212,7 @@ class Load:
             assert load.result(), "no request was made"
 
 
+@pytest.mark.slow
 def test_new_keys_fail_no_request(tmp_path: Path) -> None:
     path, now = new_keys(tmp_path / "keys"), datetime.now(UTC)
     keys = ClusterKeys.load(path)

@@ -76,16 +76,22 @@ def running(balancer: str, *flags: str) -> "subprocess.Popen[bytes]":
     return process
 
 
-def test_downloads_are_counted_and_come_from_all_servers(site: str, tmp_path: Path) -> None:
-    report = loaded(tmp_path, site, "--count 101 --threads 3 --files 10 --clients 2 --seed 7")
+@pytest.fixture(scope="module")
+def report(site: str, tmp_path_factory: pytest.TempPathFactory) -> Report:
+    flags = "--count 501 --threads 3 --files 5 --clients 2 --seed 7 --idle 0.2"
+    return loaded(tmp_path_factory.mktemp("run"), site, flags)
+
+
+def test_downloads_are_counted_and_come_from_all_servers(report: Report) -> None:
     assert report.summary is not None
     together = report.summary.together
-    assert (together.requests, together.pages, together.failed) == (202, 2020, 0)
-    assert sum(one.pages for one in report.summary.servers) == 2020
+    assert (together.requests, together.pages, together.failed) == (1002, 5010, 0)
+    assert sum(one.pages for one in report.summary.servers) == 5010
     assert [one.server for one in report.summary.servers] == ["web-1", "web-2"]
     assert all(one.pages for one in report.summary.servers)
 
 
+@pytest.mark.slow
 def test_the_same_seed_asks_for_the_same_bytes(site: str, tmp_path: Path) -> None:
     reports = [loaded(tmp_path, site, f"--count 40 --seed {seed} --choice zipf:1") for seed in (1, 1, 2)]
     one, again, other = (report.clients[0].tallies["download"].bytes for report in reports)
@@ -167,6 +173,7 @@ def test_an_interrupted_run_reports_what_it_measured(site: str, tmp_path: Path) 
     assert report["summary"]["together"]["failed"] == 0
 
 
+@pytest.mark.slow
 def test_clients_end_with_their_runner(site: str) -> None:
     process = running(site, *ENDLESS)
     process.kill()
@@ -174,6 +181,7 @@ def test_clients_end_with_their_runner(site: str) -> None:
     # That its client processes have ended is what the fixture checks that looks for processes left behind.
 
 
+@pytest.mark.slow
 def test_a_client_process_that_dies_ends_the_run_with_one_line(site: str) -> None:
     process = running(site, *ENDLESS)
     psutil.Process(process.pid).children()[0].kill()
@@ -183,6 +191,7 @@ def test_a_client_process_that_dies_ends_the_run_with_one_line(site: str) -> Non
     assert err.count(b"\n") == 1
 
 
+@pytest.mark.slow
 def test_a_trace_is_recorded_and_asked_for_again(site: str, tmp_path: Path) -> None:
     flags = "--count 30 --files 3 --clients 2 --threads 2 --rate 500 --warmup 0.1"
     once = loaded(tmp_path, site, f"{flags} --record-trace {tmp_path / 'trace'}")
@@ -193,14 +202,14 @@ def test_a_trace_is_recorded_and_asked_for_again(site: str, tmp_path: Path) -> N
     assert [one.name for one in tmp_path.iterdir() if one.name.startswith("dws-trace-")] == []
 
 
+@pytest.mark.slow
 def test_a_list_is_taken_in_turn(site: str, tmp_path: Path) -> None:
     (tmp_path / "list").write_text("/site/3\n/site/1\n/site/2\n", encoding="utf-8")
     report = loaded(tmp_path, site, f"--count 6 --files 1 --clients 2 --choice list:{tmp_path / 'list'}")
     assert sum(one.tallies["download"].bytes for one in report.clients) == 4 * (40 + 80 + 120)
 
 
-def test_nodes_are_looked_at_idle_and_loaded_and_books_are_read(site: str, tmp_path: Path) -> None:
-    report = loaded(tmp_path, site, "--count 1000 --files 5 --idle 0.2")
+def test_nodes_are_looked_at_idle_and_loaded_and_books_are_read(report: Report) -> None:
     assert [node.name for node in report.nodes] == ["balancer", "web-1", "web-2"]
     for node in report.nodes:
         assert node.pid
@@ -256,6 +265,7 @@ def test_a_scenario_that_is_not_there_is_one_line() -> None:
         run_scenario(Plan(clients=1), "nowhere:Nothing", "tcp://127.0.0.1:9")
 
 
+@pytest.mark.slow
 def test_the_echo_measures_the_generator_beside_a_bare_loop() -> None:
     """That it measures: how much it reaches is a figure for a machine that does nothing else."""
     said = subprocess.run(

@@ -22,27 +22,19 @@ def copies(running: ClusterUnderTest) -> list[int]:
 
 @pytest.mark.slow
 def test_a_killed_servers_pages_are_copied_again_and_a_third_copy_goes_when_it_is_back(cluster: Make) -> None:
-    running = cluster(webservers=4, **SETTINGS)
-    with running.client() as client:
-        client.put(PAGES)
-    running.kill("web-2")
-    until(lambda: running.servers()["web-2"].state == "dead", "web-2 to be dead")
-    until(lambda: copies(running) == [0, 0, len(PAGES), 0], "two copies of all")
-    running.check_all_stored(PAGES)
-    running.start("web-2")
-    running.wait_alive("web-2")
-    until(lambda: copies(running) == [0, 0, len(PAGES), 0], "no third copy")
-    running.check_all_stored(PAGES)
-
-
-@pytest.mark.slow
-def test_a_repair_outlives_the_balancer(cluster: Make) -> None:
+    """Though the balancer dies with it. The drill `kill` has a server die alone."""
     running = cluster(webservers=3, **SETTINGS)
     with running.client() as client:
         client.put(PAGES)
-    running.kill("web-1", "balancer")
+    victim = running.holders("/large")[0]
+    running.kill(victim, "balancer")
     running.start("balancer")
+    running.wait_state(victim, "dead")
     until(lambda: copies(running) == [0, 0, len(PAGES), 0], "two copies of all")
+    running.check_all_stored(PAGES)
+    running.start(victim)
+    running.wait_alive(victim)
+    until(lambda: copies(running) == [0, 0, len(PAGES), 0], "no third copy")
     running.check_all_stored(PAGES)
 
 

@@ -78,13 +78,14 @@ def test_while_the_balancer_is_away_a_download_goes_on_and_requests_wait(cluster
 
 
 def test_everything_killed_at_once_serves_what_was_acknowledged(cluster: Make) -> None:
+    """And puts wait for the servers, which start later than the balancer."""
     running = cluster(webservers=2, **PATIENT)
     acknowledged: dict[str, bytes] = {}
     stop = threading.Event()
 
     def put_on_and_on() -> None:
         rng = random.Random(2)
-        with running.client() as client:
+        with running.client(timeout_s=60.0) as client:
             while not stop.is_set():
                 sizes = rng.choices((0, 100, 5_000, 300_000), k=5)
                 pages = {f"/{len(acknowledged)}/{size}": rng.randbytes(size) for size in sizes}
@@ -95,7 +96,12 @@ def test_everything_killed_at_once_serves_what_was_acknowledged(cluster: Make) -
         try:
             until(lambda: len(acknowledged) > 50 or ended, "some puts")
             running.kill(*running.nodes)
-            running.start(*running.nodes)
+            running.start("balancer")
+            # Not that there are too few servers: those that are known have yet to come.
+            with running.client() as client, pytest.raises(TimedOut):
+                client.put({"/in-a-hurry": b"x"}, timeout_s=1.0)
+            assert not ended
+            running.start(*running.webservers)
             running.wait_alive()
         finally:
             stop.set()
@@ -110,25 +116,7 @@ def test_everything_killed_at_once_serves_what_was_acknowledged(cluster: Make) -
         running.check_stored(name, acknowledged[name])
 
 
-def test_a_put_waits_for_servers_that_start_later_than_the_balancer(cluster: Make) -> None:
-    running = cluster(webservers=2, **PATIENT)
-    running.kill(*running.nodes)
-    running.start("balancer")
-
-    def put() -> Any:
-        with running.client() as client:
-            return client.put({"/new": b"new"})
-
-    with in_thread(put) as stored:
-        # Not that there are too few servers: those that are known have yet to come.
-        with running.client() as client, pytest.raises(TimedOut):
-            client.put({"/in-a-hurry": b"x"}, timeout_s=1.0)
-        assert not stored
-        running.start(*running.webservers)
-    assert stored[0].copies == 2
-    running.check_stored("/new", b"new")
-
-
+@pytest.mark.slow
 def test_a_server_that_comes_back_has_missed_what_it_missed(cluster: Make) -> None:
     """While a holder is down, a page of its is overwritten and another one removed."""
     running = cluster(webservers=3, garbage_s=0.3, **PATIENT)

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -136,6 +136,7 @@ def read_tree(root: Path) -> dict[str, bytes]:
 # run_cluster.py
 
 
+@pytest.mark.slow
 def test_a_cluster_with_keys_says_how_to_ask_it_and_keeps_them(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with Run(data, "--webservers", "1", "--copies", "1", "--keys") as run:
@@ -336,8 +337,18 @@ class Lines:
 
 @pytest.mark.slow
 def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
+    """Also after a second supervisor was refused, which harms nothing."""
     lines = Lines()
     with Supervisor(options(tmp_path), say=lines) as cluster, dws.connect(cluster.endpoint) as client:
+        before = cluster.nodes
+        with pytest.raises(Refused, match=r"a cluster runs on .* already"):
+            Supervisor(cluster.options).start()
+        assert cluster.nodes == before
+        assert (cluster.options.data / "cluster.json").exists()
+        with pytest.raises(ConfigError, match=r"web-9.*balancer, web-1, web-2"):
+            cluster.kill("web-9")
+        assert cluster.log("web-1").is_file()
+
         for name in ("web-1", "balancer", "web-2"):
             client.put({f"/before-{name}": b"x"})
             pid = cluster.kill(name)
@@ -350,28 +361,6 @@ def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
             described = json.loads((tmp_path / "data/cluster.json").read_text("utf-8"))
             assert described["balancers"] == [cluster.endpoint]
             assert described["nodes"] == [msgspec.structs.asdict(node) for node in cluster.nodes]
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]:
-    with Supervisor(options(tmp_path_factory.mktemp("cluster"))) as running:
-        yield running
-
-
-@pytest.mark.slow
-def test_a_second_supervisor_is_refused_and_harms_nothing(cluster: Supervisor) -> None:
-    before = cluster.nodes
-    with pytest.raises(Refused, match=r"a cluster runs on .* already"):
-        Supervisor(cluster.options).start()
-    assert cluster.nodes == before
-    assert (cluster.options.data / "cluster.json").exists()
-
-
-@pytest.mark.slow
-def test_names_of_nodes_that_are_not(cluster: Supervisor) -> None:
-    with pytest.raises(ConfigError, match=r"web-9.*balancer, web-1, web-2"):
-        cluster.kill("web-9")
-    assert cluster.log("web-1").is_file()
 
 
 @pytest.mark.slow
@@ -470,6 +459,7 @@ def test_a_node_is_not_taken_for_the_one_before_it_that_had_its_pid(
     node.wait(0.0)
 
 
+@pytest.mark.slow
 def test_a_full_disk_does_not_keep_nodes_from_being_started_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

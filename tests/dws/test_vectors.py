@@ -463,37 +463,21 @@ def test_every_message_has_a_vector_and_every_vector_a_message() -> None:
 
 
 @pytest.mark.parametrize("tag", TAGS)
-def test_encoding_gives_the_golden_bytes(tag: str) -> None:
-    assert vector(tag) == golden(tag)
-
-
-@pytest.mark.parametrize("tag", TAGS)
-def test_decoding_the_golden_bytes_gives_the_fields(tag: str) -> None:
+def test_a_message_is_its_golden_bytes_both_ways(tag: str) -> None:
     stored = golden(tag)
+    assert vector(tag) == stored
     message = decode(stored)
     assert message == BY_TAG[tag][1]
     assert fields_of(message) == stored["fields"]
 
 
-@pytest.mark.parametrize("tag", TAGS)
-def test_a_later_versions_appended_fields_are_passed_over(tag: str) -> None:
-    stored = golden(tag)
-    body = msgpack.unpackb(body_of(stored))
-    longer = msgpack.packb([*body, {"later": [None, -1, "ü"]}])
-    assert decoder_of(tag)(longer) == BY_TAG[tag][1]
-
-
-@pytest.mark.parametrize("tag", WITH_ITEMS)
-def test_so_are_those_of_items(tag: str) -> None:
-    _, items, *others = msgpack.unpackb(body_of(golden(tag)))
-    longer = msgpack.packb([tag, [[*item, {"later": None}] for item in items], *others])
-    assert decoder_of(tag)(longer) == BY_TAG[tag][1]
-
-
-@pytest.mark.parametrize("tag", TAGS)
-def test_any_msgpack_library_reads_them_as_arrays_in_the_order_of_the_fields(tag: str) -> None:
-    stored = golden(tag)
-    assert msgpack.unpackb(body_of(stored)) == in_order(BY_TAG[tag][1])
+def test_messages_are_arrays_to_which_a_later_version_may_append_fields() -> None:
+    for tag in TAGS:
+        message, body = BY_TAG[tag][1], msgpack.unpackb(body_of(golden(tag)))
+        assert body == in_order(message)
+        if tag in WITH_ITEMS:
+            body[1] = [[*item, {"later": None}] for item in body[1]]
+        assert decoder_of(tag)(msgpack.packb([*body, {"later": [None, -1, "ü"]}])) == message
 
 
 @pytest.mark.parametrize("tag", TAGS)

@@ -84,6 +84,7 @@ def free_port() -> int:
         return int(any_free.getsockname()[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_does_what_the_book_shows(name: str, reader: Reader) -> None:
     reader.save(name)

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -67,15 +68,13 @@ def demo(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_demo_runs_to_its_end(name: str) -> None:
-    told = demo(name)
-    assert "started" in told
-    assert "kills" not in told
-
-
-@pytest.mark.parametrize("name", NAMES)
-def test_a_demo_with_a_fault_tells_how_it_is_mended(name: str) -> None:
-    told = demo(name, "--fault")
+def test_a_demo_runs_to_its_end_and_tells_how_a_fault_is_mended(name: str) -> None:
+    # Side by side: a demo waits for most of its time.
+    with ThreadPoolExecutor() as pool:
+        undisturbed = pool.submit(demo, name)
+        told = demo(name, "--fault")
+    assert "started" in undisturbed.result()
+    assert "kills" not in undisturbed.result()
     at = 0
     for words in TOLD[name]:
         found = told.find(words, at)

@@ -162,6 +162,7 @@ def test_asyncio_has_the_same(queue: JobQueue) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_many_jobs_at_once_are_as_good_as_few(queue: JobQueue) -> None:
     async def main() -> None:
         async with AsyncProducer(queue.endpoint, timeout_s=300) as producer:

@@ -12,8 +12,9 @@ from tests.waiting import until
 ANY_PORT = "tcp://127.0.0.1:*"
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def server() -> Iterator[LockServer]:
+    """Shared, since a new one grants nothing for as long as a lease lasts."""
     # Long enough for a machine that is busy with other things.
     with LockServer(ANY_PORT, lease_s=3) as running:
         yield running

@@ -41,6 +41,7 @@ def test_a_name_is_one_members(server: PresenceServer) -> None:
             until(lambda: looking.who() == {"ada": 2}, "the second has the name")
 
 
+@pytest.mark.slow
 def test_who_went_while_the_server_was_down_is_gone_afterwards() -> None:
     with PresenceServer(ANY_PORT) as server:
         looking, stays, goes = (Presence(server.endpoint, name) for name in (None, "ada", "ben"))

@@ -72,5 +72,7 @@ def test_every_chunk_comes_once_and_whole(rng: Random, steps: list[str]) -> None
                 chunks[whole[0]] = bytes(whole[1])
                 transfer.arrive(whole[0])
         pieces.check()
+        if transfer.done and not (sent or late):
+            break
     assert transfer.done and pieces.is_asked
     assert b"".join(chunks[offset] for offset in sorted(chunks)) == DATA

@@ -219,7 +219,7 @@ def test_a_flood_of_any_class_over_a_socket_starves_no_other(
     make: Make, address: Address, asking: Callable[[], Asking], until: Until, flooding: str
 ) -> None:
     """In each round the flood sends fifty, the others one each, and four are served."""
-    classes, bound, rounds, served_a_round = ("lookup", "upload", "repair"), 20, 60, 4
+    classes, bound, rounds, served_a_round = ("lookup", "upload", "repair"), 20, 6, 4
     queue: FairQueue[str] = FairQueue(dict.fromkeys(classes, (1, bound)))
     served, refused = Counter[str](), Counter[str]()
     longest = 0

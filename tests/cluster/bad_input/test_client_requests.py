@@ -2,7 +2,6 @@
 
 import math
 import random
-from typing import Any
 
 import pytest
 
@@ -23,15 +22,15 @@ from dws.messages import (
     Stat,
     encode,
 )
-from tests.cluster.bad_input.line import AT_ONCE_S, BAD_NAMES, BATCH, U64_MAX, Line, put_page, reserve
+from tests.cluster.bad_input.line import AT_ONCE_S, BAD_NAMES, U64_MAX, Line, put_page, reserve
 from tests.cluster.conftest import ClusterUnderTest, Wire
 
 
-@pytest.mark.parametrize("name", BAD_NAMES, ids=ascii)
-def test_a_name_that_is_none_is_neither_reserved_nor_removed(to_clients: Line, name: str) -> None:
-    assert to_clients.refusal(reserve(put_page(), put_page(name))) == "bad-name"
-    remove = Remove(random.randbytes(16), 1, [RemovePage("/a"), RemovePage(name)], 5.0)
-    assert to_clients.refusal(remove) == "bad-name"
+def test_a_name_that_is_none_is_neither_reserved_nor_removed(to_clients: Line) -> None:
+    for name in BAD_NAMES:
+        assert to_clients.refusal(reserve(put_page(), put_page(name))) == "bad-name", name
+        remove = Remove(random.randbytes(16), 1, [RemovePage("/a"), RemovePage(name)], 5.0)
+        assert to_clients.refusal(remove) == "bad-name", name
 
 
 def test_a_name_that_is_none_names_no_page(to_clients: Line) -> None:
@@ -73,40 +72,6 @@ def test_a_name_that_is_none_names_no_page(to_clients: Line) -> None:
 )
 def test_a_batch_that_cannot_be_is_refused(to_clients: Line, batch: Reserve, code: str) -> None:
     assert to_clients.refusal(batch) == code
-
-
-@pytest.mark.parametrize(
-    "request_",
-    [
-        ["locate", ["/a"] * 1001],
-        ["locate", [""]],
-        ["locate", "/a"],
-        ["locate", ["/a"], -1],
-        ["locate", ["/a"], 0, [1] * 65],
-        ["locate", ["/a"], 0, [65_536]],
-        ["locate", {"/a": 1}],
-        ["locate"],
-        ["stat", ["/a"] * 1001],
-        ["list", "/", "", 0],
-        ["list", "/", "", 1001],
-        ["list", "/" * 1025, "", 1],
-        ["why", ["/a"]],
-        ["await", BATCH, -1, 1.0],
-        ["await", BATCH, U64_MAX, math.nan],
-        ["await", BATCH, 0, 86_401.0],
-        ["await", BATCH[:15], 0, 1.0],
-        ["await", BATCH.decode(), 0, 1.0],
-        ["await", BATCH, 0.5, 1.0],
-        ["abort", b""],
-        ["remove", BATCH, 1, [], 1.0],
-        ["remove", BATCH, 1, [["/a", -2]], 1.0],
-        ["remove", BATCH, 1, [["/a"]] * 1001, 1.0],
-        ["remove", BATCH, -1, [["/a"]], 1.0],
-    ],
-    ids=lambda fields: str(fields)[:40],
-)
-def test_what_breaks_a_type_or_bound_is_a_bad_request(to_clients: Line, request_: list[Any]) -> None:
-    assert to_clients.refusal(request_) == "bad-request"
 
 
 def test_the_largest_numbers_are_numbers(to_clients: Line) -> None:

@@ -3,7 +3,7 @@
 import random
 from typing import Any
 
-import pytest
+import msgpack
 import zmq
 
 from dws.limits import FRAME_MAX_BYTES
@@ -16,42 +16,34 @@ from tests.dws.test_vectors import SAMPLES
 
 PING = encode(Ping())
 
-
-@pytest.mark.parametrize(
-    ("head", "code"),
-    [
-        ({"version": 2}, "wrong-version"),
-        ({"version": 0}, "wrong-version"),
-        ({"kind": 0}, "bad-request"),
-        ({"kind": 3}, "bad-request"),
-        ({"reserved": 1}, "bad-request"),
-        ({"realm": b"another cluster!"}, "wrong-cluster"),
-        ({"signature": 0xD8}, None),
-        ({"signature": 0}, None),
-        ({"kind": 2}, None),  # a reply that nobody awaits
-    ],
-    ids=str,
-)
-def test_a_wrong_head_is_told_if_there_is_an_id_to_tell_it_to(
-    line: Line, head: dict[str, Any], code: str | None
-) -> None:
-    reply = line.say(line.frame(PING, **head))
-    assert (reply.code if reply else None) == code
+WRONG_HEADS: list[tuple[dict[str, Any], str | None]] = [
+    ({"version": 2}, "wrong-version"),
+    ({"version": 0}, "wrong-version"),
+    ({"kind": 0}, "bad-request"),
+    ({"kind": 3}, "bad-request"),
+    ({"reserved": 1}, "bad-request"),
+    ({"realm": b"another cluster!"}, "wrong-cluster"),
+    ({"signature": 0xD8}, None),
+    ({"signature": 0}, None),
+    ({"kind": 2}, None),  # a reply that nobody awaits
+]
 
 
-@pytest.mark.parametrize("length", [0, 1, 3, 4, 11, 12, 20, 27])
-def test_a_head_that_is_cut_short_is_told_once_it_has_an_id(line: Line, length: int) -> None:
-    reply = line.say(line.frame(b"")[:length])
-    assert (reply.code if reply else None) == ("bad-request" if length >= 12 else None)
+def test_a_wrong_head_is_told_if_there_is_an_id_to_tell_it_to(line: Line) -> None:
+    for head, code in WRONG_HEADS:
+        reply = line.say(line.frame(PING, **head))
+        assert (reply.code if reply else None) == code, head
 
 
-@pytest.mark.parametrize(
-    "extra", [(b"", b""), (b"", b"", b""), (b"x",) * 5000], ids=["two empty", "three empty", "5000"]
-)
-def test_more_than_one_data_frame_is_dropped(
-    cluster: ClusterUnderTest, line: Line, extra: tuple[bytes, ...]
-) -> None:
-    assert line.say(line.frame(PING), *extra) is None
+def test_a_head_that_is_cut_short_is_told_once_it_has_an_id(line: Line) -> None:
+    for length in (0, 1, 3, 4, 11, 12, 20, 27):
+        reply = line.say(line.frame(b"")[:length])
+        assert (reply.code if reply else None) == ("bad-request" if length >= 12 else None), length
+
+
+def test_more_than_one_data_frame_is_dropped(line: Line) -> None:
+    for extra in ((b"", b""), (b"", b"", b""), (b"x",) * 5000):
+        assert line.say(line.frame(PING), *extra) is None, len(extra)
 
 
 def test_what_a_req_socket_sends_is_dropped(line: Line) -> None:
@@ -76,40 +68,41 @@ def is_answered(line: Line) -> bool:
 
 # -- bodies, on every ROUTER -----------------------------------------------------------------
 
+NO_MESSAGES = [
+    b"",
+    b"\xc1",
+    b"\x90",
+    b"\xc0",
+    b"\x91",
+    b"\x91\xa4pin",
+    b"\x91\xa4ping\x00",
+    b"\x81\xa4ping\x01",
+    b"\x91\x05",
+    b"\x91\xc4\x04ping",
+    b"\x91\xa2\xff\xfe",
+    b"\x91\xa7unknown",
+    b"\x91\xa0",
+    b"\xdd\xff\xff\xff\xff\xa4ping",
+    b"\x91" * DEEP,
+    b"\x92\xa4ping" + b"\x91" * DEEP,
+    b"\x92\xa4ping" + b"\x81\x01" * DEEP,
+    b"\x92\xa4ping\xc7\xff\x01",
+    b"\x92\xa6locate\xdd\xff\xff\xff\xff",
+    b"\x92\xa6locate\x91\xa2\xff\xfe",
+    b"\x92\xa5fetch\xdd\xff\xff\xff\xff",
+    b"\x93\xa6stored\x01\x91\x93\x01\xdd\xff\xff\xff\xff",
+    msgpack.packb(["locate", ["/a"] * 1001]),
+    msgpack.packb(["fetch", [["/a", -1]]]),
+    msgpack.packb(["stored", -1, []]),
+    encode(Pong("no", 0, 0)),
+    encode(Listing([], False)),
+    b"\x91\xa5error",
+]
 
-@pytest.mark.parametrize(
-    "body",
-    [
-        b"",
-        b"\xc1",
-        b"\x90",
-        b"\xc0",
-        b"\x91",
-        b"\x91\xa4pin",
-        b"\x91\xa4ping\x00",
-        b"\x81\xa4ping\x01",
-        b"\x91\x05",
-        b"\x91\xc4\x04ping",
-        b"\x91\xa2\xff\xfe",
-        b"\x91\xa7unknown",
-        b"\x91\xa0",
-        b"\xdd\xff\xff\xff\xff\xa4ping",
-        b"\x91" * DEEP,
-        b"\x92\xa4ping" + b"\x91" * DEEP,
-        b"\x92\xa4ping" + b"\x81\x01" * DEEP,
-        b"\x92\xa4ping\xc7\xff\x01",
-        b"\x92\xa6locate\xdd\xff\xff\xff\xff",
-        b"\x92\xa6locate\x91\xa2\xff\xfe",
-        b"\x92\xa5fetch\xdd\xff\xff\xff\xff",
-        b"\x93\xa6stored\x01\x91\x93\x01\xdd\xff\xff\xff\xff",
-        encode(Pong("no", 0, 0)),
-        encode(Listing([], False)),
-        b"\x91\xa5error",
-    ],
-    ids=lambda body: f"{body[:12].hex()}-{len(body)}",
-)
-def test_a_body_that_is_no_message_is_a_bad_request(line: Line, body: bytes) -> None:
-    assert line.refusal(body) == "bad-request"
+
+def test_a_body_that_is_no_message_is_a_bad_request(line: Line) -> None:
+    for body in NO_MESSAGES:
+        assert line.refusal(body) == "bad-request", body[:12]
 
 
 def test_malformed_requests_are_counted(cluster: ClusterUnderTest, line: Line) -> None:

@@ -1,12 +1,9 @@
 """What a web server may be asked of its pages, with versions, offsets, bounds and lives that cannot be."""
 
-import math
-from typing import Any
 
-import pytest
 
 from dws.messages import NOT_HELD, Digests, Fetch, Manifest, Read, ReadData, ServerRef, Sums
-from tests.cluster.bad_input.line import BATCH, PAGES, U64_MAX, Line
+from tests.cluster.bad_input.line import PAGES, U64_MAX, Line
 from tests.cluster.conftest import ClusterUnderTest
 
 
@@ -25,43 +22,6 @@ def test_reading_past_the_end_gives_nothing(cluster: ClusterUnderTest, to_pages:
             assert to_pages.ask(Read(name, version, offset, U64_MAX)) == ReadData(offset, 0)
         assert to_pages.ask(Read(name, version, size - 1, U64_MAX)) == ReadData(size - 1, 1)
         assert to_pages.ask(Read(name, version, 0, 0)) == ReadData(0, 0)
-
-
-@pytest.mark.parametrize(
-    "request_",
-    [
-        ["fetch", [["/a", 1]] * 1001],
-        ["fetch", [["/a"]]],
-        ["fetch", [["/a", 1, 1]]],
-        ["fetch", [["/a", -1]]],
-        ["fetch", ["/a"]],
-        ["read", "/a", 1, -1, 1],
-        ["read", "/a", 1, (64 << 30) + 1, 1],
-        ["read", "/a", 1, 0, -1],
-        ["stage", BATCH, 1, 1, [[0, 0, 1]] * 1001],
-        ["stage", BATCH, 1, 1, [[1000, 0, 1]]],
-        ["stage", BATCH, 1, 1, [[-1, 0, 1]]],
-        ["stage", BATCH, 1, 1, [[0, -1, 1]]],
-        ["stage", BATCH, 1, 1, [[0, 0, -1]]],
-        ["commit", BATCH, 1, 1, []],
-        ["commit", BATCH, 1, 1, [[0, "/a", 1, b"short", "", 0.0]]],
-        ["commit", BATCH, 1, 1, [[0, "/a", 1, bytes(32), "", math.nan]]],
-        ["commit", BATCH, 1, 1, [[0, "/a", 1, bytes(32), "", 1e300]]],
-        ["commit", BATCH, 1, 1, [[0, "/a", -1, bytes(32), "", 0.0]]],
-        ["manifest", 1, 256, b"", 1],
-        ["manifest", 1, -1, b"", 1],
-        ["manifest", 1, 0, bytes(25), 1],
-        ["manifest", 1, 0, b"", 0],
-        ["manifest", 1, 0, b"", 2001],
-        ["node-stats", 1001],
-        ["unstage", b""],
-    ],
-    ids=lambda fields: str(fields)[:40],
-)
-def test_what_breaks_a_type_or_bound_is_refused_by_web_servers_too(
-    to_pages: Line, request_: list[Any]
-) -> None:
-    assert to_pages.refusal(request_) == "bad-request"
 
 
 def test_a_manifest_is_read_from_any_cursor(to_pages: Line, web_1: ServerRef) -> None:

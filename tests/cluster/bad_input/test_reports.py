@@ -1,8 +1,6 @@
 """Reports to the balancer, of strangers and of a web server that it knows, which cannot be true."""
 
-from typing import Any
 
-import pytest
 
 from dws.messages import Change, CopyFailed, Dropped, Pong, ServerRef, Stored
 from tests.cluster.bad_input.line import BATCH, PAGES, U64_MAX, Line, record
@@ -24,22 +22,3 @@ def test_changes_out_of_turn_change_nothing(to_servers: Line, web_1: ServerRef) 
 
 def test_a_copy_that_nobody_ordered_cannot_fail(to_servers: Line, web_1: ServerRef) -> None:
     assert isinstance(to_servers.ask(CopyFailed(web_1.incarnation, BATCH, U64_MAX, "x" * 1024)), Pong)
-
-
-@pytest.mark.parametrize(
-    "request_",
-    [
-        ["stored", -1, []],
-        ["stored", 1, [[1, [], []]] * 257],
-        ["stored", 1, [[1, [["/a", 1]], []]]],
-        ["stored", 1, [[-1, [], []]]],
-        ["stored", 1.5, []],
-        ["copy-failed", 1, BATCH, 1, "x" * 1025],
-        ["copy-failed", 1, b"", 1, ""],
-        ["hello"],
-        ["welcome", BATCH, 1, 1, 1, 1, 1.0, 1.0],
-    ],
-    ids=lambda fields: str(fields)[:40],
-)
-def test_reports_that_break_a_type_or_bound_are_bad_requests(to_servers: Line, request_: list[Any]) -> None:
-    assert to_servers.refusal(request_) == "bad-request"

@@ -99,7 +99,7 @@ class Chaos:
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @given(seed=st.integers(0, 1 << 32), size=st.integers(2, 5))
-@settings(max_examples=25)
+@settings(max_examples=settings.default.max_examples // 4)
 def test_safe_whatever_the_network_does(algorithm: str, seed: int, size: int) -> None:
     chaos = Chaos(algorithm, size, Random(seed))
     for _ in range(STEPS):

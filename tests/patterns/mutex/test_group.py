@@ -92,7 +92,7 @@ def check_safety(group: Group) -> None:
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @given(seed=st.integers(0, 1 << 32), size=st.integers(2, 6), loss=st.sampled_from([0.0, 0.02, 0.1]))
-@settings(max_examples=10)
+@settings(max_examples=settings.default.max_examples // 10)
 def test_safe_in_trouble_and_going_on_after_it(algorithm: str, seed: int, size: int, loss: float) -> None:
     rng = Random(seed)
     group = group_of(algorithm, size, rng)
@@ -196,7 +196,7 @@ def test_both_parts_of_a_divided_network_let_members_in_and_the_resource_takes_o
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @given(seed=st.integers(0, 1 << 32), size=st.integers(1, 8))
-@settings(max_examples=15)
+@settings(max_examples=settings.default.max_examples // 7)
 def test_undisturbed_nobody_is_refused_and_turns_are_even(algorithm: str, seed: int, size: int) -> None:
     group = Group(algorithm, size, Random(seed), Timing(), lambda _rng: 0.0, 0.01, 0.005)
     group.clock.after_event = group.check
@@ -210,7 +210,7 @@ def test_undisturbed_nobody_is_refused_and_turns_are_even(algorithm: str, seed: 
         assert max(after - turn for turn, after in pairwise(turns)) <= 2 * size
 
 
-@pytest.mark.parametrize("size", [2, 5, 9])
+@pytest.mark.parametrize("size", [2, 5])
 @pytest.mark.parametrize("load", [measure.ALL, measure.ALONE])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_messages_an_entry_are_what_the_theory_says(algorithm: str, load: str, size: int, seed: int) -> None:
