@@ -1,4 +1,4 @@
-"""Three processes count in one database row, one at a time; the row refuses whoever comes too late.
+"""Three processes count in one database row, one at a time; the row refuses one that comes too late.
 
 python examples/one_at_a_time.py                       # by the coordinator
 python examples/one_at_a_time.py ricart-agrawala       # or token-ring
@@ -27,9 +27,9 @@ ROOT = Path(__file__).resolve().parents[1]  # where child processes find this pa
 MEMBERS, ENTRIES, WITHIN_S, LOCK = (0, 1, 2), 30, 60.0, b"one at a time..."
 
 
-def one_process(algorithm: str, number: int, place: Path) -> None:
+def one_process(algorithm: str, number: int, folder: Path) -> None:
     """A member, or the coordinator, until the parent closes our standard input."""
-    database = sqlite3.connect(place / "row", timeout=WITHIN_S, isolation_level=None)
+    database = sqlite3.connect(folder / "row", timeout=WITHIN_S, isolation_level=None)
     now, timing = time.monotonic(), Timing(lost_s=0.5, answer_s=0.25)
     to_do: list[Callable[[], None]] = []
 
@@ -53,7 +53,7 @@ def one_process(algorithm: str, number: int, place: Path) -> None:
         if is_member
         else coordinator_of(number, 0, timing, now)
     )
-    endpoints = {each: f"ipc://{place}/{each}" for each in (*MEMBERS, len(MEMBERS))}
+    endpoints = {each: f"ipc://{folder}/{each}" for each in (*MEMBERS, len(MEMBERS))}
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     node = MutexNode(
         context, machine, LOCK, endpoints.pop(number), time.monotonic,
@@ -78,15 +78,15 @@ def one_process(algorithm: str, number: int, place: Path) -> None:
 
 
 def main(algorithm: str) -> int:
-    with interrupts.scratch("one-at-a-time-") as place:
-        database = sqlite3.connect(place / "row", isolation_level=None)
+    with interrupts.scratch("one-at-a-time-") as folder:
+        database = sqlite3.connect(folder / "row", isolation_level=None)
         database.execute("CREATE TABLE row (value INTEGER, fence TEXT)")
         database.execute("INSERT INTO row VALUES (0, '')")
         numbers = (*MEMBERS, len(MEMBERS)) if algorithm == COORDINATOR else MEMBERS
         words = [sys.executable, "-m", "examples.one_at_a_time", algorithm]
         processes = [
             subprocess.Popen(
-                [*words, str(each), str(place)], cwd=ROOT, stdin=subprocess.PIPE, start_new_session=True
+                [*words, str(each), str(folder)], cwd=ROOT, stdin=subprocess.PIPE, start_new_session=True
             )
             for each in numbers
         ]

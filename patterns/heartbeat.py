@@ -1,4 +1,4 @@
-"""Heartbeats over PUB/SUB: who is alive, who is suspect, who is dead.
+"""Heartbeats over PUB/SUB: which peers are alive, suspect or dead.
 
 What lives here: the beat's frame, and the watcher's table of peers. What must
 not: sockets, clocks, what a beat's body says.
@@ -148,7 +148,7 @@ class Watcher:
 
     def beat(self, peer: bytes, incarnation: int, sequence: int, now: float) -> list[tuple[bytes, str]]:
         """State changes that this beat causes. A stranger's or a stale beat is a counted drop:
-        who has not been told of by `join` is a stranger."""
+        a peer that `join` has not announced is a stranger."""
         known = self._peers.get(peer)
         if known is None:
             self.counters["stranger"] += 1

@@ -85,7 +85,7 @@ class Dispatcher(Generic[Key]):
         # In the order of issue, which is the order in which they become overdue.
         self._issued: dict[Key, _Job] = {}
         # A job's state is the table it is in.
-        self._places = {WAITING: self._waiting, ISSUED: self._issued}
+        self._by_state = {WAITING: self._waiting, ISSUED: self._issued}
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
@@ -148,10 +148,10 @@ class Dispatcher(Generic[Key]):
     def _step(self, key: Key, event: str) -> _Job:
         before = WAITING if key in self._waiting else ISSUED
         after = TRANSITIONS[before, event]
-        job = self._places[before].pop(key)
+        job = self._by_state[before].pop(key)
         self._history.append(f"{key!r} {before} --{event}--> {after or 'gone'}")
         if after is not None:
-            self._places[after][key] = job
+            self._by_state[after][key] = job
         return job
 
     def _take_back_overdue(self, now: float) -> None:
@@ -170,7 +170,7 @@ class Dispatcher(Generic[Key]):
         return header + body
 
     def check(self) -> None:
-        """A job is in one place; bounds hold; overdue times rise."""
+        """A job is in one state; bounds hold; overdue times rise."""
         assert not self._waiting.keys() & self._issued.keys()
         assert len(self._issued) <= self._window
         assert len(self) <= self._backlog_max

@@ -1,6 +1,6 @@
 """How much may be under way on a line, in pieces of what size, and when its other end is silent.
 
-What lives here: the window of one way of one connection, its shares for those who use it at one time, and how
+What lives here: the window of one way of one connection, its shares for concurrent transfers, and how
 long an answer is waited for. What must not: sockets, clocks, what is moved.
 
 Guarantees
@@ -8,15 +8,15 @@ Guarantees
     with QUEUE_S of waiting, whatever its rate and its distance.
   - Pieces are an eighth of that at the most. So even a slow line brings several a second, each of which tells
     that the other end is there, and small questions never wait behind megabytes.
-  - Who asks for little next to who asks for much gets its turn: each has an equal share if it wants it, and
+  - A small transfer beside a large one gets its turn: each has an equal share if it wants it, and
     always one piece.
-  - Nobody is silent who brings anything. What was asked for is lost when nothing has come for `patience_s`,
+  - A peer that sends is not silent. What was asked for is lost when nothing has come for `patience_s`,
     or when something has that was asked for long after it.
 What it cannot promise: a fair share of a line that other programs use, too. That is TCP's business.
 
 The rule is that of delay-based congestion control (Vegas, LEDBAT), with one difference: if answers come as
 late with less under way, the line is taken to be as long as that. So one that has become longer is learned,
-and whoever shares it with greedy others is not starved.
+and a transfer that shares it with greedy others is not starved.
 """
 
 from math import inf
@@ -202,8 +202,8 @@ class Share:
         return self.in_flight_bytes * self.line.users >= self.line.window_bytes
 
     def room(self) -> int:
-        """How many bytes may be asked for now, by who has something to ask for. Who has nothing under way may
-        always ask for one piece; who is rich leaves the rest to those that are not."""
+        """How many bytes may be asked for now, if any are wanted. A share with nothing under way may
+        always ask for one piece; one that is rich leaves the rest to those that are not."""
         line = self.line
         left = line.window_bytes - line.in_flight_bytes
         if not self._requests:

@@ -1,7 +1,7 @@
 """The chunks of a transfer, asked for in pieces as large and as many as the line takes.
 
 What lives here: which piece is asked for next, and the chunks that have come in part. What must not: sockets,
-whom to ask, whether the bytes are right.
+which source to ask, whether the bytes are right.
 
 Guarantees
   - Nothing is asked for twice, unless it was said to be lost; and what comes late all the same is taken.
@@ -93,7 +93,7 @@ class Pieces:
         return chunk, memoryview(partial.data), partial.sources
 
     def lost(self) -> None:
-        """Whoever was asked is asked no more: all that is under way is to be asked for again, first."""
+        """The source is asked no more: all that is under way is to be asked for again, first."""
         self._wanted.extendleft(sorted(self._asked.items(), reverse=True))
         self._asked.clear()
 

@@ -1,6 +1,6 @@
 """Requests go to the least loaded of several workers, and answers stream: one try once an answer has begun.
 
-What lives here: who works on what, what waits, and which workers are silent. What
+What lives here: which worker has what, what waits, and which workers are silent. What
 must not: sockets, clocks, what a request is.
 
 Guarantees
@@ -180,7 +180,7 @@ class Pool(Generic[Request, Worker]):
         return len(self._waiting)
 
     def worker_of(self, request: Request) -> Worker | None:
-        """Who has this request now. What another worker says of it is out of date."""
+        """The worker that has this request now. What another worker says of it is out of date."""
         each = self._requests.get(request)
         return None if each is None or each.worker is None else each.worker.name
 
@@ -294,7 +294,7 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def ended(self, request: Request, now: float) -> list[Effect[Request, Worker]]:
-        """It is answered, or its caller is gone; a waiting request may take its place."""
+        """It is answered, or its caller is gone; a waiting request may take its slot."""
         each = self._requests.get(request)
         if each is None:
             return []
@@ -337,7 +337,7 @@ class Pool(Generic[Request, Worker]):
         return None if at == inf else at
 
     def _look(self, now: float, effects: list[Effect[Request, Worker]]) -> None:
-        # So late that this process slept: whoever was asked may have slept too, on the same machine.
+        # So late that this process slept: the worker may have slept too, on the same machine.
         slept = now - self._look_at > self._probe_after_s
         if slept:
             self.counters["asleep"] += 1
@@ -475,7 +475,7 @@ class Pool(Generic[Request, Worker]):
         self._history.append(f"{each.name!r} {before} --{event}--> {each.state}")
 
     def check(self) -> None:
-        """A request is in one place; workers' counts and loads add up; bounds hold."""
+        """A request is in one state; workers' counts and loads add up; bounds hold."""
         by_worker = Counter(each.worker.name for each in self._requests.values() if each.worker is not None)
         assert by_worker == +Counter({name: each.own for name, each in self._workers.items()})
         assert self._waiting.keys() == {n for n, each in self._requests.items() if each.state == WAITING}

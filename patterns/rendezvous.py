@@ -1,7 +1,7 @@
 """Rendezvous hashing: which groups own a key, agreed on by everybody without asking anybody.
 
 What lives here: groups, their weights, and the order in which they would own a
-key. What must not: sockets, who is alive, where the key's data lies now.
+key. What must not: sockets, which group is alive, where the key's data lies now.
 
 Guarantees
   - Equal groups and weights give equal owners, on every machine and in every run:
@@ -13,7 +13,7 @@ Guarantees
   - The first n owners of a key are n different groups, in the order in which they
     take over from each other.
 What it cannot promise: equal load, since keys differ in how often they are asked
-for; and agreement between those who know different groups: give the list of
+for; and agreement between nodes that know different groups: give the list of
 groups a version, and compare that.
 
 There are no states here, so no table of transitions: an owner is a function of
@@ -22,7 +22,7 @@ are fine, for thousands put groups into groups.
 
 Source: Thaler and Ravishankar 1998, "Using name-based mappings to increase hit
 rates"; the score -weight / ln(hash) from Schindelhauer and Schomaker 2005. The
-zguide has no such pattern: its brokers keep a table of who serves what.
+zguide has no such pattern: its brokers keep a table of which worker serves what.
 """
 
 import heapq

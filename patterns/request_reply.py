@@ -158,7 +158,7 @@ class Requester(InRealm, Generic[Tag]):
         return expired
 
     def hasten(self, is_meant: Callable[[Tag], bool]) -> None:
-        """Have the next `expire` hand these out: whoever was asked will not answer."""
+        """Have the next `expire` hand these out: the peer that was asked will not answer."""
         for request_id, (_, tag) in self._pending.items():
             if is_meant(tag):
                 self._pending[request_id] = (-inf, tag)
@@ -260,7 +260,7 @@ class Replier(InRealm, Generic[Peer]):
 
 
 def request_id_of(frame: bytes) -> int | None:
-    """The id in any version's frame: its place is fixed for ever, so that even an
+    """The id in any version's frame: its offset is fixed for ever, so that even an
     unreadable request can be told why. None if the frame is too short to have one."""
     if len(frame) < 12 or frame[0] != SIGNATURE:
         return None

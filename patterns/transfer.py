@@ -8,7 +8,7 @@ Guarantees
     last byte asked for: that bounds the memory of both ends, and a slow consumer
     slows its producer.
   - Chunks are handed on in order, each once, however they arrive.
-  - A chunk that failed is asked for again before any new one, of whoever can
+  - A chunk that failed is asked for again before any new one, of any source that can
     serve it: the machine does not know its sources.
   - Chunks asked for before the size was known, and past it, are let go: their
     replies are no errors.
@@ -64,7 +64,7 @@ class Transfer:
         self._next = start
         # Chunks between position and next, each in the table of its state. Those
         # wanted are wanted again, in the order in which they failed.
-        self._places: dict[str, dict[int, None]] = {WANTED: {}, ON_THE_WAY: {}, ARRIVED: {}}
+        self._by_state: dict[str, dict[int, None]] = {WANTED: {}, ON_THE_WAY: {}, ARRIVED: {}}
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     @property
@@ -74,16 +74,16 @@ class Transfer:
     @property
     def outstanding(self) -> int:
         """Chunks on the way."""
-        return len(self._places[ON_THE_WAY])
+        return len(self._by_state[ON_THE_WAY])
 
     @property
     def is_asked(self) -> bool:
         """Whether all chunks were asked for, and none has failed since."""
-        return self.size is not None and self._next >= self.size and not self._places[WANTED]
+        return self.size is not None and self._next >= self.size and not self._by_state[WANTED]
 
     def ask(self, limit: int = 1 << 30) -> list[tuple[int, int]]:
         """At most `limit` (offset, length) to ask for now. They count as on the way."""
-        offsets = list(self._places[WANTED])[:limit]
+        offsets = list(self._by_state[WANTED])[:limit]
         while len(offsets) < limit and self._has_credit():
             offsets.append(self._next)
             self._next += self.chunk_bytes
@@ -98,7 +98,7 @@ class Transfer:
         """
         self._step(offset, "arrive")
         ready = []
-        while self.position in self._places[ARRIVED]:
+        while self.position in self._by_state[ARRIVED]:
             self._step(self.position, "all before arrived")
             ready.append(self.position)
             self.position += self._length(self.position)
@@ -117,7 +117,7 @@ class Transfer:
             raise LocalError(f"size {size} is below the position {self.position}", self._history)
         if self.size not in (None, size):
             raise LocalError(f"size {size}, but it was {self.size} before", self._history)
-        for offset in [offset for place in self._places.values() for offset in place if offset >= size]:
+        for offset in [offset for chunks in self._by_state.values() for offset in chunks if offset >= size]:
             self._step(offset, "end before it")
         self.size = size
 
@@ -127,8 +127,8 @@ class Transfer:
         if offset != self.size and not (at_edge and (self.size is None or offset < self.size)):
             raise RemoteError(f"offset {offset} is no chunk's edge", self._history)
         self.position = self._next = offset
-        for place in self._places.values():
-            place.clear()
+        for chunks in self._by_state.values():
+            chunks.clear()
         self._history.append(f"resumed at {offset}")
 
     def _has_credit(self) -> bool:
@@ -142,8 +142,8 @@ class Transfer:
         return self.chunk_bytes if self.size is None else min(self.chunk_bytes, self.size - offset)
 
     def _state(self, offset: int) -> str:
-        for state, place in self._places.items():
-            if offset in place:
+        for state, chunks in self._by_state.items():
+            if offset in chunks:
                 return state
         if offset < self.position:
             return HANDED_ON
@@ -157,14 +157,14 @@ class Transfer:
         if after is None:
             raise RemoteError(f"{event} of the chunk at {offset}, which is {before}", self._history)
         self._history.append(f"{offset} {before} --{event}--> {after}")
-        if before in self._places:
-            self._places[before].pop(offset, None)
-        if after in self._places:
-            self._places[after][offset] = None
+        if before in self._by_state:
+            self._by_state[before].pop(offset, None)
+        if after in self._by_state:
+            self._by_state[after][offset] = None
 
     def check(self) -> None:
-        """Credit holds, and each chunk from position to next is in exactly one place."""
-        places = [offset for place in self._places.values() for offset in place]
+        """Credit holds, and each chunk from position to next is in exactly one state."""
+        offsets = [offset for chunks in self._by_state.values() for offset in chunks]
         end = self._next if self.size is None else min(self._next, self.size)
         assert end - self.position <= self._credit_bytes
-        assert sorted(places) == list(range(self.position, end, self.chunk_bytes))
+        assert sorted(offsets) == list(range(self.position, end, self.chunk_bytes))

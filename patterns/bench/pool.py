@@ -45,7 +45,7 @@ def worker(child: Child, endpoint: str) -> None:
 
 
 class Gateway:
-    """A DEALER for each worker; answers are taken from whoever has some."""
+    """A DEALER for each worker; answers are taken from any that has some."""
 
     def __init__(self, parent: Parent) -> None:
         self.sockets: list[zmq.Socket[bytes]] = []

@@ -1,4 +1,4 @@
-"""Heartbeats: three peers beat four times a second, a watcher says who is alive.
+"""Heartbeats: three peers beat four times a second, a watcher says which is alive.
 
 With a fault one peer hangs (its connection stands), one is killed and restarted,
 and beats of its former life turn up late.
@@ -67,7 +67,7 @@ class Watching:
         self.heard += 1
         self.lives[self.names[key]] = incarnation
         before = self.watcher.counters.copy()
-        # Only a first life may come in unannounced here; later ones are joined by who restarts them.
+        # Only a first life may come in unannounced here; later ones are joined by their parent.
         if self.watcher.state(key) is None:
             self._tell(self.watcher.join(key, incarnation, now))
             self._parent.say(f"{self.names[key]} is new: {ALIVE}")

@@ -143,7 +143,7 @@ class Member:
     def _granted(self, fence: int, _until: float | None) -> None:
         self._fence = fence
         self._waits_s.append(time.monotonic() - self._asked_at)
-        # In a round of its own: whoever granted it is not through yet.
+        # In a round of its own: the code that granted it is not through yet.
         self._after(0.0, lambda: self._use(False) if self._work.uses else self._after_use(False))
 
     def _lost(self, fence: int, reason: str) -> None:

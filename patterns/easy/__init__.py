@@ -4,7 +4,7 @@
 
 `docs/cookbook.md` has whole programs. Each class that is waited for has a twin for asyncio, named Async…;
 servers run in a thread of their own, within a `with` block of any program. What each guarantees, and what it
-cannot, opens its module. Who outgrows one finds the machine below by its imports.
+cannot, opens its module. Its imports lead to the machine below it.
 
 Exports are lazy, so that importing a pure machine loads no sockets.
 """

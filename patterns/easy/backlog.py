@@ -1,6 +1,6 @@
 """Jobs that several workers share: each is given out again until its outcome is reported.
 
-What lives here: which job goes to whom, which is tried again, and when. What must not: sockets, clocks,
+What lives here: where each job goes, which is tried again, and when. What must not: sockets, clocks,
 disks, what a job does.
 
 Guarantees
@@ -14,7 +14,7 @@ Guarantees
 What it cannot promise: that a job runs once. A silent worker may be alive, and one that dies may have done
 all but the report. So jobs must be safe to repeat; of several reports the first counts.
 
-Made of `patterns/pool.py`, which says who gets what, and `patterns/heartbeat.py`, which says who is there.
+Made of `patterns/pool.py`, which assigns jobs, and `patterns/heartbeat.py`, which watches workers.
 """
 
 import heapq
@@ -97,7 +97,7 @@ class Backlog:
         # The watcher also knows of idle workers, and is the quicker one to give up a silent one.
         self._watcher = heartbeat.Watcher(lost_after_s / 2, lost_after_s, lost_after_s, lost_after_s / 5)
         self._pool: pool.Pool[bytes, bytes] = pool.Pool(jobs_max, lost_after_s, lost_after_s, tries_max)
-        # Whom its ids stand for.
+        # The workers that its ids stand for.
         self._watched: dict[bytes, bytes] = {}
         # Questions that wait for a job, and jobs that wait for a question, by worker.
         self._questions: Counter[bytes] = Counter()
@@ -229,7 +229,7 @@ class Backlog:
         return ended
 
     def check(self) -> None:
-        """No job has ended and not; bounds hold; nobody waits for what waits for him."""
+        """No job has ended and not; bounds hold; no worker waits while jobs wait for it."""
         self._pool.check()
         self._watcher.check()
         assert not self._jobs.keys() & self._outcomes.keys()

@@ -1,6 +1,6 @@
-"""Functions that others call by name, and who executes them: threads, or tasks of an asyncio loop.
+"""Functions that others call by name, and what executes them: threads, or tasks of an asyncio loop.
 
-What lives here: the names, and what comes of a call. What must not: sockets, and who called.
+What lives here: the names, and what comes of a call. What must not: sockets, and callers.
 
 An exception in a handler is logged here, under "patterns.easy", and its class and text go to the caller.
 """
@@ -74,7 +74,7 @@ class Handlers:
 
 
 class Crew(Protocol):
-    """Who executes calls, `room` of them at once, and tells `done` of each in the loop."""
+    """Executes calls, `room` of them at once, and tells `done` of each in the loop."""
 
     room: int
 
@@ -83,7 +83,7 @@ class Crew(Protocol):
 
 def _tell(loop: Loop | None, done: Done, outcome: bytes) -> None:
     assert loop is not None
-    with suppress(RuntimeError):  # closed meanwhile: who asked learns that the connection broke
+    with suppress(RuntimeError):  # closed meanwhile: the caller learns that the connection broke
         loop.do(lambda: done(outcome))
 
 

@@ -14,13 +14,13 @@
         print(producer.submit("square", 7).result())
 
 Guarantees
-  - Once `submit` returns, the job is done, whoever dies and is started again: a worker; the producer; the
+  - Once `submit` returns, the job is done, whichever dies and is started again: a worker; the producer; the
     queue, if it has a file, or if the producer lives.
   - A job that raises is tried again, after growing pauses; producers log what it raised. After tries_max
     `result` raises HandlerError.
   - A job with a name (`submit_as`) is one job, however often, by whomever and with whatever arguments it is
     submitted.
-  - What waits is bounded. At a full queue `submit` waits for a place, and at last raises TimeoutError.
+  - What waits is bounded. At a full queue `submit` waits for room, and at last raises TimeoutError.
 What it cannot promise: that a job runs once. A worker may die when it has done all but report it, so jobs
 must be safe to repeat. Results are kept until results_max newer ones are there. A task that never ends keeps
 its worker's thread.
@@ -102,7 +102,7 @@ class _Queueing:
         self._journal: JobsFile | None = None
         self._router: Router
         self._absences: Absences
-        # Tokens of what is owed: workers' questions; of each job, those who wait for its result.
+        # Tokens of what is owed: workers' questions; of each job, the producers that wait for its result.
         self._questions: dict[bytes, deque[int]] = {}
         self._waiting: dict[bytes, dict[bytes, int]] = {}
         # Nothing is said before what it says is on the disk.
@@ -398,7 +398,7 @@ class _Producing:
             for promise in (*each.accepted, *each.outcomes):
                 if not promise.done():
                     promise.set_exception(ConnectionError("the producer was closed"))
-                    # So that asyncio does not complain of those whom nobody asks.
+                    # So that asyncio does not complain of futures that nobody awaits.
                     promise.exception()
 
     def _told(self, _endpoint: str, stands: bool) -> None:
@@ -532,7 +532,7 @@ class AsyncJob:
     async def result(self, timeout_s: float = RESULT_S) -> Any:
         """What the task returned; HandlerError if it raised each time, TimeoutError if there is none yet."""
         try:
-            # Shielded: whoever stops waiting may ask again.
+            # Shielded: a caller that stops waiting may ask again.
             outcome = await asyncio.wait_for(asyncio.shield(self._outcome), seconds("timeout_s", timeout_s))
         except TimeoutError:
             raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None

@@ -4,7 +4,7 @@ What lives here: connecting, binding, and whether a connection stands. What must
 what is said on it.
 
 Each connection has a socket of its own. When it breaks, the socket goes, with all that it had not sent: so
-nothing that was given up reaches whoever listens there next, and what was asked is known to be unanswered.
+nothing that was given up reaches the next server there, and what was asked is known to be unanswered.
 """
 
 import logging
@@ -28,7 +28,7 @@ from patterns.zeromq.sockets import Monitor, make_socket
 _log: Final = logging.getLogger("patterns.easy")
 
 _FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
-#: Requests that await a reply, of all connections of one object: who may have more looks at `has_room`.
+#: Requests that await a reply, of all connections of one object: for more, first look at `has_room`.
 #: Sockets queue more than these, since a message that one has no room for would be lost.
 _ASKED_MAX: Final = 50_000
 _HWM: Final = 2 * _ASKED_MAX
@@ -73,7 +73,7 @@ def _ignore(_peer: bytes, _frame: bytes, _reason: str) -> None:
 class Absences:
     """Notices which peers of a ROUTER are gone: what is sent to them has no way.
 
-    peers: those who are to be looked after. gone: told of each, and may be told again.
+    peers: those that are to be looked after. gone: told of each, and may be told again.
     """
 
     def __init__(

@@ -11,7 +11,7 @@ Guarantees
     itself. A holder that dies loses it after lease_s, and so does one that keeps it for held_max_s.
   - Each entry has a number, higher than all before it for any lock, even when the server was killed and
     started again. It fits a database's integers.
-  - Who lost the lock is told: `check` raises LockLost, and so does the end of the `with` block.
+  - A holder that lost the lock is told: `check` raises LockLost, and so does the end of the `with` block.
 What it cannot promise: that a holder which is paused or cut off stops when the lock is given to the next.
 Only what the lock guards can keep them apart: it remembers the highest number that it has seen, and refuses
 lower ones. Nor any entry while the server is down, and until lease_s after its start: there may be a holder.
@@ -41,7 +41,7 @@ from patterns.mutex.coordinator import RELEASE, REQUEST, Coordinator, Member
 from patterns.mutex.interface import HELD, IDLE, MEMBER_MAX, Effect, Granted, Message, Send, pack, parse
 from patterns.zeromq.service import Service as Router
 
-#: A request: who asks, by an id that outlives his connection, and a message to the coordinator of the lock
+#: A request: the client, by an id that outlives its connection, and a message to the coordinator of the lock
 #: that its realm names. The reply is the coordinator's message, once there is one, or nothing.
 _CLIENT_BYTES: Final = 8
 _REALM: Final = slice(4, 20)
@@ -120,7 +120,7 @@ class _Coordinating:
                 lock.poll(now)
                 # Its numbers go on where those of all others are.
                 message = message._replace(fence=max(message.fence, self._highest))
-            # What he asked before is void: he asks again, or wants it no longer.
+            # What the client asked before is void: it asks again, or wants it no longer.
             self._void(realm, message.sender)
             if message.kind == REQUEST:
                 self._tokens[realm, message.sender] = self._router.replier.defer(peer, frame)
@@ -158,7 +158,7 @@ class _Coordinating:
         gone = self._router.counters["reply-dropped-gone"]
         self._router.send(*self._router.replier.resolve(token, pack(realm, message)))
         if self._router.counters["reply-dropped-gone"] > gone:
-            # He never heard of it: the next one need not wait for the end of his lease.
+            # The client never heard of it: the next one need not wait for the end of its lease.
             back = Message(RELEASE, member, message.number, message.fence)
             self._carry_out(realm, self._locks[realm].receive(back, time.monotonic()))
 
@@ -185,7 +185,7 @@ class LockServer(Server):
 
 
 class _Locking:
-    """The sockets of one who wants a lock now and then."""
+    """The sockets of a client that wants a lock now and then."""
 
     def __init__(self, endpoint: str, name: str) -> None:
         self._endpoint = endpoint

@@ -192,10 +192,10 @@ class AsyncioLoop:
                     handler(QUANTUM)
             self._work.tick(time.monotonic())
             wake_at = self._work.wake_at()
-        except Exception as failure:  # raised to whoever waits for the end
+        except Exception as failure:  # raised to the caller that waits for the end
             self._end(failure)
             return
-        # A descriptor tells of news once, and who sends or receives takes it along: so ask at the very end.
+        # A descriptor tells of news once, and a send or receive takes it along: so ask at the very end.
         if any(map(is_readable, self._handlers)):
             self._wake()
         elif wake_at is not None:

@@ -9,11 +9,11 @@
 
 Guarantees
   - Everybody sees the same, and is told of each change: of one name, the last since it was looked.
-  - Who is closed is gone at once, who is killed after a second, who cannot be reached after 5 seconds. A
+  - A closed member is gone at once, a killed one after a second, an unreachable one after 5 seconds. A
     pause of the server accuses nobody.
   - While the server is down nothing changes. Once it was started again, all are told who went meanwhile.
   - A name is one member's: another one of that name gets it when the first is gone.
-What it cannot promise: that who is gone has stopped. It may be cut off, or paused. For what only one may do
+What it cannot promise: that a gone member has stopped. It may be cut off, or paused. For what only one may do
 there is `patterns/easy/lock.py`. There are 10,000 members at most.
 
 Underneath: the watcher of `patterns/heartbeat.py`, and what a publisher is made of.
@@ -37,7 +37,7 @@ from patterns.easy.servers import Server
 from patterns.easy.values import unpack
 from patterns.errors import RemoteError
 
-#: Requests beside those of a subscriber: a member's id and its frame, and the id of one who leaves.
+#: Requests beside those of a subscriber: a member's id and its frame, and the id of one that leaves.
 _HERE: Final = b"h"
 _LEAVE: Final = b"g"
 _ID_BYTES: Final = 16
@@ -49,7 +49,7 @@ _LOST_S: Final = 5.0
 _DOWN_S: Final = 1.0
 #: How long `close` waits until the server knows.
 _LEAVE_S: Final = 2.0
-#: Changes that are kept for those who were away.
+#: Changes that are kept for members that were away.
 _HISTORY_BYTES: Final = 1 << 20
 
 
@@ -145,7 +145,7 @@ class _Attending(Subscribing):
         self._knows = knows
         self._beat_at = inf
         self._there: dict[str, Any] = {}
-        # Whom a server that was started again has not heard of yet, and when they are taken for gone.
+        # Members that a restarted server has not heard of yet, and when they are taken for gone.
         self._missing: set[str] = set()
         self._missing_until = inf
 
@@ -225,7 +225,7 @@ class _Attendance:
 
 
 class Presence:
-    """A member of this name, which says this value of itself; without a name, one who only looks."""
+    """A member of this name, which says this value of itself; without a name, one that only looks."""
 
     def __init__(self, endpoint: str, name: str | None = None, value: object = True) -> None:
         self._all = _Attendance()
@@ -234,14 +234,14 @@ class Presence:
         self._loop = ThreadLoop(self._work, "Presence", self._end)
 
     def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Names and values of all who are there; TimeoutError if the server does not tell in time."""
+        """Names and values of all members; TimeoutError if the server does not tell in time."""
         with self._news:
             if not self._news.wait_for(lambda: self._all.is_known, seconds("timeout_s", timeout_s)):
                 raise _untold(timeout_s)
             return dict(self._all.there)
 
     def get(self, timeout_s: float | None = None) -> Change:
-        """The next change, at first one for each who is there. TimeoutError if there is none in time, and
+        """The next change, at first one for each member. TimeoutError if there is none in time, and
         EOFError once this is closed."""
         limit = None if timeout_s is None else seconds("timeout_s", timeout_s)
         with self._news:
@@ -304,7 +304,7 @@ class AsyncPresence:
         self._loop: AsyncioLoop | None = None
 
     async def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Names and values of all who are there; TimeoutError if the server does not tell in time."""
+        """Names and values of all members; TimeoutError if the server does not tell in time."""
         try:
             async with asyncio.timeout(seconds("timeout_s", timeout_s)):
                 while not self._all.is_known:
@@ -314,7 +314,7 @@ class AsyncPresence:
         return dict(self._all.there)
 
     async def get(self) -> Change:
-        """The next change, at first one for each who is there; EOFError once this is closed."""
+        """The next change, at first one for each member; EOFError once this is closed."""
         while (change := self._all.take()) is None:
             if self._all.is_closed:
                 raise EOFError("it is closed")

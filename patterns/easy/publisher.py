@@ -1,4 +1,4 @@
-"""Tell everybody, and nobody misses it: numbered updates, and for who comes later each topic's newest value.
+"""Tell everybody, and nobody misses it: numbered updates, and for latecomers each topic's newest value.
 
     with Publisher("tcp://*:5557", "prices.sqlite") as publisher:
         publisher.publish("gold", 2641.5)
@@ -81,7 +81,7 @@ class Publishing:
         self._feed = secrets.token_bytes(FEED_BYTES)
         self._file: UpdatesFile | None = None
         self.router: Router
-        # Those who have all there is: the token of what they are owed, and the number that they have.
+        # Subscribers that have all there is: the token of what they are owed, and the number that they have.
         self._waiting: dict[bytes, tuple[int, int]] = {}
         self._published: list[tuple[Promise | None, int]] = []
 
@@ -162,7 +162,7 @@ class Publisher:
     """endpoint: where it listens; with port * at any free one, which `endpoint` tells.
 
     path: a file that keeps what was published, and that a publisher which is started again goes on with.
-    history_max_bytes: updates that are kept for those who are away.
+    history_max_bytes: updates that are kept for subscribers that are away.
     """
 
     def __init__(
@@ -333,11 +333,11 @@ class Subscribing:
             if self._wants_all:
                 # If they are not kept any more, the answer is to compare again.
                 self._follower.compare(0, ())
-                return self._placed([])
+                return self._deliverable([])
         theirs = [digests[at * DIGEST_BYTES :][:DIGEST_BYTES] for at in range(PARTS)]
         self._follower.compare(number, self._known.differing(theirs))
         self._after = ""
-        return self._placed([])
+        return self._deliverable([])
 
     def _loaded(self, part: int, answer: memoryview) -> list[Step]:
         number = self._follower.applied
@@ -358,9 +358,9 @@ class Subscribing:
         else:
             self._after = ""
             self._follower.loaded()
-        return self._placed(steps)
+        return self._deliverable(steps)
 
-    def _placed(self, steps: list[Step]) -> list[Step]:
+    def _deliverable(self, steps: list[Step]) -> list[Step]:
         """What can be delivered of what was loaded."""
         steps = self._held + steps
         if self._follower.state != snapshot.LIVE:

@@ -1,6 +1,6 @@
 """Mutual exclusion by a coordinator: one queue, one lease at a time.
 
-What lives here: the coordinator, and a member that asks him. What must not: sockets,
+What lives here: the coordinator, and a member that asks it. What must not: sockets,
 clocks, what is done while the lock is held.
 
 Guarantees
@@ -9,12 +9,12 @@ Guarantees
   - A grant is a lease. A holder that crashes, or that nobody hears, loses it when it is
     over; one that lives renews it, up to held_max_s in all: so everybody's turn comes.
   - Grants carry rising fencing numbers (epoch, count), over restarts of the coordinator
-    too: he waits until his predecessor's leases are over.
+    too: it waits until its predecessor's leases are over.
   - Lost messages cost time only: members ask again, a lost RELEASE costs its lease's rest.
 What it cannot promise
   - That a paused or cut-off holder stops when its lease is over: the next may be in by
     then, and only the resource, by the fencing number, keeps the two apart.
-  - Any entry while the coordinator is down. Nor the old queue's order after his restart.
+  - Any entry while the coordinator is down. Nor the old queue's order after its restart.
   - That two coordinators at once are noticed, unless their epochs differ.
 
 Messages (`number`: the member's count of its requests, rising over its restarts)
@@ -58,7 +58,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 RECOVERING, FREE, TAKEN = "recovering", "free", "taken"
 
-#: (state of the coordinator, event) → state. Taken, he queues requests.
+#: (state of the coordinator, event) → state. Taken, it queues requests.
 COORDINATOR_TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (RECOVERING, "old leases over"): FREE,
     (FREE, "grant"): TAKEN,
@@ -72,11 +72,11 @@ _COUNT_BITS: Final = 64
 
 
 class Coordinator:
-    """epoch: how often he was started before, kept on disk; 0: no lease can be under way.
+    """epoch: how often it was started before, kept on disk; 0: no lease can be under way.
 
     lease_s: until a silent holder loses its grant. Longer than a pause that should not
         cost it, or grants are lost for nothing; shorter brings the next in sooner.
-    margin_s: how much longer he waits himself: the GRANT's way and the drift of clocks.
+    margin_s: how much longer it waits itself: the GRANT's way and the drift of clocks.
     held_max_s: the longest that one entry lasts, renewals included.
     queue_max: members that wait; one more is a counted drop, and asks again.
     """
@@ -135,7 +135,7 @@ class Coordinator:
         _, member, number, fence, *_ = message
         if fence > FENCE_MAX >> 1:
             raise RemoteError(f"member {member} claims to know of number {fence:#x}", self._history)
-        # So even one who was started with a wrong epoch gives no number that the resource refuses.
+        # So even one that was started with a wrong epoch gives no number that the resource refuses.
         self._fence = max(self._fence, fence)
         holds = self.state == TAKEN and member == self._holder
         if number < max(self._queue.get(member, 0), self._number if holds else 0):
@@ -262,7 +262,7 @@ class Member:
         if not 0 < message.fence <= FENCE_MAX:
             raise RemoteError(f"a grant without a fencing number: {message.fence}", self._history)
         if message.number < self._number or self.state == IDLE:
-            # Of a request that was given up: he should not have to wait for the lease's end.
+            # Of a request that was given up: the coordinator should not have to wait for the lease's end.
             self.counters["late grants"] += 1
             return [self._give_back(message.number, message.fence)]
         return self._granted(message, now)
@@ -292,7 +292,7 @@ class Member:
         if self.state == HELD and fence == self._fence:
             self._step("renewal")
             if self._asked_at is not None:
-                # From when it was asked for: he cannot have reckoned from earlier.
+                # From when it was asked for: the coordinator cannot have reckoned from earlier.
                 self._until = max(self._until, self._asked_at + lease_s)
                 self._ask_at = max(self._ask_at, self._asked_at + lease_s / 2)
                 self._asked_at = None

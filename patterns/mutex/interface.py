@@ -81,7 +81,7 @@ Effect = Send | Granted | Lost
 
 
 class Machine(Protocol):
-    """What takes messages and time: a member, or the coordinator, who asks for nothing himself."""
+    """What takes messages and time: a member, or the coordinator, which asks for nothing itself."""
 
     def receive(self, message: Message, now: float) -> list[Effect]: ...
     def poll(self, now: float) -> list[Effect]: ...

@@ -8,9 +8,9 @@ Guarantees
     messages each: a REQUEST to and a REPLY from every other member. A holder, and a waiter
     whose own stamp is lower, keeps its REPLY back until it is through.
   - Nobody is overtaken by a request made in knowledge of its own.
-  - The stamp is the fencing number. It rises from entry to entry by itself: who replied
+  - The stamp is the fencing number. It rises from entry to entry by itself: a member that replied
     to a request stamps its own later ones higher. No two requests have the same one.
-  - Lost messages cost time only: REQUESTs are repeated to those who did not reply, and who
+  - Lost messages cost time only: REQUESTs are repeated to members that did not reply, and one that
     keeps its REPLY back says WAIT, so that it is not taken for dead.
 What it cannot promise
   - Entry before every other member has replied or has been silent for suspect_s: one dead
@@ -72,7 +72,7 @@ class RicartAgrawala:
 
     incarnation: how often this member was started before, kept on disk: it makes no stamp
         twice.
-    retry_s: until a REQUEST is repeated to who did not reply.
+    retry_s: until a REQUEST is repeated to members that did not reply.
     suspect_s: silence after which a member is passed over. Longer than the longest pause
         that is to be waited out; shorter brings the others in sooner after a crash.
     """
@@ -97,7 +97,7 @@ class RicartAgrawala:
         self._name = incarnation << _INCARNATION_SHIFT | me
         self._stamp = self._name
         self._awaited: set[int] = set()
-        # Who waits for our REPLY, and to which request.
+        # Which members wait for our REPLY, and to which request.
         self._deferred: dict[int, int] = {}
         self._suspects: set[int] = set()
         # When each member was last heard, or began to be awaited.

@@ -4,7 +4,7 @@ What lives here: one of n equal members. What must not: sockets, clocks of the w
 is done while the lock is held.
 
 Guarantees
-  - Who has the token may enter, once a visit: so each waits for n-1 entries of others at
+  - The token's holder may enter, once a visit: so each waits for n-1 entries of others at
     most. Messages an entry: 1 when all want to enter, n when one alone does; an idle ring
     sends one every rest_s.
   - The token's number rises with each pass, and is the fencing number. A member lets in
@@ -12,7 +12,7 @@ Guarantees
   - A token that nobody has seen for lost_s is searched for: the searcher asks all; if none
     has seen it either, it makes a new one of a higher generation, for a ring of those that
     answered. Also the first token comes about so.
-  - Who was left out is called by the token's holder every lost_s, and taken in again.
+  - A member that was left out is called by the token's holder every lost_s, and taken in again.
 What it cannot promise
   - Exclusion under false suspicion: a holder paused until the ring is mended without it
     wakes with an old token, and two parts of a divided network have a token each. Only the
@@ -22,7 +22,7 @@ What it cannot promise
 
 Messages (`fence`: the highest number known; in TOKEN the token's own)
   TOKEN   members: the ring
-  PROBE   number: which search. "When did you see the token?" Also calls who was left out
+  PROBE   number: which search. "When did you see the token?" Also calls members left out
   ANSWER  number: of the search; time: since I saw it, 0 while I have it, or search first
 
 A token's number is, from the highest bit: generation 24, maker 16, maker's incarnation 24,
@@ -97,7 +97,7 @@ class TokenRing:
     lost_s: until a token that nobody sees is searched for. Longer than a round in which
         all enter; shorter mends sooner.
     answer_s: how long a searcher waits for answers. Longer than a pause that should not
-        cost a member its place.
+        cost a member its position in the ring.
     """
 
     def __init__(
@@ -213,7 +213,7 @@ class TokenRing:
         self._returning.difference_update(ring)
         self._heard_of_it(now)
         if self.state == LOST:
-            # Its user has not let go yet: whoever is next may enter, the resource keeps the user out.
+            # Its user has not let go yet: the next member may enter, the resource keeps the user out.
             return effects + self._send_on(now)
         self._step("token")
         effects += self._call(now)

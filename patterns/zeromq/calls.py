@@ -28,11 +28,11 @@ Tag = TypeVar("Tag")
 
 
 class Calls(Generic[Tag]):
-    """on_socket(socket, added): told when a DEALER comes and goes, for whoever polls.
+    """on_socket(socket, added): told when a DEALER comes and goes, for the poller.
 
     links_max: connections kept; over it the one least recently used is closed,
         and what it owes expires.
-    used: told of each socket that a call was sent on (Readiness.used); whoever receives knows himself.
+    used: told of each socket that a call was sent on (Readiness.used); not of receives.
     secure: gives each new DEALER its keys.
     """
 
@@ -80,7 +80,7 @@ class Calls(Generic[Tag]):
     ) -> "zmq.Socket[bytes]":
         """The DEALER to an endpoint, connected on first use; ZMQError if it is no endpoint.
 
-        prepare: called with a new one before it is connected, as by who wants to watch it from the beginning.
+        prepare: called with a new one before it is connected, for instance to watch it from the beginning.
         """
         socket = self._links.pop(endpoint, None)
         if socket is None:

@@ -33,14 +33,14 @@ class KeyPair:
 
 
 def dial(socket: "zmq.Socket[bytes]", server: bytes, own: KeyPair) -> None:
-    """Connections made from now on are to whoever has the secret key of `server`, and to nobody else."""
+    """Connections made from now on are to the peer with the secret key of `server`, and to no other."""
     socket.setsockopt(zmq.CURVE_SERVERKEY, server)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, own.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, own.secret)
 
 
 def listen(socket: "zmq.Socket[bytes]", own: KeyPair, domain: str) -> None:
-    """Take connections only from those whom the context's handler admits to this domain."""
+    """Take connections only from peers that the context's handler admits to this domain."""
     socket.setsockopt(zmq.CURVE_SECRETKEY, own.secret)
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.ZAP_DOMAIN, domain.encode())

@@ -1,7 +1,7 @@
 """Why a peer that is there does not talk to us: a look at how its side of a connection begins.
 
 What lives here: one connection of its own to the peer, and what follows from how it goes. What must not: what
-is done about it, and when to look: whoever asks waits for up to `timeout_s`.
+is done about it, and when to look: the caller waits for up to `timeout_s`.
 
 Sockets say nothing of a connection that was refused, and a peer that wants no keys, or other ones, looks like
 one that is not there.
@@ -22,7 +22,7 @@ from patterns.zeromq.zap import NOBODY
 
 class Handshake(Enum):
     SILENT = auto()
-    """Nobody is there, or nobody who speaks ZeroMQ, or not in time."""
+    """Nothing is there, or nothing that speaks ZeroMQ, or not in time."""
     GOOD = auto()
     WANTS_KEY = auto()
     """It has keys, and we have none."""

@@ -115,7 +115,7 @@ def end_now() -> NoReturn:
 
 
 def is_ending() -> bool:
-    """Whether `end_now` is at work: whoever starts again what has died leaves it dead."""
+    """Whether `end_now` is at work: a supervisor then restarts nothing."""
     return _program.is_ending
 
 

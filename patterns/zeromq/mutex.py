@@ -32,7 +32,7 @@ from patterns.zeromq.sockets import make_socket
 FRAME_MAX_BYTES: Final = HEADER_BYTES + 2 * MEMBERS_MAX
 #: Messages that wait for one member; the machines send again what they need.
 HWM: Final = 100
-#: Messages taken before time is let pass: whoever was asleep hears first what was said meanwhile.
+#: Messages taken before time is let pass: a node that slept hears first what was said meanwhile.
 _CATCH_UP_MAX: Final = 1000
 
 

@@ -5,9 +5,9 @@ memory of frames that were freed, and how many files it may open. What must not:
 allocates. A library does not call this, a program does, once, before its threads.
 
 Scheduling: each message wakes somebody, here its socket's I/O thread, there another
-process, and the scheduler lets who is woken take the processor from who woke it: on
+process, and the scheduler lets a woken thread preempt the one that woke it: on
 full processors a switch for nearly every message, with cold caches on both sides.
-Under SCHED_BATCH who is woken waits until the processor is free or a time slice, a
+Under SCHED_BATCH a woken thread waits until the processor is free or a time slice, a
 few milliseconds, is over; work piles up meanwhile and is done in one go. On a processor
 that has nothing else to do nothing changes.
 

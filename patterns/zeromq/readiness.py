@@ -5,9 +5,9 @@ often (reactor.py).
 
 zmq.Poller asks every socket each time, 0.6 µs apiece. Here epoll waits on the
 sockets' descriptors, and a socket is asked only where there may be news of it. A
-descriptor tells of news once, and whoever sends or receives on its socket takes the
-news along with what he came for. So a socket that was used must be asked before the
-next wait, and whoever uses one has to tell it.
+descriptor tells of news once, and a send or receive on its socket takes the
+news along. So a socket that was used must be asked before the
+next wait, and code that uses one has to tell it.
 """
 
 import os
@@ -29,12 +29,12 @@ _ASK_ALL_S: Final = 1.0
 
 
 def nobody_to_tell(_: "zmq.Socket[bytes]") -> None:
-    """For who uses sockets that no Readiness waits on, or that it asks each time."""
+    """For code that uses sockets that no Readiness waits on, or that it asks each time."""
 
 
 class Readiness:
-    """used(socket): to be called by whoever sends or receives on a socket that was added as told.
-    seen_empty(socket): by who saw that no message was left, and has not used it since.
+    """used(socket): to be called after each send or receive on a socket that was added as told.
+    seen_empty(socket): by code that saw that no message was left, and has not used it since.
     clock: monotonic seconds.
     """
 
@@ -52,7 +52,7 @@ class Readiness:
         self.seen_empty = self._ask.discard
 
     def add(self, source: Source, *, is_told: bool = False) -> None:
-        """A socket, or a file descriptor. is_told: all who use the socket call `used`. Sockets of others are
+        """A socket, or a file descriptor. is_told: all users of the socket call `used`. Sockets of others are
         asked each time."""
         descriptor = source if isinstance(source, int) else int(source.getsockopt(zmq.FD))
         self._epoll.register(descriptor, select.EPOLLIN)

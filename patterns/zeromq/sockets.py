@@ -1,7 +1,7 @@
-"""The one place where sockets get their options.
+"""The one module in which sockets get their options.
 
 What lives here: the factory, and connection monitors. What must not: any
-protocol. One thread owns a socket; whoever makes it closes it.
+protocol. One thread owns a socket; the code that makes it closes it.
 """
 
 import sys

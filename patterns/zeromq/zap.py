@@ -1,12 +1,12 @@
-"""Who may connect: ZAP, by which libzmq asks about each peer that shows a CURVE key (ZeroMQ RFC 27).
+"""Which peers may connect: ZAP, by which libzmq asks about each peer that shows a CURVE key (ZeroMQ RFC 27).
 
 What lives here: the protocol's frames, and the socket on which a context's questions come in. What must not:
 whose key is whose.
 
 A socket that listens with keys takes nobody while its context has no such handler: it comes first, and there
-is one for each context. Whoever is refused is not told: his socket tries again by itself, and gets in once
-his key is known. The one exception is NOBODY, by whose key anybody can find out whether a server is the one
-that he means (handshake.py).
+is one for each context. A refused peer is not told: its socket tries again by itself, and gets in once
+its key is known. The one exception is NOBODY, by whose key anybody can find out whether a server is the one
+that was meant (handshake.py).
 """
 
 from collections.abc import Callable, Sequence
