@@ -41,13 +41,13 @@ def pages_below(prefix: str) -> dict[str, bytes]:
 @pytest.fixture(scope="module")
 def scrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     """Shared by tests that leave every server running, and use pages of their own."""
-    with running_cluster(tmp_path_factory.mktemp("scrubbed"), 3, **HASTY) as running:
+    with running_cluster(tmp_path_factory.mktemp("scrubbed"), **HASTY | {"scrub_every_s": 1}) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
 def unscrubbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    """The same, of two servers, which are read in turn and notice soon that a disk hangs."""
+    """The same, with servers that are read in turn and notice soon that a disk hangs."""
     directory, watched = tmp_path_factory.mktemp("unscrubbed"), {"disk_check_s": 0.5, "sick_s": 1.0}
     with running_cluster(directory, policy="round-robin", **watched, **UNSCRUBBED) as running:
         yield running

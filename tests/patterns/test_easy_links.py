@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import pytest
@@ -69,7 +70,7 @@ def look(server: PresenceServer) -> None:
     [
         (Service, call, b"h"),
         (JobQueue, submit, b"b"),
-        (LockServer, enter, b""),
+        (partial(LockServer, lease_s=3), enter, b""),
         (Publisher, publish, b"c"),
         (PresenceServer, look, b"c"),
     ],

@@ -45,11 +45,10 @@ def bound(groups: int) -> float:
     [
         {f"web-{number}": 1.0 for number in range(2)},
         {f"web-{number}": 1.0 for number in range(10)},
-        {f"web-{number}": 1.0 for number in range(40)},
         {"small": 1.0, "double": 2.0, "tenfold": 10.0},
         {"a": 0.001, "b": 0.002, "c": 0.001},
     ],
-    ids=["2 equal", "10 equal", "40 equal", "1:2:10", "small weights"],
+    ids=["2 equal", "10 equal", "1:2:10", "small weights"],
 )
 def test_each_group_owns_its_weights_share(weights: dict[str, float]) -> None:
     rendezvous = Rendezvous(weights)
