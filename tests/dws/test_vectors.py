@@ -363,8 +363,11 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (
         BEAT,
         Beat(
-            12, sums_digest(SUMS), 13, 0, 0, 5e-5, 1, 15, 10**9, 1, 4, 9, 17.5, 0.01, 195, 0.5, -1.0, 1, 0.25,
-            0.125, "reads: Input/output error", False,
+            number=12, sums_digest=sums_digest(SUMS), served=13, failed=0, waiting=0, service_s=5e-5,
+            workers=1, bytes_stored=15, bytes_free=10**9, pages=1, visits=4, visits_last=9,
+            period_left_s=17.5, cpu_share=0.01, bytes_sent=195, last_write_age_s=0.5, last_read_age_s=-1.0,
+            damaged=1, write_wait_s=0.25, read_wait_s=0.125, refuses="reads: Input/output error",
+            disk_full=False,
         ),
         None,
     ),

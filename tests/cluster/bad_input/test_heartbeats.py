@@ -13,7 +13,11 @@ from patterns import heartbeat
 from tests.cluster.bad_input.line import DEEP, U64_MAX, Sockets, counted
 from tests.cluster.conftest import ClusterUnderTest, until
 
-BEAT = Beat(0, 0, 0, 0, 0, 0.0, 1, 0, 0, 0, 0, 0, 0.0, 0.0, 0, -1.0, -1.0)
+BEAT = Beat(
+    number=0, sums_digest=0, served=0, failed=0, waiting=0, service_s=0.0, workers=1, bytes_stored=0,
+    bytes_free=0, pages=0, visits=0, visits_last=0, period_left_s=0.0, cpu_share=0.0, bytes_sent=0,
+    last_write_age_s=-1.0, last_read_age_s=-1.0,
+)  # fmt: skip
 
 
 def beats_with(**fields: Any) -> bytes:

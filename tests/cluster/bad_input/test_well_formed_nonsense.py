@@ -182,9 +182,14 @@ def test_well_formed_nonsense_on_all_sockets_at_once(
                 pusher.send(head + encode(one.job()))
             case 7:
                 head = heartbeat.HEADER.pack(0xD8, 1, 0, realm, b"a fuzzing server", one.number, one.number)
-                figures = (one.number, one.number, one.number, one.number, one.number, 1.0, 1)
-                figures += (one.number, one.number, one.number, one.number, one.number, 1.0, 1.0)
-                publisher.send(head + encode(Beat(*figures, one.number, -1.0, -1.0)))
+                beat = Beat(
+                    number=one.number, sums_digest=one.number, served=one.number, failed=one.number,
+                    waiting=one.number, service_s=1.0, workers=1, bytes_stored=one.number,
+                    bytes_free=one.number, pages=one.number, visits=one.number, visits_last=one.number,
+                    period_left_s=1.0, cpu_share=1.0, bytes_sent=one.number, last_write_age_s=-1.0,
+                    last_read_age_s=-1.0,
+                )  # fmt: skip
+                publisher.send(head + encode(beat))
         for line in (clients, servers, web_1):
             while line.socket.poll(0):
                 decode_any_reply(line.socket.recv_multipart()[0][request_reply.HEADER_BYTES :])
