@@ -64,7 +64,7 @@ MOMENTS: Final = [
     ("loadgen demo", "loadgen/demo.py:Story._store", 130),
     ("loadgen run -b tcp://127.0.0.1:9 --timeout 3000", "nodes/runner.py:Runner.pump", 130),
     ("loadgen.echo --seconds 600", "loadgen/echo.py:bare_rate", 130),
-    ("dws serve balancer --port 0 --data data", "nodes/balancer.py:BalancerNode.__init__", 130),
+    ("dws serve balancer --port 0 --data data", "nodes/balancer_node.py:BalancerNode.__init__", 130),
     ("dws serve balancer --port 0 --data data", "zeromq/reactor.py:Reactor.run", 0),
     ("patterns demo heartbeat", "demos/processes.py:Parent.start", 130),
 ]
