@@ -27,7 +27,7 @@ class Log(Effect):
 
 
 class Purpose(Struct, frozen=True, gc=False, array_like=True, tag=True):
-    """What an effect is for: it comes back with the answer, and its type says who takes that.
+    """What an effect is for: it comes back with the answer, and its type says which part takes that.
 
     Each is defined beside the code that asks. A recording holds a digest of all effects, so a
     purpose is encoded with its class's name, and has only fields that can be encoded."""

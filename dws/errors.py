@@ -43,7 +43,7 @@ class NotFound(DwsError):
 
 
 class Unavailable(DwsError):
-    """The page exists, but no live server holds it; the text says who held it last."""
+    """The page exists, but no live server holds it; the text says which held it last."""
 
     code = "unavailable"
 

@@ -68,7 +68,7 @@ Version = U64
 Epoch = Annotated[int, Meta(ge=0, lt=1 << EPOCH_BITS)]
 # Length here counts code points; names.name_fault counts bytes wherever a name enters the catalog.
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_MAX_BYTES)]
-# Of a page that is yet to be: whoever takes it in says which rule it breaks, so nothing is refused before.
+# Of a page that is yet to be: the receiver says which rule it breaks, so nothing is refused before.
 NewName = str
 Text = Annotated[str, Meta(max_length=TEXT_MAX)]
 Id = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -190,7 +190,7 @@ class Located(_Message, tag="located"):
         Meta(max_length=LOCATE_MAX_NAMES),
     ]
     later: Annotated[list["Later"], Meta(max_length=LOCATE_MAX_NAMES)] = []
-    # with `servers`: the prefixes below which pages are private, for those who answer browsers
+    # with `servers`: the prefixes below which pages are private, for nodes that answer browsers
     private: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] = []
 
 
@@ -219,7 +219,7 @@ class PutPage(_Message):
 class Reserve(_Message, tag="reserve"):
     """Place a batch. The same batch id again: the same version, and with `avoid` a new primary.
 
-    direct: if the batch is small, its bytes will be sent to the backups too, by whoever asks.
+    direct: if the batch is small, its bytes will be sent to the backups too, by the client.
     """
 
     batch: Id
@@ -606,7 +606,7 @@ class Pong(_Message, tag="pong"):
     name: Text
     waiting: Count
     epoch: Epoch
-    incarnation: U64 = 0  # of a web server: who answers; 0: a balancer does
+    incarnation: U64 = 0  # of a web server that answers; 0: a balancer does
     decision: Count = 0  # of a balancer: the last that it made
 
 
@@ -625,7 +625,7 @@ class Relay(_Message, tag="relay"):
 
 
 class Hello(_Message, tag="hello"):
-    """A server announces itself: who it is, where, and the last truth it was told.
+    """A server announces itself: its ids, its endpoints, and the last truth it was told.
 
     level: what it understands, a limits.LEVEL. 0: it takes whole chunks alone in a Stage."""
 
@@ -718,7 +718,7 @@ class CopyFailed(_Message, tag="copy-failed"):
     batch: Id
     version: Version
     text: Text
-    source: ServerNo = 0  # whom it was to copy from; 0: not told
+    source: ServerNo = 0  # the server it was to copy from; 0: not told
     job: U64 = 0  # the Copy's
     code: Text = ""  # an error code: `integrity` and `not-held` are the source's fault, `full` the sender's
     silent: bool = False  # the source did not answer at all
@@ -1136,7 +1136,7 @@ class AppTalk(_Message, tag="app-talk"):
 
 
 class AppTold(_Message, tag="app-told"):
-    """All that a process of an app has for who asks at this moment. busy: what it has to do for others, in
+    """All that a process of an app has for the caller at this moment. busy: what it has to do for others, in
     requests."""
 
     items: list[AppHeld | AppRefused | AppHead | AppTaken | AppPart]

@@ -1,7 +1,7 @@
-"""One version of a page, or a part of it, read from whoever holds it, in pieces that suit the line.
+"""One version of a page, or a part of it, read from its holders, in pieces that suit the line.
 
-What lives here: which Reads to send next, and the check of what they bring. What must not: whom to ask, and
-what to do about who fails (client/, webserver/copying.py).
+What lives here: which Reads to send next, and the check of what they bring. What must not: which to ask, and
+what to do when one fails (client/, webserver/copying.py).
 
 Guarantees
   - Chunks are handed on in order, each once, and none whose digest is wrong.
@@ -36,7 +36,7 @@ class Version(Protocol):
 
 
 class WrongBytes(IntegrityError):
-    """source: who is known to have sent them; 0: one of several."""
+    """source: the server known to have sent them; 0: one of several."""
 
     def __init__(self, text: str, source: int) -> None:
         super().__init__(text)
@@ -50,14 +50,14 @@ class PageReading:
     def __init__(self, page: Version, span: tuple[int, int] | None = None, digests: bytes = b"") -> None:
         self.digests = digests
         self.ready: deque[Chunk] = deque()
-        """Chunks for whoever wants the page: to be taken out."""
+        """Chunks for the caller: to be taken out."""
         self._page = page
         start, end = span or (0, page.size)
         last = min(page.size, -(-end // CHUNK_BYTES) * CHUNK_BYTES)
         self._transfer = Transfer(last, CHUNK_BYTES, _CREDIT_BYTES, start - start % CHUNK_BYTES)
         self._pieces = Pieces(self._transfer)
         self._whole: dict[int, tuple[Chunk, set[int]]] = {}
-        """Chunks to check as soon as the digests are there, and from whom they are."""
+        """Chunks to check as soon as the digests are there, and their sources."""
         self._right: dict[int, Chunk] = {}
 
     @property

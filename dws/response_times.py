@@ -1,7 +1,7 @@
 """Histograms of response times, as nodes tell them: how they are summed and read.
 
 What lives here: sums, and the time within which a share of requests was answered. Bounds are
-`RESPONSE_BOUNDS_S`. What must not: who asks for them, and how they are shown.
+`RESPONSE_BOUNDS_S`. What must not: when they are asked for, and how they are shown.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""Who may send which message, in a cluster that has keys.
+"""Which role may send which message, in a cluster that has keys.
 
 What lives here: the roles, and the one table of what each message takes. What must not: keys, and how a
 sender is known.
@@ -56,7 +56,7 @@ READ: Final = "read"
 WRITE: Final = "write"
 ADMIN: Final = "admin"
 NODE: Final = "node"
-#: Those that a client can have. Whoever is a node has the file.
+#: Those that a client can have. Nodes have the file.
 CLIENT_ROLES: Final = (READ, WRITE, ADMIN)
 #: Each may do what those before it may.
 ROLES: Final = (*CLIENT_ROLES, NODE)

@@ -1,6 +1,6 @@
 """Apps as people see them: of each name the processes, summed.
 
-What lives here: sums of what the balancer tells of processes, for whoever shows or judges them. What must
+What lives here: sums of what the balancer tells of processes, for display and diagnosis. What must
 not: which process gets requests (dws/balancer/apps.py).
 """
 

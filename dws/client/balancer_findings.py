@@ -1,4 +1,4 @@
-"""The rules of `dws doctor` about balancers: which are not there, and whom the one that leads refuses."""
+"""The rules of `dws doctor` about balancers: which are not there, and what the leader refuses."""
 
 import shlex
 from collections.abc import Iterator, Sequence
@@ -26,7 +26,7 @@ _EMPTY_CATALOG: Final = (
 _CLIENTS_ASTRAY: Final = (
     "clients and gateways keep to the cluster that they began with: restart those that are to use this one"
 )
-#: What a balancer counts of those who were told another cluster.
+#: What a balancer counts of peers that were told another cluster.
 _OTHER_CLUSTER: Final = "realm"
 STRANGERS: Final = f"refused servers: {_OTHER_CLUSTER}"
 
@@ -44,7 +44,7 @@ def _several(seen: Seen) -> Iterator[Finding]:
             "`etcdctl endpoint health --cluster` shows what is ill there; when that is mended, balancers"
             " go on by themselves",
         )  # fmt: skip
-        return  # whoever leads hears of the others by that log alone
+        return  # the leader hears of the others by that log alone
     if seen.relay:
         yield problem(
             "leader-not-reached", "balancers", relay_text(told.balancers, seen.relay),
@@ -72,7 +72,7 @@ def _several(seen: Seen) -> Iterator[Finding]:
 
 
 def relay_text(balancers: Sequence[BalancerStatus], relay: str) -> str:
-    """Who cannot be reached from here, and who helps. The one that leads tells of itself first."""
+    """Which cannot be reached from here, and which relay. The one that leads tells of itself first."""
     names = {each.endpoint: each.name for each in balancers}
     way = names.get(relay, relay)
     return f"{balancers[0].name} leads, and cannot be reached from here: asked by way of {way}"

@@ -9,7 +9,7 @@ every AGAIN_S. What comes of them is told to `answered`, and so is any other Err
 says that there is none. One that is silent may be busy, or wait on purpose. So it is left only for one that
 says that it leads; or, if it does not answer a Ping, for the way by another one that gets an answer of it.
 
-That way costs the cluster twice the messages. So whoever takes it tries the direct one every BACK_S.
+That way costs the cluster twice the messages. So a client on it tries the direct one every BACK_S.
 """
 
 from collections.abc import Sequence
@@ -32,7 +32,7 @@ _RELAYED_PING: Final = Relay(encode(Ping()), PING_S)
 
 
 class Balancers:
-    """endpoints: at least one. directory: of whoever asks; its epoch is that of the balancer asked so far."""
+    """endpoints: at least one. directory: of the client; its epoch is that of the balancer asked so far."""
 
     def __init__(self, endpoints: Sequence[str], directory: Directory) -> None:
         self.endpoint = endpoints[0]
@@ -48,7 +48,7 @@ class Balancers:
         self._named = ""
         """Said to lead, by one that does not. It may be in no list."""
         self._named_by: dict[str, str] = {}
-        """Who may pass on what is asked → whom it named. None that is silent, or leads."""
+        """A balancer that may relay → the leader it named. None that is silent, or leads."""
         self._is_late = False
         self._is_guess = False
         """Whether `endpoint` is merely the next in the list, and has not said that it leads."""
@@ -71,12 +71,12 @@ class Balancers:
 
     @property
     def others(self) -> list[str]:
-        """Whom to ask who leads while `endpoint` is silent."""
+        """Which to ask for the leader while `endpoint` is silent."""
         known = dict.fromkeys([self._named, *self._endpoints])
         return [each for each in known if each and each != self.endpoint]
 
     def looks(self) -> list[tuple[str, Ping | Relay]]:
-        """Whom to ask what while `asked` is silent."""
+        """Which to ask what while `asked` is silent."""
         others = self.others
         if not others:
             return []

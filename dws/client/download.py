@@ -38,7 +38,7 @@ _AGAIN_MAX_S: Final = 1.0
 
 
 class Page(Struct, gc=False):
-    """A located page: exactly one version of it, and who holds it, best first."""
+    """A located page: exactly one version of it, and its holders, best first."""
 
     name: str
     version: int

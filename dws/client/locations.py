@@ -1,4 +1,4 @@
-"""Where pages are, remembered for a moment: for readers who allow a page to be so old.
+"""Where pages are, remembered for a moment: for readers that allow a page to be so old.
 
 What it promises:
 
@@ -73,7 +73,7 @@ class Locations:
     def find(self, names: Sequence[str], now: float) -> list[Found] | None:
         """For a read that begins now. None: the balancer is to be asked for all of them."""
         since_s, heard, known = now - self._max_stale_s, 0, self._known
-        places = []
+        located = []
         for name in names:
             location = known.get(name)
             if location is None or location.found is None or location.asked.at_s < since_s:
@@ -85,8 +85,8 @@ class Locations:
             holders = self._in_turn(location, location.found[4])
             if not holders:
                 return None
-            places.append((version, size, digest, list_digest, holders))
-        return places or None
+            located.append((version, size, digest, list_digest, holders))
+        return located or None
 
     def _in_turn(self, location: _Location, holders: list[int]) -> list[int]:
         """Each reader begins at another one; none at a server that failed since it was named, nor at one

@@ -50,7 +50,7 @@ class _Complaint(Struct):
 
 
 class Directory:
-    """What one client knows of the cluster: epoch, servers, and whom it complains about.
+    """What one client knows of the cluster: epoch, servers, and which it complains about.
 
     max_stale_s: how old a page may be that is read; 0: what is read was visible after the read began.
     place: where the client is, as parse_place gives it.

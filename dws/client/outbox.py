@@ -160,7 +160,7 @@ class Outbox:
         return data, is_last
 
     def failed(self, serial: int) -> None:
-        """No answer, or not now: the message is sent again, in its place."""
+        """No answer, or not now: the message is sent again, in its turn."""
         if serial in self._sent and serial not in self._again:
             self._again.append(serial)
 

@@ -19,7 +19,7 @@ from dws.messages import Abort, Await, Error, Outcome, Ping, Pong
 
 NEWS_S: Final = 1.0
 _AGAIN_S: Final = 0.05
-#: More copies than there can be. Who hears of each needs a round trip more to hear of the end.
+#: More copies than there can be. Hearing of each costs a round trip more to hear of the end.
 _NO_NEWS: Final = 1 << 16
 #: How much longer than its deadline an operation asks what became of its batch.
 _LAST_WORD_S: Final = 2.0
@@ -250,7 +250,7 @@ class Decided(Operation):
 
     def _take_epoch(self, message: Any, now: float) -> list[Send]:
         if isinstance(message, Error) and message.retry_s:
-            # It leads no more, say. Whoever does tells the same of the batch, and then the epoch.
+            # It leads no more, say. The leader tells the same of the batch, and then the epoch.
             self._awaiting = 0
             return self.pause(now, message.retry_s)
         if isinstance(message, Pong):

@@ -58,7 +58,7 @@ class StreamPage(LocatePages):
 
     @property
     def is_asked(self) -> bool:
-        """Whether all of it is under way or here, so that whoever wants more may ask for that."""
+        """Whether all of it is under way or here, so that the caller may ask for more."""
         return self._reading is not None and self._reading.is_asked
 
     def start(self, now: float) -> list[Send]:
@@ -175,7 +175,7 @@ class StreamPage(LocatePages):
         return self.page.holders[:1] if self.page is not None else []
 
     def _leave(self, holder: int, now: float, why: str) -> list[Send]:
-        """Whoever is next goes on where this one stopped."""
+        """The next holder goes on where this one stopped."""
         assert self.page is not None and self._reading is not None
         self.let_go()
         self.directory.complain(holder, now)

@@ -1,6 +1,6 @@
 """What a client says and hears, message by message, as steps that a person can follow.
 
-What lives here: which reply belongs to which request, who the peer is, what is on
+What lives here: which reply belongs to which request, which peer it is, what is on
 the way, and why something is asked a second time: all found in the messages alone,
 so that a trace shows what crossed the sockets and not what an operation says of
 itself; and which steps of a long trace are shown. What must not: sockets and clocks
@@ -140,10 +140,10 @@ class Trace:
         self._pending: dict[int, _Request] = {}
         self._gone: dict[int, _Request] = {}
         self._first_id, self._last_id = 1 << 64, -1
-        # What did not come: of whom, and why. What came, and of whom: asked for again, it was not right.
+        # What did not come: from where, and why. What came, and from where: wrong, if asked for again.
         self._failed: dict[Hashable, tuple[str, str]] = {}
         self._came: dict[Hashable, str] = {}
-        # Of whom it is asked now; and why each peer failed last, for what is asked elsewhere before it comes.
+        # Where it is asked now; and why each peer failed last, for what is asked elsewhere before it comes.
         self._under_way: dict[Hashable, str] = {}
         self._why_left: dict[str, str] = {}
         self._last_note = ""
@@ -308,7 +308,7 @@ class Trace:
     # -- why again -------------------------------------------------------------------------------
 
     def _failures(self, asked: Any, content: Any, peer: str) -> dict[Hashable, tuple[str, str]]:
-        """What of a request its reply does not bring, with who failed and why."""
+        """What of a request its reply does not bring, with the peer that failed and why."""
         subjects = _subjects(asked)
         if content is None:
             return dict.fromkeys(subjects, (peer, f"what {_who(peer)} said cannot be read"))

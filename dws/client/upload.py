@@ -122,7 +122,7 @@ class PutBatch(Decided):
         size_bytes = sum(item.size for item in self._items)
         direct = self._direct and all(item.source.rereadable for item in self._items)
         direct &= size_bytes <= _DIRECT_BYTES or self.directory.is_near
-        # Whom we could not reach lately: a wish, which is not repeated where the balancer has nobody else.
+        # Servers not reached lately: a wish, which is not repeated where the balancer has no others.
         avoid = self._avoid if self._why else self._avoid.union(self.directory.avoid(now))
         request = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,

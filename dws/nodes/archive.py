@@ -154,7 +154,6 @@ class WritableArchive(Archive):
         self._incoming = directory / "incoming"
         self._waiting: dict[str, Path] = {}
         self._waiting_bytes = 0
-        self.new_objects = 0
         self.new_bytes = 0
 
     def has(self, digest: str) -> bool:
@@ -179,7 +178,6 @@ class WritableArchive(Archive):
             return
         self._waiting[digest] = path
         self._waiting_bytes += size
-        self.new_objects += 1
         self.new_bytes += size
         if len(self._waiting) >= _WAITING_MAX or self._waiting_bytes >= _WAITING_BYTES_MAX:
             self._settle()

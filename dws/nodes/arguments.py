@@ -1,7 +1,7 @@
 """Types of what callers of the client hand over, checked before anything is sent.
 
 What lives here: a TypeError that names the argument and what is expected. What must
-not: values, which raise the DwsErrors of whoever knows their rules.
+not: values, which raise the DwsErrors of the module that knows their rules.
 """
 
 import io

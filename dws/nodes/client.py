@@ -349,7 +349,7 @@ class Client:
         size. conditions: name → messages.ABSENT, or the version it must have.
         keep_s: the pages are removed so long after they were stored; None: never, whatever end they had.
         expires: name → its end in seconds since 1970, in place of that.
-        is_wanted: for who puts them on behalf of others, who may leave: asked before they
+        is_wanted: for a caller that puts them for visitors, who may leave: asked before they
         can become visible. If it says no, nothing is stored, and NeverStored is raised.
         """
         check_pages(pages)

@@ -3,7 +3,7 @@
 libzmq looks names up whenever it connects, and says nothing where there is none: its caller waits for an
 answer that never comes. Of several addresses it takes the first. What lives here: look-ups before that, whose
 outcome can be told, and the addresses of balancers that share a name. What must not: connecting. The
-system's resolver takes its time where no name server answers, and holds whoever asks, so it is asked in
+system's resolver takes its time where no name server answers, and blocks its caller, so it is asked in
 threads.
 """
 
@@ -71,7 +71,7 @@ def log_unknown(endpoints: str) -> None:
 
 class Addresses:
     """Endpoints, with one for each address of a name that has several. A name that has one stays a name:
-    libzmq looks it up again whenever it connects, so that whoever it stands for may move."""
+    libzmq looks it up again whenever it connects, so that the host it stands for may move."""
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         self._found = {endpoint: [endpoint] for endpoint in endpoints}
@@ -133,4 +133,4 @@ def _addresses(host: str) -> list[str]:
     except UnicodeError:
         # A label of over 63 characters, which no name server knows either.
         raise socket.gaierror(socket.EAI_NONAME, "no possible name") from None
-    return [str(place[0]) for *_, place in found]
+    return [str(address[0]) for *_, address in found]

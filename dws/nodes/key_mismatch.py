@@ -29,7 +29,7 @@ def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllow
     until = time.monotonic() + timeout_s
     balancers = listed(endpoints)
     for endpoint in balancers:
-        # The system's resolver may hold whoever asks for longer.
+        # The system's resolver may block its caller for longer.
         threading.Thread(
             target=lambda endpoint=endpoint: found.put((endpoint, _look(endpoint, key, timeout_s))),
             name="dws-refused",

@@ -1,9 +1,9 @@
 """A cluster's keys as one of its nodes uses them.
 
-What lives here: who may connect to which port and send what, by the nodes' file as it is now. What must not:
+What lives here: which key may use which port and send what, by the nodes' file as it is now. What must not:
 how the file is written (keys.py), and what a message takes (dws/roles.py).
 
-The file is read again when it changes. Who is connected as a node stays one; a client's key is looked at with
+The file is read again when it changes. A peer connected as a node stays one; a client's key is looked at with
 each message, so that it ends when it should, whatever is connected by it.
 """
 
@@ -29,7 +29,7 @@ ALL: Final = "all"
 NODES: Final = "nodes"
 
 _LOOK_EVERY_S: Final = 1.0
-#: Whoever is refused tries again several times a second.
+#: A refused peer tries again several times a second.
 _TELL_EVERY_S: Final = 60.0
 _TOLD_MAX: Final = 100
 

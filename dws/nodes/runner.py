@@ -52,7 +52,7 @@ OnSilence = Callable[[float], None] | None
 #: By which to connect now, if the cluster has keys.
 Key = Callable[[], ClientKey] | None
 
-#: Who waits for a reply, its own tag, and whom it was asked of; no operation: the tag is a look who leads.
+#: The operation that waits for a reply, its tag, and the peer asked; no operation: a look for the leader.
 _Tag = tuple[Operation | None, Any, str]
 
 #: Contexts of open runners, and their sockets by way of their Readiness. What is in here the garbage
@@ -221,7 +221,7 @@ class Runner:
         return self._calls.requester.expire(now, hoped_until)
 
     def _late(self, now: float) -> None:
-        """The balancer has left a request unanswered, whoever else was heard."""
+        """The balancer has left a request unanswered, whichever other peer was heard."""
         self._balancers.late()
         if self._balancers.others or self._addresses.named:
             self._look_at = min(self._look_at, now)
@@ -234,7 +234,7 @@ class Runner:
         others = balancers.others
         for endpoint, look in balancers.looks():
             self._look(endpoint, look, now)
-        # Who has others to ask hears first what they say.
+        # A client with others to ask hears first what they say.
         is_alone = not others or self._heard_at < self._looked_at
         self._looked_at = now
         if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._refused_at:

@@ -52,7 +52,7 @@ class FileSource:
 
 
 class StreamSource:
-    """The stream itself belongs to the caller, who closes it."""
+    """The stream itself belongs to the caller, which closes it."""
 
     rereadable = False
 

@@ -220,7 +220,7 @@ class Supervisor:
             self._await_announced(node)
             # A balancer that is started again must be where clients and servers look for it.
             node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
-        self.endpoint = ",".join(map(self._place, self._balancers))
+        self.endpoint = ",".join(map(self._address, self._balancers))
 
     def _has_been_alone(self) -> bool:
         """Whether the first balancer has a catalog, and etcd nothing of it."""
@@ -231,13 +231,13 @@ class Supervisor:
     def _await_lead(self, node: NodeProcess) -> None:
         """Until this balancer leads: one of the others would begin the log with an empty catalog."""
         self._await_announced(node)
-        self.endpoint = self._place(node)
+        self.endpoint = self._address(node)
         deadline = time.monotonic() + self.options.start_timeout_s
         while True:
             self._check_starting()
             try:
                 with self.client(timeout_s=_LEADS_S) as client:
-                    client.stat(["/index.html"])  # any page: only who leads answers
+                    client.stat(["/index.html"])  # any page: only the leader answers
                 return
             except (TimedOut, TryAgain, Unreachable):
                 if time.monotonic() > deadline:
@@ -370,7 +370,7 @@ class Supervisor:
             down = [node.name for node in self._nodes if not (node.is_running() and node.announced())]
             # The balancer that answers knows of the others, if there are others.
             roles = (WEBSERVER, BALANCER) if self.options.balancers > 1 else (WEBSERVER,)
-            wanted = {node.name: self._place(node) for node in self._nodes if node.role in roles}
+            wanted = {node.name: self._address(node) for node in self._nodes if node.role in roles}
         if down:
             return ", ".join(f"{name} (down)" for name in down)
         try:
@@ -417,7 +417,9 @@ class Supervisor:
     @property
     def nodes(self) -> list[NodeInfo]:
         with self._guard:
-            return [NodeInfo(node.name, node.role, node.pid or 0, self._place(node)) for node in self._nodes]
+            return [
+                NodeInfo(node.name, node.role, node.pid or 0, self._address(node)) for node in self._nodes
+            ]
 
     def node(self, name: str) -> NodeInfo:
         for node in self.nodes:
@@ -442,7 +444,7 @@ class Supervisor:
                 node.reap()
             return pid
 
-    def _place(self, node: NodeProcess) -> str:
+    def _address(self, node: NodeProcess) -> str:
         """Where others find it: a balancer may know only what it is bound to."""
         if node.role != BALANCER or not node.endpoint:
             return node.endpoint
@@ -464,7 +466,7 @@ class Supervisor:
                         changed = True
                     elif node.name in down and node.announced():
                         down.discard(node.name)
-                        self._say(f"{node.name} is back, pid {node.pid}, {self._place(node)}")
+                        self._say(f"{node.name} is back, pid {node.pid}, {self._address(node)}")
                         changed = True
                     node.cut_log()
                 if changed:

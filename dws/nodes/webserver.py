@@ -384,7 +384,7 @@ class WebServerNode:
         self._life = life
         balancers = endpoints_of(settings.balancer)
         for balancer in balancers:
-            with_offset(balancer, BEATS_OFFSET)  # or this is no place for one
+            with_offset(balancer, BEATS_OFFSET)  # or this is no balancer's address
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         try:
             self._guard = guard = Guard(self._context, settings.keys)

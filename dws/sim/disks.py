@@ -31,7 +31,7 @@ from dws.stores.interface import (
     DiscardStaged,
     DropRecords,
     Identity,
-    KeepPlace,
+    KeepCursor,
     KnownServer,
     OpResult,
     PageStoreOp,
@@ -66,7 +66,7 @@ class PageDisk:
         self.rotten: set[tuple[str, int]] = set()
         self.aside: dict[tuple[str, int], Held] = {}
         """Pages that were found damaged, and are pages no more."""
-        self._place = b""
+        self._cursor = b""
         self.log: list[Change] = []
         self.staged: dict[int, bytearray] = {}
         self._number = 0
@@ -138,7 +138,7 @@ class PageDisk:
         return len(self.held), self._bytes, max(0, self.quota_bytes - self._bytes - staged)
 
     def place(self) -> bytes:
-        return self._place
+        return self._cursor
 
     # -- reading back (a PageChecker) -----------------------------------------------------
 
@@ -193,8 +193,8 @@ class PageDisk:
                 for handle in op.handles:
                     self.staged.pop(handle, None)
                 return OpResult()
-            case KeepPlace():
-                self._place = op.place
+            case KeepCursor():
+                self._cursor = op.cursor
                 return OpResult()
             case SetAside():
                 return self._set_aside(op)
@@ -289,9 +289,9 @@ class PageDisk:
         """One byte of a page changes where it lies; an empty page cannot."""
         held = self.held[name, version]
         if held.data:
-            place = self.rng.randrange(len(held.data))
-            flipped = bytes([held.data[place] ^ 1 << self.rng.randrange(8)])
-            held.data = held.data[:place] + flipped + held.data[place + 1 :]
+            offset = self.rng.randrange(len(held.data))
+            flipped = bytes([held.data[offset] ^ 1 << self.rng.randrange(8)])
+            held.data = held.data[:offset] + flipped + held.data[offset + 1 :]
             self.rotten.add((name, version))
 
     def load(self, pages: Sequence[Held]) -> None:

@@ -6,8 +6,8 @@ making a catalog anew (catalog_rebuild.py).
 
 A commit of LMDB writes some ten pages here and there, and syncs twice. So decisions are
 durable in a journal first, and LMDB takes in many together: when nothing else is to be
-written, when the journal is full, and at the end. Whoever opens the catalog after a crash
-has it take in what the journal has.
+written, when the journal is full, and at the end. Opening the catalog after a crash
+replays the journal.
 """
 
 import os
@@ -87,7 +87,7 @@ def _remembered(decision: Decision, decided_at: float) -> RememberedBatch:
 
 
 class _Newer:
-    """What is in the journal alone. Replaced, never emptied, for readers who do not wait."""
+    """What is in the journal alone. Replaced, never emptied, for readers that do not wait."""
 
     def __init__(self) -> None:
         self.steps: list[Decided] = []
@@ -220,7 +220,7 @@ class LmdbCatalogStore:
         text = encode(step)
         if self._journal is None or len(text) > _NOTED_MAX_BYTES:
             return False
-        # Nothing is written there, but whoever holds LMDB's lock between writers, as drills do, holds up a
+        # Nothing is written there, but holding LMDB's write lock, as drills do, holds up a
         # commit.
         with self._environment.begin(write=True) as txn:
             self._check_epoch(txn, epoch)

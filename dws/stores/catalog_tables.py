@@ -141,7 +141,7 @@ def write_start(txn: "lmdb.Transaction[bytes]", tables: Tables, fixed: Fixed, no
 
 def put_records(txn: "lmdb.Transaction[bytes]", tables: Tables, records: Sequence[Record]) -> None:
     by_key = {page_key(record.name): encode(record) for record in records}
-    # In the order of keys the cursor finds most places on the leaf where it stands.
+    # In the order of keys the cursor finds most keys on the leaf where it stands.
     txn.cursor(db=tables.pages).putmulti(sorted(by_key.items()))
 
 

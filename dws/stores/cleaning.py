@@ -1,4 +1,4 @@
-"""Segments give their space back: what is still wanted of those with the most waste moves to the end.
+"""Segments give their space back: the live pages of those with the most waste are appended anew.
 
 What lives here: which segment is next, and which of its pages move. What must not: when that is done, and
 deleting (page_store.py).
@@ -75,8 +75,8 @@ class Cleaner:
                 continue
             left_bytes -= _LOOK_BYTES
             if (
-                edits.get("places", lying.key) == lying.place
-                and (data := self._read(lying.place)) is not None
+                edits.get("places", lying.key) == lying.extent
+                and (data := self._read(lying.extent)) is not None
             ):
                 self._put(edits, draft, entry, lying.key, data)
                 left_bytes -= len(data)
@@ -119,10 +119,10 @@ class Cleaner:
         for frame in self._segments.frames(segment):
             yield from pages_in(frame)
 
-    def _read(self, place: bytes) -> bytes | None:
+    def _read(self, extent: bytes) -> bytes | None:
         """None if it is not to be read as a whole: then it stays."""
         try:
-            segment, offset, size = unpack_place(place)
+            segment, offset, size = unpack_place(extent)
             data = self._segments.read(segment, offset, size)
         except OSError:
             return None

@@ -6,7 +6,7 @@ What lives here: when the next operation must not join those that wait. What mus
 from dws.stores.interface import (
     DiscardStaged,
     DropRecords,
-    KeepPlace,
+    KeepCursor,
     PageStoreOp,
     Remember,
     SetAside,
@@ -15,11 +15,11 @@ from dws.stores.interface import (
 )
 
 #: Operations on records.
-Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepPlace
+Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
 
 
 class Group:
-    """Operations on records that wait to share a transaction, with their places among all operations."""
+    """Operations on records that wait to share a transaction, with their indexes among all operations."""
 
     def __init__(self) -> None:
         self.ops: list[Recorded] = []

@@ -1,4 +1,4 @@
-"""Bytes of files as the disk has them, not as memory does: for those who look for damage.
+"""Bytes of files as the disk has them, not as memory does: for finding damage.
 
 What lives here: reading past the kernel's cache. What must not: which bytes are wanted, and what is right.
 

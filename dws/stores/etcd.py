@@ -4,7 +4,7 @@ What lives here: where etcd is (`etcd://h1:2379,h2:2379,h3:2379/PREFIX`), which 
 what its errors come to. What must not: what the keys mean. All of them lie below PREFIX/.
 
 The member on this machine is asked first, if there is one, else the one that answered last; but one that owes
-an answer is passed over, so whoever asks again asks another one. A machine that died sends nothing back, not
+an answer is passed over, so the next request goes to another one. A machine that died sends nothing back, not
 even a refusal, so each member has its share of the time to connect. Once it is connected it has all of it:
 an answer takes as long as the disks and lines of most members do. Time counts only while nothing passes, so
 that megabytes may take theirs on a slow line.
@@ -47,7 +47,7 @@ PREFIX: Final = "dws"
 #: In the place of where etcd is: a balancer that had peers is to go on alone.
 NO_PEERS: Final = "none"
 
-_PLACE: Final = re.compile(r"(etcds?)://([^/?#]*)(?:/([^?#]*))?(?:\?([^#]*))?")
+_ADDRESS: Final = re.compile(r"(etcds?)://([^/?#]*)(?:/([^?#]*))?(?:\?([^#]*))?")
 _MEMBER: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(?::([0-9]{1,5}))?", re.ASCII)
 _PREFIX: Final = re.compile(r"[A-Za-z0-9._-]+(/[A-Za-z0-9._-]+)*", re.ASCII)
 _FILES: Final = ("ca", "cert", "key")
@@ -65,7 +65,7 @@ _CANNOT_NOW: Final = (1, 2, 4, 8, 13, 14)
 _COMPACTED: Final = "has been compacted"
 
 
-class EtcdPlace(Struct, frozen=True):
+class EtcdAddress(Struct, frozen=True):
     """Where etcd is, and below which prefix. ca, cert, key: for TLS, in PEM."""
 
     members: tuple[tuple[str, int], ...]
@@ -80,21 +80,23 @@ def how_to_install() -> str:
     return f"{shlex.quote(sys.executable)} -m pip install etcd3gw"
 
 
-def place_of(text: str) -> EtcdPlace:
+def place_of(text: str) -> EtcdAddress:
     """What `etcd://HOST:PORT,…/PREFIX` says, or `etcds://…?ca=FILE&cert=FILE&key=FILE`."""
-    place = _PLACE.fullmatch(text)
-    if place is None:
+    address = _ADDRESS.fullmatch(text)
+    if address is None:
         raise ConfigError(
             f"{text!r} is not where etcd is, such as {EXAMPLE}; with TLS it begins with etcds://"
         )
-    scheme, hosts, prefix, query = place.groups()
+    scheme, hosts, prefix, query = address.groups()
     prefix = (prefix or "").strip("/") or PREFIX
     if not _PREFIX.fullmatch(prefix):
         raise ConfigError(
             f"{text!r}: {prefix!r} is no prefix: wanted letters, digits, - . _ and / between them"
         )
     is_secure = scheme == "etcds"
-    return EtcdPlace(tuple(_members_in(hosts, text)), prefix, is_secure, **_files_in(query, is_secure, text))
+    return EtcdAddress(
+        tuple(_members_in(hosts, text)), prefix, is_secure, **_files_in(query, is_secure, text)
+    )
 
 
 def _members_in(hosts: str, text: str) -> Iterator[tuple[str, int]]:
@@ -176,7 +178,7 @@ class _Member:
 class Etcd:
     """A `SharedStore`. Connects when it is first asked."""
 
-    def __init__(self, place: EtcdPlace) -> None:
+    def __init__(self, address: EtcdAddress) -> None:
         try:
             import requests
             from etcd3gw import Etcd3Client  # noqa: F401  # so that its absence is told now
@@ -189,19 +191,19 @@ class Etcd:
         self._session.max_redirects = 0
         for scheme in ("http://", "https://"):
             self._session.mount(scheme, requests.adapters.HTTPAdapter(pool_maxsize=_CONNECTIONS_MAX))
-        if place.ca:
-            self._session.verify = place.ca
-        if place.cert:
-            self._session.cert = place.cert, place.key
-        protocol = "https" if place.is_secure else "http"
+        if address.ca:
+            self._session.verify = address.ca
+        if address.cert:
+            self._session.cert = address.cert, address.key
+        protocol = "https" if address.is_secure else "http"
         self._guard = threading.Lock()
         """Of the members' order, and of what they owe."""
-        self._members = [_Member(host, port, protocol, self._session) for host, port in place.members]
+        self._members = [_Member(host, port, protocol, self._session) for host, port in address.members]
         # The next to ask is the first. One that was silent becomes the last.
         self._members.sort(key=lambda member: not member.is_here)
         self._home = self._members[0] if self._members[0].is_here else None
         self._home_at = 0.0
-        self._prefix = f"{place.prefix}/"
+        self._prefix = f"{address.prefix}/"
 
     @classmethod
     def parse(cls, text: str) -> Self:

@@ -15,13 +15,13 @@ pages back.
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dws.messages import Change, Dropped, Record
 
 
 class Identity(Struct, frozen=True):
-    """Who a server is, and the last truth it was told; all of it durable."""
+    """A server's ids, and the last start and decision that it was told of; all of it durable."""
 
     server: bytes  # 16 random bytes, made with the store
     incarnation: int  # start counter << 32 | nonce, raised and fsynced at each open
@@ -101,13 +101,13 @@ class SetAside(Struct):
     pages: list[Damaged]
 
 
-class KeepPlace(Struct):
+class KeepCursor(Struct):
     """Keep how far the scrubber has got (webserver/readback.py); no change. A small durable write."""
 
-    place: bytes
+    cursor: bytes = field(name="place")  # as recordings have it
 
 
-PageStoreOp = StoreBatch | DropRecords | Remember | WriteStaged | DiscardStaged | SetAside | KeepPlace
+PageStoreOp = StoreBatch | DropRecords | Remember | WriteStaged | DiscardStaged | SetAside | KeepCursor
 
 
 class OpResult(Struct):
@@ -164,7 +164,7 @@ class PageStore(Protocol):
         """(pages, bytes stored, bytes free): free is the less of the quota's rest and the disk's."""
 
     def place(self) -> bytes:
-        """What the last KeepPlace told; empty at first."""
+        """The scrubber's cursor, of the last KeepCursor; empty at first. Recordings hold this name."""
 
     def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]: ...
 

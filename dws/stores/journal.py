@@ -1,4 +1,4 @@
-"""A file of the latest steps of a store, which takes them in together, later.
+"""A write-ahead journal: a store's latest steps are durable here until it applies many at once.
 
 What it promises: what was appended is durable on return, after one sync, of a file that does not grow. Read
 after any crash, it gives all of that in order, and at most one step more, whose writer was never answered.
@@ -74,7 +74,7 @@ class Journal:
 
 
 def read(path: Path, key: bytes, after: int) -> Iterator[bytes]:
-    """What a writer who was killed has appended since that step, with which the file began again; nothing if
+    """What a writer that was killed has appended since that step, with which the file began again; nothing if
     there is no such file."""
     try:
         data = path.read_bytes()

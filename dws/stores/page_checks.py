@@ -31,9 +31,9 @@ class PageChecks:
         self._segments = segments
         self._disk = disk
 
-    def small(self, record: Record, place: bytes, part: Part) -> bool:
+    def small(self, record: Record, extent: bytes, part: Part) -> bool:
         """A page that lies in a segment."""
-        segment, offset, size = unpack_place(place)
+        segment, offset, size = unpack_place(extent)
         data = self._disk.read(self._segments.path(segment), offset, size)
         if not has_digest(data, record):
             return False

@@ -4,10 +4,10 @@ What lives here: what a transaction changes and counts, and writing down what ma
 not: bytes of pages, and what an operation means.
 
 A transaction is durable in the segments before it is here. LMDB gets what many changed at once, together with
-the place up to which it knows the segments: so it is always whole, and an opening reads on from there.
+the position up to which it knows the segments: so it is always whole, and an opening reads on from there.
 
-Whoever reads looks into memory first and into LMDB after it. What is written down is in LMDB before memory
-lets go of it, and `Newer` is replaced, never emptied: so nobody who took it misses anything.
+A reader looks into memory first and into LMDB after it. What is written down is in LMDB before memory
+lets go of it, and `Newer` is replaced, never emptied: so no reader that took it misses anything.
 """
 
 from collections.abc import Iterable
@@ -128,7 +128,7 @@ class Edits:
     # -- changing --------------------------------------------------------------------------
 
     def add(self, key: bytes, record: Record, encoded: bytes, lies: bytes) -> None:
-        """lies: the place of its bytes, or of a larger page the list of its digests."""
+        """lies: the extent of its bytes, or of a larger page the list of its digests."""
         self._mine.records[key] = encoded
         if record.size > INLINE_MAX_BYTES:
             self._mine.lists[key] = lies
@@ -149,10 +149,10 @@ class Edits:
         self._count(key, record, -1)
         return record
 
-    def move(self, key: bytes, place: bytes) -> None:
+    def move(self, key: bytes, extent: bytes) -> None:
         """The bytes of a small page lie there from now on."""
         self._leave(key)
-        self._settle(key, place)
+        self._settle(key, extent)
 
     def log(self, encoded: bytes) -> None:
         """The next change."""
@@ -160,17 +160,17 @@ class Edits:
         self._mine.changes[change_key(self.number)] = encoded
         self._log_bytes += len(encoded)
 
-    def _settle(self, key: bytes, place: bytes) -> None:
-        segment, _, size = unpack_place(place)
-        self._mine.places[key] = place
+    def _settle(self, key: bytes, extent: bytes) -> None:
+        segment, _, size = unpack_place(extent)
+        self._mine.places[key] = extent
         self._growth[segment] = self._growth.get(segment, 0) + TEXT_BYTES + size
 
     def _leave(self, key: bytes) -> None:
-        place = self.get("places", key)
-        if place is None:
+        extent = self.get("places", key)
+        if extent is None:
             self._mine.inline[key] = None
             return
-        segment, _, size = unpack_place(place)
+        segment, _, size = unpack_place(extent)
         self._mine.places[key] = None
         self._growth[segment] = self._growth.get(segment, 0) - TEXT_BYTES - size
         self.left_bytes += size
@@ -188,7 +188,7 @@ class Edits:
         """Let others see it: what is durable. Returns what holds from now on."""
         self._trim_log()
         mine, newer = self._mine, self._newer
-        # One step after the other, for readers who do not wait: a record is there only while its bytes are.
+        # One step after the other, for readers that do not wait: a record is there only while its bytes are.
         newer.records.update({key: None for key, value in mine.records.items() if value is None})
         newer.places.update(mine.places)
         newer.inline.update(mine.inline)
@@ -219,7 +219,7 @@ def write_down(environment: lmdb.Environment, tables: Tables, newer: Newer, meta
     with environment.begin(write=True) as txn:
         for name in Newer.__slots__:
             layer: Layer = getattr(newer, name)
-            # In the order of keys the cursor finds most places on the leaf where it stands.
+            # In the order of keys the cursor finds most keys on the leaf where it stands.
             cursor = txn.cursor(db=getattr(tables, name))
             cursor.putmulti(sorted((key, value) for key, value in layer.items() if value is not None))
             for key in sorted(key for key, value in layer.items() if value is None):

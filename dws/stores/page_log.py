@@ -1,4 +1,4 @@
-"""What the frames of the segments say of pages: enough to make the index anew from where it was written down.
+"""What each frame of a segment says of pages: enough to bring the index up to date after a crash.
 
 What lives here: the text of a frame, and doing again what it tells. What must not: files, and what is wanted
 of them.
@@ -17,18 +17,18 @@ from dws.limits import INLINE_MAX_BYTES
 from dws.messages import Change, decode_change, encode
 from dws.stores.page_index import Edits
 from dws.stores.page_tables import inline_key, record_key
-from dws.stores.segments import Frame, pack_place
+from dws.stores.segments import Frame, pack_extent
 
 
 class Entry(Struct, array_like=True):
     """changes: encoded. lists: digests of the chunks of each larger page that they added. moved: keys and
-    sizes of small pages. identity, place: what is remembered from now on, if that was changed."""
+    sizes of small pages. identity, cursor: what is remembered from now on, if that was changed."""
 
     changes: list[bytes] = []
     lists: list[bytes] = []
     moved: list[tuple[bytes, int]] = []
     identity: bytes | None = None
-    place: bytes | None = None
+    cursor: bytes | None = None
 
 
 encode_entry = msgspec.msgpack.encode
@@ -39,7 +39,7 @@ class Lying(NamedTuple):
     """A small page, by its key in the index, and where its bytes were put."""
 
     key: bytes
-    place: bytes
+    extent: bytes
 
 
 def pages_in(frame: Frame) -> Iterator[Lying]:
@@ -57,13 +57,13 @@ def do_again(frame: Frame, edits: Edits) -> Entry:
     lists = iter(entry.lists)
     for raw, change in zip(entry.changes, changes, strict=True):
         for record in change.added:
-            lies = next(lists) if record.size > INLINE_MAX_BYTES else next(lying).place
+            lies = next(lists) if record.size > INLINE_MAX_BYTES else next(lying).extent
             edits.add(record_key(record.name, record.version), record, encode(record), lies)
         for gone in change.dropped:
             edits.drop(record_key(gone.name, gone.version))
         edits.log(raw)
-    for key, place in lying:
-        edits.move(key, place)
+    for key, extent in lying:
+        edits.move(key, extent)
     return entry
 
 
@@ -73,8 +73,8 @@ def _lying(frame: Frame, entry: Entry, changes: list[Change]) -> Iterator[Lying]
         for record in change.added:
             if record.size <= INLINE_MAX_BYTES:
                 key = inline_key(record_key(record.name, record.version))
-                yield Lying(key, pack_place(segment, offset, record.size))
+                yield Lying(key, pack_extent(segment, offset, record.size))
                 offset += record.size
     for key, size in entry.moved:
-        yield Lying(key, pack_place(segment, offset, size))
+        yield Lying(key, pack_extent(segment, offset, size))
         offset += size

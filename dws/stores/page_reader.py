@@ -84,14 +84,14 @@ class PageReader:
         """What `get` returns of each page, read when it is asked for. One transaction for all: to begin one
         costs as much as a page."""
         newer = self._newer
-        places, table, read = newer.places, self._tables.places, self._read_place
+        extents, table, read = newer.places, self._tables.places, self._read_extent
         with self._environment.begin() as txn:
             for name, version in pages:
                 key = record_key(name, version)
                 small = inline_key(key)
-                place = places[small] if small in places else txn.get(small, db=table)
-                if place is not None:
-                    yield read(key, place)
+                extent = extents[small] if small in extents else txn.get(small, db=table)
+                if extent is not None:
+                    yield read(key, extent)
                     continue
                 data = self._get("inline", small, newer, txn)
                 yield self._get_file(name, key, newer, txn) if data is None else data
@@ -143,11 +143,11 @@ class PageReader:
         key, newer = record_key(name, version), self._newer
         with self._environment.begin() as txn:
             raw = self._get("records", key, newer, txn)
-            place = self._get("places", inline_key(key), newer, txn)
-            data = None if place is not None else self._get("inline", inline_key(key), newer, txn)
+            extent = self._get("places", inline_key(key), newer, txn)
+            data = None if extent is not None else self._get("inline", inline_key(key), newer, txn)
         if raw is None:
             return None
-        return decode_record(raw), data if place is None else self._read_place(key, place)
+        return decode_record(raw), data if extent is None else self._read_extent(key, extent)
 
     def page_file(self, record: Record) -> Path:
         """Where the bytes of a larger page lie."""
@@ -178,7 +178,7 @@ class PageReader:
         return True
 
     def check_readers(self) -> None:
-        """Free the places of readers that were killed: one in the middle of a read would keep the space of
+        """Free the slots of readers that were killed: one in the middle of a read would keep the space of
         everything that is dropped from then on."""
         self._environment.reader_check()
 
@@ -252,8 +252,8 @@ class PageReader:
         with DiskReads(self._doubts) as disk:
             checks = PageChecks(self._files, self._segments, disk)
             # In the order in which they lie on the disk.
-            places = [self._place(record_key(part.name, part.version)) or b"" for part in parts]
-            for index in sorted(range(len(parts)), key=places.__getitem__):
+            extents = [self._extent(record_key(part.name, part.version)) or b"" for part in parts]
+            for index in sorted(range(len(parts)), key=extents.__getitem__):
                 found[index] = self._check_part(parts[index], checks)
         return found
 
@@ -261,7 +261,7 @@ class PageReader:
         key, newer = record_key(part.name, part.version), self._newer
         with self._environment.begin() as txn:
             raw = self._get("records", key, newer, txn)
-            place = self._get("places", inline_key(key), newer, txn)
+            extent = self._get("places", inline_key(key), newer, txn)
             data = self._get("inline", inline_key(key), newer, txn)
             digests = self._get("lists", key, newer, txn)
         if raw is None:
@@ -270,12 +270,12 @@ class PageReader:
         try:
             if record.size > INLINE_MAX_BYTES:
                 is_right = digests is not None and checks.large(key, record, digests, part)
-            elif place is not None:
-                is_right = checks.small(record, place, part)
+            elif extent is not None:
+                is_right = checks.small(record, extent, part)
             else:
                 is_right = has_digest(data or b"", record)
         except FileNotFoundError:
-            if place is not None and self._place(key) not in (None, place):
+            if extent is not None and self._extent(key) not in (None, extent):
                 return self._check_part(part, checks)  # it was moved
             is_right = False
         except OSError as error:
@@ -313,16 +313,16 @@ class PageReader:
             raw = self._get("records", key, newer, txn)
         return None if raw is None else decode_record(raw)
 
-    def _place(self, key: bytes) -> bytes | None:
+    def _extent(self, key: bytes) -> bytes | None:
         """Of a small page, by its record key."""
         newer = self._newer
         with self._environment.begin() as txn:
             return self._get("places", inline_key(key), newer, txn)
 
-    def _read_place(self, key: bytes, place: bytes) -> bytes | None:
+    def _read_extent(self, key: bytes, extent: bytes) -> bytes | None:
         """A small page; None if it was dropped since, or cannot be read."""
         data = b""
-        segment, offset, size = unpack_place(place)
+        segment, offset, size = unpack_place(extent)
         try:
             data = self._segments.read(segment, offset, size)
         except OSError as error:
@@ -332,11 +332,11 @@ class PageReader:
         if len(data) == size:
             return data
         # Its segment may have been given back since: then it was moved, or dropped.
-        now = self._place(key)
+        now = self._extent(key)
         if now is None:
             return None
-        if now != place:
-            return self._read_place(key, now)
+        if now != extent:
+            return self._read_extent(key, now)
         if record := self._record(key):
             self.note_damage(record)
         return None

@@ -246,7 +246,7 @@ class LmdbPageStore(PageReader):
     ) -> list[OpResult]:
         """Operations on records in one transaction; each in its own if together they do not fit."""
         room = self._room_for(ops) if ops else self._room()
-        # It only reads, but whoever holds LMDB's lock between writers, as drills do, holds up a commit.
+        # It only reads, but holding LMDB's write lock, as drills do, holds up a commit.
         with self._environment.begin(write=True) as held:
             edits = Edits(self._tables, held, self._newer, self._counted, self._live)
             anew = all_waste and self._parts.cleaner.ends_in_waste()
@@ -266,7 +266,7 @@ class LmdbPageStore(PageReader):
                 if written is not None:
                     self._counted = edits.merge()
                     self.identity = txn.identity
-                    self._scrubbed = self._scrubbed if written.place is None else written.place
+                    self._scrubbed = self._scrubbed if written.cursor is None else written.cursor
         if not refusal:
             if txn.changes_files:
                 # Other processes see the index alone: they send large pages from their files, and take one
@@ -363,7 +363,7 @@ class LmdbPageStore(PageReader):
     # -- opening -------------------------------------------------------------------------
 
     def _begin_life(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Know what the store holds and who it is, with an incarnation raised durably."""
+        """Know what the store holds and its identity, with an incarnation raised durably."""
         try:
             known = resume(self._environment, self._tables, self._appended)
         except (ValueError, msgspec.DecodeError) as error:
@@ -371,7 +371,7 @@ class LmdbPageStore(PageReader):
         last = known.identity or Identity(random_bytes(16), 0)
         starts = (last.incarnation >> 32) + 1
         self.identity = replace(last, incarnation=starts << 32 | int.from_bytes(random_bytes(4)))
-        self._counted, self._live, self._scrubbed = known.counted, known.live, known.place
+        self._counted, self._live, self._scrubbed = known.counted, known.live, known.cursor
         self._written_end = self._appended.end
         write_all_down(
             self._environment, self._tables, known._replace(identity=self.identity), self._written_end

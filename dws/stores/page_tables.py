@@ -11,7 +11,7 @@ page files, which page_transaction.py and page_files.py know.
 | meta | `place` | how far the scrubber has got |
 | meta | `log` | Head: from where on the segments know more than these tables |
 | records | record key: bucket (1 byte), version (8, big endian), page key (16) | Record |
-| places | version, page key | where the bytes of a page up to INLINE_MAX_BYTES lie in the segments |
+| places | version, page key | the extent (segment, offset, size) of a page up to INLINE_MAX_BYTES |
 | inline | version, page key | such bytes themselves, as format 2 has them, until they were moved |
 | lists | record key | joined chunk digests of a larger page, empty if it is one chunk |
 | changes | change number (8 bytes, big endian) | Change |

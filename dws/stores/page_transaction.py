@@ -29,7 +29,7 @@ from dws.stores.interface import (
     Damaged,
     DropRecords,
     Identity,
-    KeepPlace,
+    KeepCursor,
     OpResult,
     Part,
     Remember,
@@ -85,14 +85,14 @@ class PageTransaction:
 
     # -- the transaction -------------------------------------------------------------
 
-    def apply(self, operation: StoreBatch | DropRecords | Remember | SetAside | KeepPlace) -> OpResult:
+    def apply(self, operation: StoreBatch | DropRecords | Remember | SetAside | KeepCursor) -> OpResult:
         """Do it, or say why not. Raises lmdb.Error, OSError, SyncFailed: then it is spoilt."""
         if isinstance(operation, Remember):
             return self._remember(operation)
         if isinstance(operation, SetAside):
             return self._set_aside(operation)
-        if isinstance(operation, KeepPlace):
-            self._entry.place = operation.place
+        if isinstance(operation, KeepCursor):
+            self._entry.cursor = operation.cursor
             return OpResult()
         stale = self._stale(operation)
         if stale:
@@ -118,7 +118,7 @@ class PageTransaction:
         if self._identity != self._before:
             self._entry.identity = encode_identity(self._identity)
         entry = self._entry
-        if not (entry.changes or entry.moved or entry.identity or entry.place is not None):
+        if not (entry.changes or entry.moved or entry.identity or entry.cursor is not None):
             return None
         self._parts.segments.append(self._draft, encode_entry(entry))
         return entry
@@ -204,11 +204,11 @@ class PageTransaction:
         self._parts.quarantine.keep(file.name, record, page, left)
 
     def _bytes_left(self, key: bytes) -> bytes | None:
-        place = self._edits.get("places", key)
-        if place is None:
+        extent = self._edits.get("places", key)
+        if extent is None:
             return self._edits.get("inline", key)
         try:
-            return self._parts.segments.read(*unpack_place(place))
+            return self._parts.segments.read(*unpack_place(extent))
         except OSError:
             return None
 

@@ -25,13 +25,13 @@ from dws.stores.segments import Position, Segments
 
 
 class Known(NamedTuple):
-    """newer: what LMDB does not have. identity: None in a new store. place: the scrubber's."""
+    """newer: what LMDB does not have. identity: None in a new store. cursor: the scrubber's."""
 
     counted: Counted
     live: Live
     newer: Newer
     identity: Identity | None
-    place: bytes
+    cursor: bytes
 
 
 def resume(environment: lmdb.Environment, tables: Tables, segments: Segments) -> Known:
@@ -39,9 +39,9 @@ def resume(environment: lmdb.Environment, tables: Tables, segments: Segments) ->
     store, lmdb.Error, OSError."""
     with environment.begin(db=tables.meta) as txn:
         raw_state, raw_identity, raw_head = txn.get(b"state"), txn.get(b"identity"), txn.get(b"log")
-        place = txn.get(b"place") or b""
-        cursor = txn.cursor(db=tables.changes)
-        oldest = int.from_bytes(cursor.key()) if cursor.first() else 0
+        cursor = txn.get(b"place") or b""
+        changes = txn.cursor(db=tables.changes)
+        oldest = int.from_bytes(changes.key()) if changes.first() else 0
     state = State() if raw_state is None else decode_state(raw_state)
     identity = None if raw_identity is None else decode_identity(raw_identity)
     head = Head() if raw_head is None else decode_head(raw_head)
@@ -52,8 +52,8 @@ def resume(environment: lmdb.Environment, tables: Tables, segments: Segments) ->
             entry = do_again(frame, edits)
             counted = edits.merge()
         identity = identity if entry.identity is None else decode_identity(entry.identity)
-        place = place if entry.place is None else entry.place
-    return Known(counted, live, newer, identity, place)
+        cursor = cursor if entry.cursor is None else entry.cursor
+    return Known(counted, live, newer, identity, cursor)
 
 
 def write_all_down(environment: lmdb.Environment, tables: Tables, known: Known, end: Position) -> None:
@@ -61,7 +61,7 @@ def write_all_down(environment: lmdb.Environment, tables: Tables, known: Known, 
     meta = {
         b"state": encode_state(known.counted.state),
         b"log": encode_head(Head(*end, known.live.by_segment)),
-        b"place": known.place,
+        b"place": known.cursor,
     }
     if known.identity is not None:
         meta[b"identity"] = encode_identity(known.identity)

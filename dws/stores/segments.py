@@ -45,7 +45,7 @@ _MAGIC: Final = b"dwsF"
 _HEAD: Final = struct.Struct(">4sQII")
 _DIGEST_BYTES: Final = 16
 _FRONT_BYTES: Final = _HEAD.size + _DIGEST_BYTES
-_PLACE: Final = struct.Struct(">III")
+_EXTENT: Final = struct.Struct(">III")
 
 
 #: In place of a frame's number: any.
@@ -69,7 +69,7 @@ class Frame(NamedTuple):
 
 
 class Draft:
-    """A frame that grows in memory, at the place where it will be appended."""
+    """A frame that grows in memory, at the position where it will be appended."""
 
     def __init__(self, at: Position) -> None:
         self.at = at
@@ -78,18 +78,18 @@ class Draft:
 
     def add(self, data: bytes | memoryview) -> bytes:
         """Where these bytes will be read, once the frame is appended."""
-        place = pack_place(self.at.segment, self.at.offset + _FRONT_BYTES + self.data_bytes, len(data))
+        extent = pack_extent(self.at.segment, self.at.offset + _FRONT_BYTES + self.data_bytes, len(data))
         self.pieces.append(data)
         self.data_bytes += len(data)
-        return place
+        return extent
 
 
-def pack_place(segment: int, offset: int, size: int) -> bytes:
-    return _PLACE.pack(segment, offset, size)
+def pack_extent(segment: int, offset: int, size: int) -> bytes:
+    return _EXTENT.pack(segment, offset, size)
 
 
 #: Segment, offset, size.
-unpack_place: Final[Callable[[bytes], tuple[int, int, int]]] = _PLACE.unpack
+unpack_place: Final[Callable[[bytes], tuple[int, int, int]]] = _EXTENT.unpack
 
 
 class _Open:
@@ -114,7 +114,7 @@ def sizes_in(directory: Path) -> dict[int, int]:
 
 
 class SegmentReader:
-    """Any thread, and any process, reads what lies at a place."""
+    """Any thread, and any process, reads what lies at an extent."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -213,7 +213,7 @@ class Segments(SegmentReader):
         self.end = Position(segment, end, number + 1)
 
     def remove(self, segment: int) -> None:
-        """Delete one that nobody refers to any more. Who reads from it finishes first."""
+        """Delete one that nobody refers to any more. Reads of it finish first."""
         assert segment != self.end.segment
         self.path(segment).unlink(missing_ok=True)
         self.bytes -= self.sizes.pop(segment)

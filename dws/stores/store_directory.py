@@ -23,7 +23,7 @@ STORE_NAME: Final = "store.mdb"
 SEGMENTS_NAME: Final = "segments"
 
 #: In a store's table `meta`: the first release that reads its format, such as `0.1.0`. Whoever raises a
-#: format raises this too, and leaves `meta` and the place of the format in it as they are: then releases that
+#: format raises this too, and leaves `meta` and the key of the format in it as they are: then releases that
 #: cannot read the store can say which one does.
 READ_SINCE: Final = b"read-since"
 
@@ -68,7 +68,7 @@ def make_directory(path: Path) -> None:
 
 class DirectoryLock:
     """One process, and in it one store, may have the directory open: an flock on its LOCK file,
-    which the kernel takes back however the holder ends. The file says who holds it."""
+    which the kernel takes back however the holder ends. The file names the holder."""
 
     def __init__(self, directory: Path) -> None:
         """Raises Refused, which names the directory and the holder's pid, if it is held."""

@@ -8,7 +8,7 @@ empty one. What must not: what is looked at, and what a store is.
     faults.log        what the interpreter could still write when it died of a fault signal
     aside/<number>/   stores that were set aside, and why; never deleted by a program
 
-A kill is no fault: whoever is killed by others, however often, has its store looked
+A kill is no fault: a server that is killed by others, however often, has its store looked
 through and goes on. A process that died of SIGSEGV, SIGBUS, SIGILL, SIGFPE or SIGABRT
 was ended by itself, and reading a damaged store is the likeliest reason: after
 two such deaths in a row, the second within a minute of its start, or one in the

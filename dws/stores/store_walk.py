@@ -77,7 +77,7 @@ class Walked(Struct):
 
 
 class WalkFailed(DwsError):
-    """Nothing is known of the store: whoever looked at it was killed, or hangs."""
+    """Nothing is known of the store: the process that looked at it was killed, or hangs."""
 
 
 def walk(path: Path, within_s: float) -> Walked:
@@ -185,7 +185,7 @@ class _Look:
         fault, whole = self._walk_records(state)
         if not fault:
             self._touch_all()
-            self._look_at_places()
+            self._look_at_extents()
             self._check_last()
         text = f"{self._seen:,} of {state.pages:,} records read, {self._files_seen:,} files found, "
         text += f"{self._checked:,} of the latest pages have their digests"
@@ -250,11 +250,11 @@ class _Look:
                 if not number % 1000 and self._is_late():
                     return
 
-    def _look_at_places(self) -> None:
+    def _look_at_extents(self) -> None:
         """Whether the segments are there, and as long as they have to be."""
         with self._environment.begin() as txn:
-            for number, (key, place) in enumerate(txn.cursor(db=self._tables.places)):
-                segment, offset, size = unpack_place(place)
+            for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
+                segment, offset, size = unpack_place(extent)
                 if offset + size > self._segments.get(segment, -1):
                     raw = txn.get(
                         bucket_of(int.from_bytes(key[:8])).to_bytes() + key, db=self._tables.records

@@ -178,7 +178,7 @@ class Copying:
         self._unwritten_bytes.popleft()
 
     def hoped_until(self, question: Question) -> float:
-        """Until when an answer may still come: who brings other things is not silent."""
+        """Until when an answer may still come: a source that brings other things is not silent."""
         return self._line.silent_at(question.asked_at) if question.serial in self._asked else 0.0
 
     def unanswered(self, question: Question, now: float) -> Effects:

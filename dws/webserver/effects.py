@@ -22,7 +22,7 @@ class AnswerData(Effect):
 class Report(Effect, omit_defaults=True):
     """Send a request to a balancer; the answer or its absence comes back with `tag`.
 
-    balancer: its place among those that the server was given. Recordings hold digests of effects: that of a
+    balancer: its index among those that the server was given. Recordings hold digests of effects: that of a
     report to the first one is the same as when there was one only."""
 
     message: object

@@ -2,7 +2,7 @@
 
 What lives here: events as plain values. What must not: handling them.
 
-`tag` is that of the effect which an event answers (effects.py). `balancer` is a place
+`tag` is that of the effect which an event answers (effects.py). `balancer` is an index
 among the balancers that the server was given.
 """
 

@@ -1,14 +1,14 @@
 """What ties a web server to its balancers: hello, welcome, and the report of changes.
 
-What lives here: whom the server follows, when it must refuse, and what the
+What lives here: which balancer the server follows, when it must refuse, and what the
 balancer has been told. What must not: jobs and uploads, which only ask for the
-epoch and for who leads.
+epoch and for the leader.
 
 An epoch begins here only when the store has the new start on disk, so that no
 batch or job of it can meet a store that would still fence it off.
 
 Of several balancers one leads. The others leave a hello unanswered until they do, so
-each of them always has one: whoever takes the lead answers it, and is followed at once.
+each of them always has one: the next leader answers it, and is followed at once.
 Only a later epoch takes a server away from the balancer that it follows.
 """
 
@@ -29,7 +29,7 @@ REPORT_TIMEOUT_S: Final = 2.0
 _HELLO_RETRY_S: Final = 0.5
 #: A hello is repeated now and then: it costs nothing and mends what a lost message broke.
 _HELLO_AGAIN_S: Final = 5.0
-#: And sooner after a change: its answer tells the decisions that followed, and whoever was told of them
+#: And sooner after a change: its answer tells the decisions that followed, and a server told of them
 #: refuses a copy of the catalog that lacks them.
 _HELLO_CHANGED_S: Final = 1.0
 _REFUSED_AGAIN_S: Final = 1.0
@@ -79,7 +79,7 @@ class StartWrite(Purpose, frozen=True):
 
 
 class Following:
-    """balancers: how many there are at first; each is known by its place among them."""
+    """balancers: how many there are at first; each is known by its index among them."""
 
     def __init__(
         self, name: str, store: PageStore, endpoints: Endpoints, now: float, balancers: int = 1
@@ -109,13 +109,13 @@ class Following:
 
     def poll(self, now: float) -> Effects:
         """The hellos that are due."""
-        due = [place for place, each in enumerate(self._balancers) if now >= each.hello_at]
-        return [self.hello(place, now) for place in due]
+        due = [index for index, each in enumerate(self._balancers) if now >= each.hello_at]
+        return [self.hello(index, now) for index in due]
 
-    def hello(self, place: int, now: float) -> Report:
-        """Say who and where this server is to one of the balancers."""
-        balancer = self._balancers[place]
-        if self._leads_not(place):
+    def hello(self, index: int, now: float) -> Report:
+        """Announce this server to one of the balancers."""
+        balancer = self._balancers[index]
+        if self._leads_not(index):
             # It stands by: as soon as it no longer owes an answer to this one, it gets the next.
             balancer.hello_at = now + REPORT_TIMEOUT_S
         else:
@@ -128,47 +128,47 @@ class Following:
             identity.decision, self._store.number, pages, bytes_stored, bytes_free, LEVEL,
             self._endpoints.place,
         )  # fmt: skip
-        return Report(hello, Greeting(self.epoch, identity.start_nonce), REPORT_TIMEOUT_S, place)
+        return Report(hello, Greeting(self.epoch, identity.start_nonce), REPORT_TIMEOUT_S, index)
 
     def http_up(self, endpoint: str, now: float) -> Effects:
         """The HTTP endpoint can be reached there; or, if empty, no longer."""
         self._endpoints = replace(self._endpoints, http=endpoint)
-        return [self.hello(place, now) for place in range(len(self._balancers))]
+        return [self.hello(index, now) for index in range(len(self._balancers))]
 
-    def answered(self, tag: Greeting | ChangesReport, place: int, message: Any, now: float) -> Effects:
+    def answered(self, tag: Greeting | ChangesReport, index: int, message: Any, now: float) -> Effects:
         if tag.epoch != self.epoch:
             return []  # late: said when another epoch was followed
         match tag:
             case Greeting():
-                return self._welcomed(place, message, tag.nonce, now)
+                return self._welcomed(index, message, tag.nonce, now)
             case ChangesReport():
                 self._reported(message, now)
                 return []
         assert_never(tag)
 
-    def unanswered(self, tag: Greeting | ChangesReport, place: int, now: float) -> Effects:
+    def unanswered(self, tag: Greeting | ChangesReport, index: int, now: float) -> Effects:
         if tag.epoch != self.epoch:
             return []
         match tag:
             case Greeting():
-                return self._met_silence(place, now)
+                return self._met_silence(index, now)
             case ChangesReport():
                 self._feed.unanswered(now)
                 return []
         assert_never(tag)
 
-    def _leads_not(self, place: int) -> bool:
+    def _leads_not(self, index: int) -> bool:
         """Whether another balancer than this one is followed."""
-        return self.epoch != 0 and place != self.leader
+        return self.epoch != 0 and index != self.leader
 
-    def _met_silence(self, place: int, now: float) -> Effects:
-        balancer = self._balancers[place]
+    def _met_silence(self, index: int, now: float) -> Effects:
+        balancer = self._balancers[index]
         if self.epoch:
             if len(self._balancers) == 1 or not balancer.counts_on_us:
                 return []
             # The leader is gone; or it started again and stands by, and is to have a hello like the others.
             balancer.counts_on_us = False
-            return [self.hello(place, now)]
+            return [self.hello(index, now)]
         known, balancer.refusal = balancer.refusal, _SILENT
         if known == _SILENT or any(each.refusal != _SILENT for each in self._balancers):
             return []
@@ -184,17 +184,17 @@ class Following:
             self._feed.unanswered(now)
             leader.hello_at = min(leader.hello_at, now + _REPORT_PAUSE_S)
 
-    def _welcomed(self, place: int, message: Any, named: int, now: float) -> Effects:
+    def _welcomed(self, index: int, message: Any, named: int, now: float) -> Effects:
         """named: nonce of the start that the hello named."""
         refusal = _refusal_in(message) if isinstance(message, Error) else self._refuse(message)
         if refusal:
-            return self._refused(place, message, refusal, now)
+            return self._refused(index, message, refusal, now)
         if message.epoch < self._remembering:
             return []  # its successor was quicker
-        balancer = self._balancers[place]
+        balancer = self._balancers[index]
         balancer.refusal = ""
         balancer.counts_on_us = named == message.nonce
-        self.leader = place
+        self.leader = index
         self.number = message.number
         told_before = message.epoch == self.epoch and message.decision <= self._store.identity.decision
         if told_before or message.epoch == self._remembering:
@@ -203,17 +203,17 @@ class Following:
         op = Remember(message.cluster, message.epoch, message.nonce, message.decision)
         return [Write("upload", op, StartWrite(message), 0)]
 
-    def _refused(self, place: int, message: Any, refusal: str, now: float) -> Effects:
-        balancer = self._balancers[place]
+    def _refused(self, index: int, message: Any, refusal: str, now: float) -> Effects:
+        balancer = self._balancers[index]
         balancer.hello_at = now + _REFUSED_AGAIN_S
         known, balancer.refusal = balancer.refusal, refusal
         code = message.code if isinstance(message, Error) else ""
-        if self._leads_not(place):
+        if self._leads_not(index):
             if code == TryAgain.code:
                 return []  # it stands by, and has had a later hello
             # The code alone: what else it says advises an operator who has no better balancer. Most often it
             # led until now, and is about to hear that it no longer does.
-            text = f"balancer {place + 1} of {len(self._balancers)} is passed over: {code or refusal}"
+            text = f"balancer {index + 1} of {len(self._balancers)} is passed over: {code or refusal}"
             return [] if known else [Log("info" if code == BehindCatalog.code else "warning", text)]
         if refusal != known:
             balancer.is_refusal_told = False
@@ -251,16 +251,16 @@ class Following:
         """The new start is on disk: from now on only its batches and jobs are taken. The balancer counts on
         this server when it has heard so, from a hello that names that start."""
         self.epoch = welcome.epoch
-        for place in range(len(self._balancers)):
-            if place != self.leader:
-                self._balancers[place] = _Balancer(now)
+        for index in range(len(self._balancers)):
+            if index != self.leader:
+                self._balancers[index] = _Balancer(now)
         # The balancer compares manifests after a hello; changes from here on are pushed.
         self._feed.number = self._store.number
         self._feed.follow(self._store.number)
         log = Log("info", f"{self._name} follows epoch {welcome.epoch} as server {welcome.number}")
         # The others hear of it too: one that led until now learns by it that it no longer does.
-        unaware = [place for place, each in enumerate(self._balancers) if not each.counts_on_us]
-        return [log, *(self.hello(place, now) for place in unaware)]
+        unaware = [index for index, each in enumerate(self._balancers) if not each.counts_on_us]
+        return [log, *(self.hello(index, now) for index in unaware)]
 
     def changed(self) -> None:
         """The store may have a new change."""

@@ -1,6 +1,6 @@
 """What a web server does to know that its disk is right: on request, on suspicion, and by itself.
 
-What lives here: Verify and its answer, who is told what was found, the scrubber's
+What lives here: Verify and its answer, where findings are reported, the scrubber's
 turns, and the small write and read that show that the disk works. What must not:
 how a doubt becomes a certainty (suspects.py), the walk and the order
 of jobs (readback.py), reading.
@@ -17,7 +17,7 @@ from dws.effects import Answer, Effects, Purpose
 from dws.errors import OverBound, TryAgain
 from dws.limits import VERIFY_MAX_BYTES
 from dws.messages import Error, Verified, Verify
-from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepPlace, OpResult, PageStore
+from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, PageStore
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of
 from dws.webserver.suspects import Look, Suspects
@@ -117,7 +117,7 @@ class Integrity:
 
     def _check_disk(self) -> Effects:
         """A small write and a small read, unless the last ones are not back yet."""
-        write = Write("drop", KeepPlace(self.scrubber.place), SmallWrite(), 0)
+        write = Write("drop", KeepCursor(self.scrubber.cursor), SmallWrite(), 0)
         read = Inspect([], SmallRead())
         effects: Effects = [each for each in (write, read) if each.tag not in self._owed]
         self._owed = {write.tag, read.tag}
@@ -179,7 +179,7 @@ class Integrity:
             "pages in doubt": len(self.suspects),
             "scrub rounds": self.scrubber.rounds,
             "scrub parts good": self.scrubber.parts,
-            "scrub place": self.scrubber.place[0] / 256 if self.scrubber.place else 0.0,
+            "scrub place": self.scrubber.cursor[0] / 256 if self.scrubber.cursor else 0.0,
         }
 
     def check(self) -> None:

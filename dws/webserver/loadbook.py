@@ -121,7 +121,7 @@ class LoadBook:
         """(requests waiting, service time of a page in s), once a beat.
 
         A mean over pages, not over rounds: one round that lost the processor for
-        a while would else outweigh hundreds of pages, and skew whom readers are
+        a while would else outweigh hundreds of pages, and skew which server readers are
         sent to.
         """
         waiting, self._waiting = self._waiting, 0

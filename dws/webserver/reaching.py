@@ -3,7 +3,7 @@
 What lives here: the question to the other server, and what its answer or silence says. What must
 not: what follows from it, which is the balancer's to decide.
 
-A line that is full of pages may keep the answer waiting for long. So whoever sent a part of a copy
+A line that is full of pages may keep the answer waiting for long. So a server that sent a part of a copy
 meanwhile has answered.
 """
 
@@ -17,7 +17,7 @@ from dws.webserver.effects import AskPeer
 
 
 class Greeted(Purpose, frozen=True):
-    """What a Ping to another web server is for. token: of whoever asked; heard: how many answers to copies
+    """What a Ping to another web server is for. token: of the request; heard: how many answers to copies
     had come from that server before."""
 
     token: int

@@ -140,27 +140,27 @@ _REST_S: Final = 1.0
 
 
 class Scrubber:
-    """The walk over the store, in the order of record keys, so that a place in it stays one while pages come
-    and go. The place is kept on disk, and a new life of the server goes on from there.
+    """The walk over the store, in the order of record keys, so that a cursor in it stays one while pages come
+    and go. The cursor is kept on disk, and a new life of the server goes on from there.
 
     A round begins scrub_every_s after the one before began, or a second after that one's end, if this is
     later. Rate: scrub_bytes_s, and an eighth of it while readers wait: they come first, and still must not
     stop it for ever.
 
-    place: how far an earlier life had got.
+    cursor: how far an earlier life had got.
     """
 
-    def __init__(self, store: PageStore, config: Config, place: bytes, now: float) -> None:
+    def __init__(self, store: PageStore, config: Config, cursor: bytes, now: float) -> None:
         self.rounds = 0
         """Walks that were finished, in this life."""
         self.parts = 0
         """Parts of pages found good."""
-        self.place = place
+        self.cursor = cursor
         """How far it has got: what lies before it was read."""
         self._store = store
         self._config = config
-        self._bucket = place[0] if place else 0
-        self._after = place[1:]
+        self._bucket = cursor[0] if cursor else 0
+        self._after = cursor[1:]
         self._pieces = Pieces([])
         self._reading: list[Part] = []
         self._began = now
@@ -191,7 +191,7 @@ class Scrubber:
         """The next records of the walk; False at its end."""
         if self._bucket == MANIFEST_BUCKETS:
             return False
-        self.place = bytes((self._bucket,)) + self._after if self._bucket or self._after else b""
+        self.cursor = bytes((self._bucket,)) + self._after if self._bucket or self._after else b""
         while self._bucket < MANIFEST_BUCKETS:
             records, self._after = self._store.manifest(self._bucket, self._after, _RECORDS)
             if not self._after:
@@ -203,7 +203,7 @@ class Scrubber:
 
     def _rest(self, now: float) -> None:
         self.rounds += 1
-        self.place = self._after = b""
+        self.cursor = self._after = b""
         self._bucket = 0
         self._is_resting = True
         self._began = max(now + _REST_S, self._began + self._config.scrub_every_s)

@@ -111,9 +111,9 @@ def page_file(store: LmdbPageStore, name: str, version: int) -> Path:
 
 def spoil_small(store: LmdbPageStore, name: str, version: int, at: int = 0) -> None:
     """Change one byte of a page that lies in a segment."""
-    place = store._place(page_tables.record_key(name, version))
-    assert place is not None
-    segment, offset, _ = unpack_place(place)
+    extent = store._extent(page_tables.record_key(name, version))
+    assert extent is not None
+    segment, offset, _ = unpack_place(extent)
     spoil_byte(store.path / "segments" / f"{segment:08x}", offset + at)
 
 
@@ -133,7 +133,7 @@ def brute_sums(records: list[Record]) -> list[int]:
     return [each % (1 << 64) for each in sums]
 
 
-def place(record: Record) -> tuple[int, int, bytes]:
+def manifest_order(record: Record) -> tuple[int, int, bytes]:
     """Where a record lies among all."""
     return names.bucket_of(record.version), record.version, names.page_key(record.name)
 

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
-from dws.stores.etcd import Etcd, EtcdPlace, _Silent, place_of
+from dws.stores.etcd import Etcd, EtcdAddress, _Silent, place_of
 from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
 from tests.waiting import until
 
@@ -62,7 +62,7 @@ class Member:
                 pass
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.place = f"127.0.0.1:{self._server.server_port}"
+        self.address = f"127.0.0.1:{self._server.server_port}"
         self._thread = Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.01})
         self._thread.start()
 
@@ -75,7 +75,7 @@ class Member:
 
 @contextmanager
 def dead_machine() -> Iterator[str]:
-    """A place where nothing answers a connection, not even by a refusal: its queue is full."""
+    """A address where nothing answers a connection, not even by a refusal: its queue is full."""
     with ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind(("127.0.0.1", 0))
@@ -89,7 +89,7 @@ def dead_machine() -> Iterator[str]:
 
 @contextmanager
 def stopped_member() -> Iterator[str]:
-    """A place that refuses connections, and that nobody else takes meanwhile."""
+    """A address that refuses connections, and that nobody else takes meanwhile."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{held.getsockname()[1]}"
@@ -114,7 +114,7 @@ def etcd() -> Iterator[Callable[..., Etcd]]:
     with ExitStack() as stack:
 
         def make(*members: Member | str) -> Etcd:
-            places = [each if isinstance(each, str) else each.place for each in members]
+            places = [each if isinstance(each, str) else each.address for each in members]
             store = Etcd.parse(f"etcd://{','.join(places)}/test")
             stack.callback(store.close)
             return store
@@ -130,16 +130,16 @@ def base64(text: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("text", "place"),
+    ("text", "address"),
     [
-        ("etcd://a", EtcdPlace((("a", 2379),))),
-        ("etcd://a:1,b,192.0.2.3:3/", EtcdPlace((("a", 1), ("b", 2379), ("192.0.2.3", 3)))),
-        ("etcd://[::1]:5/x/y-z/", EtcdPlace((("::1", 5),), "x/y-z")),
-        ("etcds://a", EtcdPlace((("a", 2379),), is_secure=True)),
+        ("etcd://a", EtcdAddress((("a", 2379),))),
+        ("etcd://a:1,b,192.0.2.3:3/", EtcdAddress((("a", 1), ("b", 2379), ("192.0.2.3", 3)))),
+        ("etcd://[::1]:5/x/y-z/", EtcdAddress((("::1", 5),), "x/y-z")),
+        ("etcds://a", EtcdAddress((("a", 2379),), is_secure=True)),
     ],
 )
-def test_where_etcd_is(text: str, place: EtcdPlace) -> None:
-    assert place_of(text) == place
+def test_where_etcd_is(text: str, address: EtcdAddress) -> None:
+    assert place_of(text) == address
 
 
 def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
     for file in files.values():
         Path(file).touch()
     query = "&".join(f"{name}={file}" for name, file in files.items())
-    assert place_of(f"etcds://a/p?{query}") == EtcdPlace((("a", 2379),), "p", True, **files)
+    assert place_of(f"etcds://a/p?{query}") == EtcdAddress((("a", 2379),), "p", True, **files)
 
 
 @pytest.mark.parametrize(
@@ -357,7 +357,7 @@ def test_back_to_the_member_on_this_machine(
     monkeypatch.setattr("dws.stores.etcd._HOME_AGAIN_S", 0.0)
     monkeypatch.setattr("dws.stores.etcd._HOME_WITHIN_S", PATIENT_S)
     here, other = member((503, told("etcdserver: no leader", 14))), member()
-    store = etcd(other.place.replace("127.0.0.1", "localhost"), here)
+    store = etcd(other.address.replace("127.0.0.1", "localhost"), here)
     store.transact(READ, PATIENT_S)
     store.transact(READ, PATIENT_S)
     assert [path for path, _ in here.asked] == ["/v3/kv/txn", "/v3/kv/range"]

@@ -18,7 +18,7 @@ from dws.stores.interface import (
     Blob,
     Damaged,
     DiscardStaged,
-    KeepPlace,
+    KeepCursor,
     OpResult,
     PageStore,
     Remember,
@@ -39,7 +39,7 @@ from tests.stores.pages import (
     content,
     digests_of,
     dropping,
-    place,
+    manifest_order,
     put,
     record_of,
     staging,
@@ -97,7 +97,7 @@ def test_what_it_was_told_lasts_and_its_incarnation_rises(opener: Opener) -> Non
     store = opener()
     first = store.identity
     assert (first.cluster, first.decision, store.place()) == (b"", 0, b"")
-    assert store.commit([Remember(CLUSTER, 3, 9, 40), KeepPlace(b"far")]) == [OpResult()] * 2
+    assert store.commit([Remember(CLUSTER, 3, 9, 40), KeepCursor(b"far")]) == [OpResult()] * 2
     store = opener()
     second = store.identity
     assert (second.server, second.incarnation >> 32) == (first.server, (first.incarnation >> 32) + 1)
@@ -279,7 +279,7 @@ def test_the_manifest_comes_page_by_page(store: PageStore, limit: int) -> None:
     blobs = [blob(f"/page/{number}", version, 1) for number in range(300) for version in (1, 2)]
     store.commit([storing(store, *blobs)])
     records = [each.record for each in blobs]
-    assert whole_manifest(store, limit) == sorted(records, key=place)
+    assert whole_manifest(store, limit) == sorted(records, key=manifest_order)
     assert store.summary()[1] == brute_sums(records)
 
 

@@ -32,8 +32,8 @@ from tests.stores.pages import (
     brute_sums,
     content,
     file_name,
+    manifest_order,
     page_file_names,
-    place,
     staging,
     whole_manifest,
 )
@@ -159,7 +159,7 @@ class AgainstDict(RuleBasedStateMachine):
         assert store.usage()[:2] == (len(records), size)
         assert QUOTA - size >= store.usage()[2]
         assert (store.identity.start_epoch, store.identity.decision) == self.told
-        assert whole_manifest(store, 2) == sorted(records, key=place)
+        assert whole_manifest(store, 2) == sorted(records, key=manifest_order)
         for name in NAMES:
             for version in (1, 2, 3):
                 record = self.held.get((name, version))

@@ -25,7 +25,7 @@ from dws.stores.interface import (
     Blob,
     Damaged,
     DropRecords,
-    KeepPlace,
+    KeepCursor,
     OpResult,
     Part,
     SetAside,
@@ -306,7 +306,7 @@ def test_without_room_to_keep_its_bytes_the_page_stays(
 def test_the_place_lasts_and_is_no_change(tmp_path: Path) -> None:
     store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)
     assert store.place() == b""
-    assert store.commit([KeepPlace(b"\x07place")]) == [OpResult()]
+    assert store.commit([KeepCursor(b"\x07place")]) == [OpResult()]
     assert (store.place(), store.number) == (b"\x07place", 0)
     store.close()
     store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)

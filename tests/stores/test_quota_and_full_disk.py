@@ -9,7 +9,7 @@ import pytest
 from dws.errors import Refused
 from dws.limits import MIB
 from dws.stores import page_store, segments
-from dws.stores.interface import DiscardStaged, KeepPlace, WriteStaged
+from dws.stores.interface import DiscardStaged, KeepCursor, WriteStaged
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
 from tests.stores.pages import (
@@ -162,7 +162,7 @@ def test_a_small_write_on_a_full_disk_moves_no_pages(opener: Opener, monkeypatch
     full = SimpleNamespace(f_bavail=page_store.DISK_RESERVE_BYTES - 1, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda _: full)
     before = store._appended.end
-    assert codes(store.commit([KeepPlace(b"place")])) == [""]
+    assert codes(store.commit([KeepCursor(b"place")])) == [""]
     after = store._appended.end
     assert after.segment == before.segment and after.offset - before.offset < 2 * INLINE
     # With nothing to do it gives the space back, a little at a time.

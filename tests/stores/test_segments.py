@@ -26,23 +26,25 @@ def opened(path: Path, position: Position = START) -> tuple[Segments, list[bytes
 
 def append(to: Segments, text: bytes, *pages: bytes) -> list[bytes]:
     draft = to.draft()
-    places = [draft.add(page) for page in pages]
+    extents = [draft.add(page) for page in pages]
     to.append(draft, text)
-    return places
+    return extents
 
 
 @pytest.fixture
 def three(path: Path) -> Iterator[tuple[Segments, list[bytes]]]:
-    """Three frames, and the places of their pages."""
+    """Three frames, and the extents of their pages."""
     made, _ = opened(path)
-    places = [place for number in b"123" for place in append(made, b"text %c" % number, b"a" * number, b"b")]
-    yield made, places
+    extents = [
+        extent for number in b"123" for extent in append(made, b"text %c" % number, b"a" * number, b"b")
+    ]
+    yield made, extents
     made.close()
 
 
 def test_pages_are_read_at_once_and_frames_after_an_opening(three: tuple[Segments, list[bytes]]) -> None:
-    made, places = three
-    assert [made.read(*unpack_place(place)) for place in places] == [
+    made, extents = three
+    assert [made.read(*unpack_place(extent)) for extent in extents] == [
         b"a" * 49,
         b"b",
         b"a" * 50,
@@ -53,8 +55,8 @@ def test_pages_are_read_at_once_and_frames_after_an_opening(three: tuple[Segment
     again, texts = opened(made.directory)
     assert texts == [b"text 1", b"text 2", b"text 3"]
     assert again.end == made.end
-    assert [again.read(*unpack_place(place)) for place in places] == [
-        made.read(*unpack_place(place)) for place in places
+    assert [again.read(*unpack_place(extent)) for extent in extents] == [
+        made.read(*unpack_place(extent)) for extent in extents
     ]
     assert opened(made.directory, made.end)[1] == []
 
@@ -108,13 +110,13 @@ def test_a_damaged_frame_that_others_follow_is_no_end(three: tuple[Segments, lis
 
 
 def test_what_was_cut_off_by_others_is_missed(three: tuple[Segments, list[bytes]]) -> None:
-    made, places = three
+    made, extents = three
     os.truncate(made.path(0), 100)
     again, texts = opened(made.directory, made.end)
     assert texts == []
-    [place] = append(again, b"new", b"page")
-    assert again.read(*unpack_place(place)) == b"page"
-    assert again.read(*unpack_place(places[-1])) == b""
+    [extent] = append(again, b"new", b"page")
+    assert again.read(*unpack_place(extent)) == b"page"
+    assert again.read(*unpack_place(extents[-1])) == b""
     again.close()
 
 
@@ -122,14 +124,14 @@ def test_a_full_segment_is_followed_by_another(path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(segments, "SEGMENT_BYTES", 100)
     monkeypatch.setattr(segments, "_OPEN_MAX", 2)
     made, _ = opened(path)
-    places = [append(made, b"%d" % number, b"page" * 20)[0] for number in range(10)]
+    extents = [append(made, b"%d" % number, b"page" * 20)[0] for number in range(10)]
     assert len(os.listdir(path)) == 10
-    assert {made.read(*unpack_place(place)) for place in places} == {b"page" * 20}
+    assert {made.read(*unpack_place(extent)) for extent in extents} == {b"page" * 20}
     assert opened(path)[1] == [b"%d" % number for number in range(10)]
     assert opened(path, Position(7, 0, 7))[1] == [b"7", b"8", b"9"]
     made.remove(3)
     with pytest.raises(FileNotFoundError):
-        made.read(*unpack_place(places[3]))
+        made.read(*unpack_place(extents[3]))
     # The first frame of a new segment may be the one that was cut off.
     os.truncate(made.path(9), 50)
     assert opened(path, Position(7, 0, 7))[1] == [b"7", b"8"]

@@ -19,7 +19,7 @@ from dws.limits import CHUNK_BYTES, MIB, VERIFY_MAX_BYTES
 from dws.messages import Dropped, Error, Record, Verified, Verify
 from dws.names import page_key
 from dws.sim.disks import Held, PageDisk
-from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepPlace, OpResult, Part, SetAside
+from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, Part, SetAside
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
@@ -174,7 +174,7 @@ def test_the_next_life_goes_on_where_the_last_one_was(monkeypatch: pytest.Monkey
         parts = scrubber.next(0, now)
         first += parts
         scrubber.found(disk.check(parts))
-    again, _ = scrub(Scrubber(disk, Config(), scrubber.place, 0.0), disk, 0.0, until=1)
+    again, _ = scrub(Scrubber(disk, Config(), scrubber.cursor, 0.0), disk, 0.0, until=1)
     names = [part.name for part in first], [part.name for part in again]
     assert set(names[0]) | set(names[1]) == {name for name, _ in disk.held}
     assert len(set(names[0]) & set(names[1])) <= at_once, "what was looked up and not read yet is read again"
@@ -439,7 +439,7 @@ def test_absurd_requests_to_verify_are_refused() -> None:
 def test_a_small_write_and_a_small_read_every_so_often() -> None:
     bench = Bench(disk_with(a=10), disk_check_s=2.0)
     bench.wait(10.0)
-    assert [type(write.op) for write in bench.writes] == [KeepPlace] * 5
+    assert [type(write.op) for write in bench.writes] == [KeepCursor] * 5
 
 
 def test_what_a_disk_owes_is_not_asked_of_it_twice() -> None:
