@@ -1,6 +1,8 @@
 """What an earlier release has stored opens, whole; what a later one has stored is refused by name."""
 
 import re
+from contextlib import closing
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -8,27 +10,35 @@ import pytest
 import dws
 from dws.errors import Refused
 from dws.names import epoch_of
+from dws.nodes.archive import Archive
 from dws.stores import catalog_tables, page_tables
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.interface import GOOD, Part
 from dws.stores.page_store import LmdbPageStore
+from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.store_walk import look, walk
-from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, unpack
+from tests.stores.earlier_stores import (
+    ARCHIVES,
+    BACKUP,
+    DRAINED,
+    LEFT_ON_DRAINED,
+    OF_SEVERAL,
+    PAGES,
+    WEBSERVERS,
+    unpack,
+)
 from tests.stores.pages import QUOTA
 
 
-@pytest.fixture(params=ARCHIVES, ids=lambda archive: archive.stem)
-def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    unpack(request.param, tmp_path)
-    return tmp_path
-
-
-def test_there_are_some() -> None:
-    assert ARCHIVES
-
-
-def test_every_page_is_in_the_catalog_and_on_two_servers(stores: Path) -> None:
-    catalog = LmdbCatalogStore(stores / "balancer")
+@pytest.mark.parametrize("archive", [*ARCHIVES, OF_SEVERAL], ids=lambda archive: archive.stem)
+def test_every_page_is_in_the_catalog_and_on_two_servers(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    if archive == OF_SEVERAL:
+        with closing(SharedLmdbCatalogStore(tmp_path / "balancer")) as shared:
+            assert {record.name for record in shared.load()} == PAGES.keys()
+        with pytest.raises(Refused, match="one of several balancers"):
+            LmdbCatalogStore(tmp_path / "balancer")
+    catalog = LmdbCatalogStore(tmp_path / "balancer", leaves_peers=archive == OF_SEVERAL)
     records = {record.name: record for record in catalog.load()}
     servers = {server.name: server.draining for server in catalog.head.servers}
     assert servers == dict.fromkeys(WEBSERVERS, False) | {DRAINED: True}
@@ -36,8 +46,8 @@ def test_every_page_is_in_the_catalog_and_on_two_servers(stores: Path) -> None:
     assert records.keys() == PAGES.keys()
     catalog.close()
     for name in WEBSERVERS:
-        assert look(stores / name, 60.0).fault == ""
-        store = LmdbPageStore(stores / name, quota_bytes=QUOTA)
+        assert look(tmp_path / name, 60.0).fault == ""
+        store = LmdbPageStore(tmp_path / name, quota_bytes=QUOTA, clock=count().__next__)
         # As they were, and once their bytes were moved to where this release puts them.
         for _ in range(2):
             for record in records.values():
@@ -49,13 +59,15 @@ def test_every_page_is_in_the_catalog_and_on_two_servers(stores: Path) -> None:
             assert txn.stat(store._tables.inline)["entries"] == 0
         assert not store.damaged
         store.close()
+    with closing(LmdbPageStore(tmp_path / DRAINED, quota_bytes=QUOTA)) as drained:
+        assert drained.usage()[0] == LEFT_ON_DRAINED[archive.name]
 
 
-def test_what_was_removed_is_not_there(stores: Path) -> None:
-    assert REMOVED not in PAGES
-    drained = LmdbPageStore(stores / DRAINED, quota_bytes=QUOTA)
-    assert drained.usage()[0] == 0
-    drained.close()
+def test_every_page_is_in_the_backup(tmp_path: Path) -> None:
+    unpack(BACKUP, tmp_path)
+    archive = Archive(tmp_path / "backup")
+    entries = archive.entries(archive.chosen())
+    assert {entry.name: archive.check(entry.digest).read_bytes() for entry in entries} == PAGES
 
 
 # Later formats
