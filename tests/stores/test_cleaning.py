@@ -16,7 +16,8 @@ def test_pages_stored_anew_take_the_space_of_the_old_ones(
     opener: Opener, monkeypatch: pytest.MonkeyPatch, rests: bool
 ) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES", SEGMENT)
-    store = opener()
+    now = 0.0
+    store = opener(clock=lambda: now)
     rng = random.Random(1)
     held = {f"/{number}": 1 for number in range(300)}
     store.commit([storing(store, *(blob(name, 1, 1000) for name in held))])
@@ -28,7 +29,7 @@ def test_pages_stored_anew_take_the_space_of_the_old_ones(
         held |= dict.fromkeys(chosen, version)
         if rests:
             while store.rest() is not None:
-                pass
+                now += 1
         else:
             store._write_down()
         used = sum(each.stat().st_size for each in (store.path / "segments").iterdir())

@@ -3,6 +3,7 @@
 The disk is a file with a file system in it, so that its bytes can be changed below the kernel's cache.
 """
 
+import mmap
 import os
 import subprocess
 import sys
@@ -36,6 +37,7 @@ class Disk:
 
     def __init__(self, directory: Path) -> None:
         self.image, self.mounted = directory / "image", directory / "mounted"
+        self._offset = 0
         self.mounted.mkdir()
         with self.image.open("wb") as file:
             file.truncate(96 * MIB)
@@ -50,14 +52,14 @@ class Disk:
         self.store = LmdbPageStore(self.mounted / "store", quota_bytes=QUOTA)
 
     def change(self, data: bytes) -> None:
-        """Change what the disk has of a page, or change it back. Whoever has read it sees nothing of that."""
+        """Change what the disk has of its one page, or change it back. The kernel's cache stays as it is."""
         middle = data[len(data) // 2 :][:32]
         changed = bytes(byte ^ 0xFF for byte in middle)
-        held = self.image.read_bytes()
-        before, after = (middle, changed) if middle in held else (changed, middle)
-        with self.image.open("r+b") as file:
-            file.seek(held.index(before))
-            file.write(after)
+        with self.image.open("r+b") as file, mmap.mmap(file.fileno(), 0) as held:
+            # Looked for once: the image is large.
+            self._offset = self._offset or held.find(middle)
+            file.seek(self._offset)
+            file.write(changed if held[self._offset] == middle[0] else middle)
 
     def close(self) -> None:
         self.store.close()

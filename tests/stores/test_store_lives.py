@@ -25,6 +25,7 @@ from dws.stores.page_store import LmdbPageStore
 from dws.stores.page_tables import inline_key, record_key
 from dws.stores.store_lives import ASIDE_MAX, FAULTS_WITHIN_S, StoreLife
 from dws.stores.store_walk import Walked, WalkFailed, look, walk
+from tests.stores.pages import blob, storing
 from tests.stores.test_quarantine import page_file, put, spoil
 
 GOOD = Walked(text="all is well")
@@ -360,8 +361,7 @@ def test_a_file_cut_off_is_found_wherever_it_is_cut(path: Path, left: float) -> 
 def test_time_that_is_over_ends_it_without_a_fault(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_walk._Look, "_is_late", lambda self: True)
     store = LmdbPageStore(path, quota_bytes=1 << 30)
-    for number in range(1000):
-        put(store, f"/more/{number}", 10)
+    store.commit([storing(store, *(blob(f"/more/{number}", 1, 10) for number in range(1000)))])
     store.close()
     walked = look(path, 0.0)
     assert walked.fault == ""

@@ -166,7 +166,7 @@ def test_an_empty_store_keeps_nobody_busy() -> None:
 @pytest.mark.parametrize("at_once", [2, 64])
 def test_the_next_life_goes_on_where_the_last_one_was(monkeypatch: pytest.MonkeyPatch, at_once: int) -> None:
     monkeypatch.setattr("dws.webserver.readback._RECORDS", at_once)
-    disk = disk_with(**{f"p{number}": 50_000 for number in range(2000)})
+    disk = disk_with(**{f"p{number}": 5_000 for number in range(2000)})
     scrubber = Scrubber(disk, Config(), b"", 0.0)
     now, first = 0.0, []
     while len(first) < 1000:
