@@ -215,6 +215,8 @@ class Config(Struct, frozen=True, kw_only=True):
     weight_stored: float = 1.0
     weight_visits: float = 1.0
     weight_rtt: float = 1.0
+    """How much a server's stored bytes, visits and response time count when one is
+    chosen for new pages; 0 leaves that figure out."""
 
     # -- fairness of the balancer's loop ------------------------------------------------------------
 
