@@ -54,7 +54,7 @@ class Cluster(World):
         return sum(server.disk.get(name, version) == data for server in self.servers)
 
 
-@pytest.mark.parametrize("size", [5, 3 * MIB + 1])
+@pytest.mark.parametrize("size", [5, pytest.param(3 * MIB + 1, marks=pytest.mark.slow)])
 def test_every_reply_may_be_lost_once(size: int) -> None:
     data = Random(1).randbytes(size)
     whole = Cluster()

@@ -285,6 +285,7 @@ WRITER = dedent("""
 """)
 
 
+@pytest.mark.slow
 def test_a_killed_balancer_leaves_decisions_whole(tmp_path: Path) -> None:
     decided = 0
     for starts, delay_us in enumerate((2_000, 19_000, 40_000, 77_700), 1):

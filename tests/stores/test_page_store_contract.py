@@ -274,12 +274,12 @@ def test_pages_are_got_at_once_as_one_by_one_each_when_it_is_asked_for(store: Pa
     assert asked == [1], "what is not wanted is not read"
 
 
-@pytest.mark.parametrize("limit", [1, 2, 7, 2000])
-def test_the_manifest_comes_page_by_page(store: PageStore, limit: int) -> None:
+def test_the_manifest_comes_page_by_page(store: PageStore) -> None:
     blobs = [blob(f"/page/{number}", version, 1) for number in range(300) for version in (1, 2)]
     store.commit([storing(store, *blobs)])
     records = [each.record for each in blobs]
-    assert whole_manifest(store, limit) == sorted(records, key=manifest_order)
+    for limit in (1, 2, 7, 2000):
+        assert whole_manifest(store, limit) == sorted(records, key=manifest_order)
     assert store.summary()[1] == brute_sums(records)
 
 

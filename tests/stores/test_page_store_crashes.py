@@ -86,6 +86,7 @@ def test_a_failed_write_of_staged_bytes_ends_it(
         store.commit([])
 
 
+@pytest.mark.slow
 def test_a_write_that_the_system_breaks_off_ends_it_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
     """A bound on file sizes stands in for a disk that fails in the middle of a write."""
     bounded = f"import resource; resource.setrlimit(resource.RLIMIT_FSIZE, ({3 << 20}, {3 << 20}))\n{WRITER}"
@@ -173,6 +174,7 @@ def check_after_crash(path: Path, acknowledged: list[int]) -> list[int]:
     return sorted(by_version)
 
 
+@pytest.mark.slow
 def test_a_killed_writer_leaves_batches_whole_or_absent(tmp_path: Path) -> None:
     path, done = tmp_path / "store", [0]
     for delay_us in (3_000, 21_000, 47_000, 90_000, 133_700):

@@ -179,6 +179,5 @@ def test_any_operations_leave_what_a_dict_would_hold(tmp_path: Path, monkeypatch
     monkeypatch.setenv("PAGE_STORE_MODEL", str(tmp_path))
     # So small that pages have to move.
     monkeypatch.setattr(segments, "SEGMENT_BYTES", 10_000)
-    run_state_machine_as_test(
-        AgainstDict, settings=settings(max_examples=12, stateful_step_count=10, deadline=None)
-    )
+    examples = max(4, settings().max_examples // 8)  # each makes a store on disk; CI's profile has more
+    run_state_machine_as_test(AgainstDict, settings=settings(max_examples=examples, stateful_step_count=10))

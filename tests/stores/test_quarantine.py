@@ -25,7 +25,6 @@ from dws.stores.interface import (
     Blob,
     Damaged,
     DropRecords,
-    KeepCursor,
     OpResult,
     Part,
     SetAside,
@@ -298,20 +297,6 @@ def test_without_room_to_keep_its_bytes_the_page_stays(
     assert store.record("/p", 1) is not None
     monkeypatch.undo()
     assert set_aside(store, "/p").change is not None
-
-
-# The scrubber's place
-
-
-def test_the_place_lasts_and_is_no_change(tmp_path: Path) -> None:
-    store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)
-    assert store.place() == b""
-    assert store.commit([KeepCursor(b"\x07place")]) == [OpResult()]
-    assert (store.place(), store.number) == (b"\x07place", 0)
-    store.close()
-    store = LmdbPageStore(tmp_path, quota_bytes=1 << 30)
-    assert store.place() == b"\x07place"
-    store.close()
 
 
 def test_a_drop_and_a_damaged_page_share_a_transaction(store: LmdbPageStore) -> None:

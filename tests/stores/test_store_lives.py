@@ -350,12 +350,12 @@ def test_single_pages_are_told_and_the_store_passes(path: Path) -> None:
     assert sorted(walked.damaged) == [("/file", 1), ("/large", 1), ("/small/7", 1)]
 
 
-@pytest.mark.parametrize("left", [0.05, 0.3, 0.6, 0.9])
-def test_a_file_cut_off_is_found_wherever_it_is_cut(path: Path, left: float) -> None:
+def test_a_file_cut_off_is_found_wherever_it_is_cut(path: Path) -> None:
     size = (path / "store.mdb").stat().st_size
-    os.truncate(path / "store.mdb", int(size * left) // 4096 * 4096)
-    walked = walk(path, 5.0)
-    assert walked.fault or walked.damaged, walked
+    for left in (0.9, 0.6, 0.3, 0.05):
+        os.truncate(path / "store.mdb", int(size * left) // 4096 * 4096)
+        walked = walk(path, 5.0)
+        assert walked.fault or walked.damaged, (left, walked)
 
 
 def test_time_that_is_over_ends_it_without_a_fault(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
