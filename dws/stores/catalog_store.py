@@ -31,7 +31,7 @@ from dws.stores.catalog_tables import (
     JOURNAL,
     JOURNAL_FORMAT,
     MAP_BYTES,
-    PLACE,
+    POSITION,
     Fixed,
     RandomBytes,
     decision_number,
@@ -342,12 +342,12 @@ class LmdbCatalogStore:
         """Write a new start, durably; the first makes the cluster's id."""
         tables = self._tables
         with self._environment.begin(write=True) as txn:
-            if txn.get(PLACE, db=tables.meta) is not None and not self._leaves_peers:
+            if txn.get(POSITION, db=tables.meta) is not None and not self._leaves_peers:
                 raise Refused(
                     f"{self.path} has the catalog of one of several balancers: say --peers as they do. To "
                     "go on with this one alone, stop the others, and say `--peers none`"
                 )
-            txn.delete(PLACE, db=tables.meta)
+            txn.delete(POSITION, db=tables.meta)
             last = read_fixed(txn, tables) or of_one(random_bytes(16), 0)
             now = Fixed(JOURNAL_FORMAT, last.cluster, last.epoch + 1, last.rebuilt)
             nonce = new_nonce(random_bytes)

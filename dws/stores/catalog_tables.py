@@ -42,7 +42,7 @@ JOURNAL_FORMAT: Final = 3
 FORMAT_SINCE: Final = b"0.1.0"
 #: Address space, and the bound of the file: at some 400 bytes a page, room for a hundred million pages.
 MAP_BYTES: Final = 64 * GIB
-PLACE: Final = b"place"
+POSITION: Final = b"place"
 JOURNAL: Final = b"journal"
 _NONCE_MASK: Final = (1 << 63) - 1
 

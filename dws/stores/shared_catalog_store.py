@@ -19,7 +19,7 @@ from dws.messages import encode
 from dws.stores.catalog_rebuild import put_in_place
 from dws.stores.catalog_store import Decided, LmdbCatalogStore
 from dws.stores.catalog_tables import (
-    PLACE,
+    POSITION,
     SHARED_FORMAT,
     Fixed,
     RandomBytes,
@@ -48,7 +48,7 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
         self._coming: dict[bytes, RememberedBatch] = {}
         with self._environment.begin() as txn:
-            raw = txn.get(PLACE, db=self._tables.meta)
+            raw = txn.get(POSITION, db=self._tables.meta)
             self.position = Position() if raw is None else _decode_position(raw)
             last = read_fixed(txn, self._tables) or Fixed(SHARED_FORMAT, b"", 0, False)
             return head_of(txn, self._tables, last, last_nonce(txn, self._tables))
@@ -83,7 +83,7 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                     write_start(txn, self._tables, last, entry.nonce)
                     head = head_of(txn, self._tables, last, entry.nonce)
                 self._decide(txn, Decided(self._wall_clock(), entry.decisions))
-            txn.put(PLACE, encode(position), db=self._tables.meta)
+            txn.put(POSITION, encode(position), db=self._tables.meta)
             last = read_fixed(txn, self._tables) or last
             head = head_of(txn, self._tables, last, head.nonce)
         self.position, self.head = position, head
