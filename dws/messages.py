@@ -1146,8 +1146,12 @@ class AppTold(_Message, tag="app-told"):
 # -- webserver → balancer, heartbeats -----------------------------------------------------
 
 
-class Beat(_Message, tag="beat"):
-    """A server's figures, four times a second. Counts rise for ever within one incarnation."""
+class Beat(_Message, tag="beat", kw_only=True):
+    """A server's figures, four times a second. Counts rise for ever within one incarnation.
+
+    Made by keywords, since two figures that were swapped would pass every check. On the wire it is an array
+    in this order: a new figure goes last, with a default, and is filled in by webserver/webserver.py.
+    """
 
     number: Count  # last change
     sums_digest: U64  # over the 256 bucket sums at that change
