@@ -11,6 +11,7 @@ import pytest
 
 from patterns.easy import AsyncClient, AsyncService, Client, HandlerError, Service
 from patterns.easy.values import MESSAGE_MAX_BYTES
+from tests.waiting import until
 
 ANY_PORT = "tcp://127.0.0.1:*"
 
@@ -121,9 +122,16 @@ def test_a_client_may_come_first_and_stays_when_the_service_is_started_again() -
     with serving() as first:
         endpoint = first.endpoint
     with Client(endpoint) as client, ThreadPoolExecutor() as threads:
-        with pytest.raises(TimeoutError, match=r"nobody at .* took the call within"):
-            client.call("same", 0, timeout_s=0.01)
+
+        def finds_nobody() -> bool:
+            """Until the client has noticed that the service ended, a call is sent to it, and lost."""
+            with pytest.raises((TimeoutError, ConnectionError)) as failed:
+                client.call("same", 0, timeout_s=0.01)
+            told = f"nobody at {endpoint} took the call within"
+            return failed.type is TimeoutError and told in str(failed.value)
+
         for life in range(3):
+            until(finds_nobody, "the client knows that the service is gone")
             answer = threads.submit(client.call, "same", life)
             with serving(endpoint=endpoint):
                 assert answer.result() == life
