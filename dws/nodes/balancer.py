@@ -19,7 +19,7 @@ from dws.nodes.endpoints import (
 from dws.stores.catalog_rebuild import write_rebuilt
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.etcd import NO_PEERS
-from dws.stores.interface import Decision
+from dws.stores.interface import CatalogStore, Decision
 from patterns.request_reply import NO_REALM
 
 __all__ = ["BalancerSettings", "serve"]
@@ -46,7 +46,7 @@ def serve(settings: BalancerSettings) -> int:
         withdraw(settings.data)
 
 
-def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> int:
+def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
     head = store.head
     now = time.monotonic()
     machine, recorder = make_machine(settings, store, now)

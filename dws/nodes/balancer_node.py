@@ -46,7 +46,7 @@ from dws.nodes.endpoints import (
 from dws.nodes.guard import Guard
 from dws.nodes.keyring import ALL, NODES
 from dws.nodes.own_process import OwnProcess
-from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.interface import CatalogStore
 from patterns.request_reply import Replier, Requester
 from patterns.zeromq import interrupts
 from patterns.zeromq.calls import Calls
@@ -83,7 +83,7 @@ class BalancerSettings(Struct):
 
 
 def make_machine(
-    settings: BalancerSettings, store: LmdbCatalogStore, now: float, warm: Warm | None = None
+    settings: BalancerSettings, store: CatalogStore, now: float, warm: Warm | None = None
 ) -> "tuple[Balancer, Recorder | None]":
     """A machine that is recorded begins with the catalog alone, as it will in `dws sim replay`."""
     if settings.record is not None:

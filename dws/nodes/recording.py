@@ -31,7 +31,7 @@ from dws.limits import GIB, MIB
 from dws.nodes.source_digest import source_digest
 from dws.recording.frames import VERSION, BalancerStart, WebServerStart
 from dws.recording.recorder import Recorder
-from dws.stores.catalog_store import LmdbCatalogStore
+from dws.stores.interface import CatalogStore
 from dws.stores.page_store import LmdbPageStore
 from dws.webserver.following import Endpoints
 from dws.webserver.webserver import WebServer
@@ -116,7 +116,7 @@ def open_file(settings: RecordSettings, name: str, start: int) -> RecordingFile 
 
 
 def recorded_balancer(
-    settings: RecordSettings, store: LmdbCatalogStore, config: Config, now: float
+    settings: RecordSettings, store: CatalogStore, config: Config, now: float
 ) -> tuple[Balancer, Recorder] | None:
     """The machine and what it is to be driven through; None if it cannot be recorded any more."""
     file = open_file(settings, "balancer", store.head.epoch)
