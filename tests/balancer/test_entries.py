@@ -9,16 +9,18 @@ from dws.limits import CONTENT_TYPE_MAX, PAGE_MAX_BYTES
 from dws.messages import Record, decode_record, encode
 
 SLOTS = st.integers(0, (1 << 32) - 1)
+#: Of each length that UTF-8 has.
+LETTERS = "\0/a\x7fé€😀"
 #: All that a message may bring.
 RECORDS = st.builds(
     Record,
-    name=st.text(st.characters(codec="utf-8"), min_size=1, max_size=20),
+    name=st.text(LETTERS, min_size=1, max_size=20),
     version=st.integers(0, (1 << 64) - 1),
     batch=st.binary(min_size=16, max_size=16),
     size=st.integers(0, PAGE_MAX_BYTES),
     digest=st.binary(min_size=32, max_size=32),
     list_digest=st.binary(max_size=32),
-    content_type=st.text(st.characters(codec="utf-8"), max_size=CONTENT_TYPE_MAX),
+    content_type=st.text(LETTERS, max_size=CONTENT_TYPE_MAX),
     modified=st.floats(-62_135_596_800, 253_402_300_799),
     format=st.integers(-(1 << 63), (1 << 64) - 1),
     copies=st.integers(0, 16),

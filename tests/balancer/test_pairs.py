@@ -134,7 +134,7 @@ def test_a_server_that_does_not_know_the_question_is_asked_once_in_its_life(desk
 
 def test_an_opened_firewall_is_noticed_soon_however_long_it_was_closed(desk: Desk) -> None:
     cut(desk, "web-1", "web-2")
-    desk.wait(600.0)
+    desk.wait(3 * pairs._REST_MAX_S)
     assert resting(desk)
     desk.cut.clear()
     desk.wait(NEXT_LOOK_S)

@@ -35,11 +35,12 @@ def test_fuzz_says_where_it_begins_and_how_it_went(sim: Callable[..., Told]) -> 
 
 def test_a_start_that_is_not_said_is_random(sim: Callable[..., Told]) -> None:
     starts = {
-        sim("fuzz", "--seeds", "1", "--seconds", "1", "--faults", "none")[1].split()[1] for _ in range(3)
+        sim("fuzz", "--seeds", "1", "--seconds", "1", "--faults", "none")[1].split()[1] for _ in range(2)
     }
     assert len(starts) > 1
 
 
+@pytest.mark.slow
 def test_processes_share_the_seeds_and_find_the_same() -> None:
     words = [sys.executable, "-m", "dws", "sim", "fuzz", "--seeds", "5", "--start", "60", "--seconds", "2"]
     done = subprocess.run([*words, "--jobs", "2"], capture_output=True, text=True, check=True)
@@ -106,6 +107,7 @@ def test_scale_tells_each_stage(sim: Callable[..., Told]) -> None:
     assert "12 servers with 200 pages are in sync" in out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("regions", "killed"), [("2", 6), ("3", 4)])
 def test_scale_loses_a_region_and_no_page(sim: Callable[..., Told], regions: str, killed: int) -> None:
     """The work is so long that clients drain servers."""

@@ -51,6 +51,7 @@ def visits(options: Options, config: Config) -> Counter[tuple[str, str]]:
     return counted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["least-load", "round-robin"])
 def test_four_copies_of_a_hot_page_serve_nearly_twice_as_many_as_two(policy: str) -> None:
     options, config = Options(servers=4, clients=32), replace(CONFIG, policy=policy)

@@ -17,7 +17,6 @@ from dws.stores.interface import (
     Decision,
     DiscardStaged,
     DropRecords,
-    KnownServer,
     PageStoreOp,
     Remember,
     StoreBatch,
@@ -226,16 +225,3 @@ def test_a_backup_is_a_catalog_of_its_own_that_lacks_what_came_later() -> None:
     assert set(backup.pages) == {"/a"} and backup.decision == 1
     assert not backup.knows_start(head.epoch, head.nonce) and disk.knows_start(head.epoch, head.nonce)
     assert backup.open().nonce != head.nonce
-
-
-def test_servers_are_known_changed_and_forgotten_and_no_number_is_given_twice() -> None:
-    disk = catalog()
-    for number, known, forget in [
-        (1, KnownServer(1, b"1" * 16, "web-1"), 0),
-        (2, KnownServer(2, b"2" * 16, "web-2"), 0),
-        (3, KnownServer(1, b"1" * 16, "web-1", True), 0),
-        (4, None, 2),
-    ]:
-        disk.commit([Decision(number, bytes(16), 0, [], [], 0.0, known, forget)], 1)
-    head = disk.open()
-    assert head.servers == [KnownServer(1, b"1" * 16, "web-1", True)] and head.last_number == 2

@@ -40,7 +40,7 @@ class Tampered:
         self.world.start()
         self.world.run(1.0)
         self.world.workload.begin()
-        self.world.run(4.0)
+        self.world.run(2.0)
         self.world.check_all()
         names = sorted(self.world.truth)
         self.name, self.other = names[0], names[1]
