@@ -7,6 +7,8 @@
 - **Layers**: `patterns` imports nothing of `dws` or `loadgen`, and of libraries only zmq; `dws` nothing of
   `loadgen`. Here imports for types count.
 - **Rooms**: a room of `dws` imports only those below it (ROOMS), for types too.
+- **Circles**: no module imports itself by way of others, in a function or for types either. What an
+  `__init__` exports lazily does not count.
 - **Names**: no module is called util or helpers; every directory of modules has an `__init__`.
 - **Pickle**: nowhere, in no guise.
 
@@ -18,6 +20,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from functools import cached_property
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -262,6 +265,21 @@ def problems(rule: str, module: Module) -> list[str]:
     return [f"{module.path}:{line}: {what}" for line, what in sorted(set(RULES[rule](module)))]
 
 
+def circle(among: list[Module]) -> list[str]:
+    """Modules of which each imports the next, the first and the last being the same; empty without any."""
+    graph: dict[str, set[str]] = {module.name: set() for module in among}
+    for module in among:
+        for _, base, names in module.imports(module.running if module.is_init else module.nodes):
+            # `from a import b` needs nothing of a, if b is a module.
+            wanted = {f"{base}.{name}" if f"{base}.{name}" in graph else base for name in names}
+            graph[module.name] |= wanted or {base}
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return list(reversed(error.args[1]))
+    return []
+
+
 def modules(*tops: str) -> list[Path]:
     return sorted(path for top in tops for path in (ROOT / top).rglob("*.py"))
 
@@ -274,13 +292,10 @@ def parsed(path: Path) -> Module:
 
 
 def test_the_packages_keep_the_rules() -> None:
-    found = [
-        problem
-        for module in map(parsed, modules(*PACKAGES))
-        for rule in RULES
-        for problem in problems(rule, module)
-    ]
+    tree = [parsed(path) for path in modules(*PACKAGES)]
+    found = [problem for module in tree for rule in RULES for problem in problems(rule, module)]
     assert not found, "\n".join(["", *found])
+    assert circle(tree) == []
 
 
 def test_nothing_pickles_outside_the_packages_either() -> None:
@@ -439,3 +454,19 @@ def test_a_report_names_the_line_and_the_import() -> None:
         "dws/a.py:3: pure module imports os",
         "dws/a.py:3: pure module imports os.path",
     ]
+
+
+@pytest.mark.parametrize(
+    ("source", "is_circle"),
+    [
+        ("import dws.a", True),
+        ("from . import a", True),
+        ("def f():\n    from dws.a import A", True),
+        (FOR_TYPES + "from dws.a import A", True),
+        ("from dws import c", False),
+    ],
+)
+def test_a_circle_of_imports_is_reported(source: str, is_circle: bool) -> None:
+    sources = {"a": "from dws.b import B", "b": source, "c": ""}
+    found = circle([Module(f"dws/{name}.py", text) for name, text in sources.items()])
+    assert set(found) == ({"dws.a", "dws.b"} if is_circle else set())
