@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from dws.balancer.succession import Succession
 from dws.errors import ConfigError
 from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, OK, RESTLESS, play, run, settle
 from dws.sim.observer import BrokenInvariant, Call, Observer
@@ -197,6 +198,15 @@ def test_a_machines_own_check_is_an_invariant_and_an_exception_a_crash() -> None
     assert (broken.kind, broken.rule) == (BROKEN, "machine") and "two of them" in broken.text
     crashed = run(1, CALM, prepare=spoil("handle", KeyError("web-9")))
     assert crashed.kind == CRASH and "KeyError: 'web-9' (test_fuzz.py:" in crashed.text
+
+
+def test_the_succession_of_balancers_checks_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(succession: Succession) -> None:
+        raise AssertionError("it leads and cannot append")
+
+    monkeypatch.setattr(Succession, "check", fail)
+    found = run(1, Options(balancers=3))
+    assert (found.kind, found.rule) == (BROKEN, "machine") and "cannot append" in found.text
 
 
 def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
