@@ -575,7 +575,7 @@ PLANTED = [
         module="dws/balancer/appending.py",
         old="            if not found or found[0].value != group.value:\n                return None",
         new="            self._group = None\n            return self.poll(now)",
-        found_by={"catalog", RESTLESS, "deadline", "told-failed", "decided-once", CRASH},
+        found_by={"machine", "catalog", RESTLESS, "deadline", "told-failed", "decided-once", CRASH},
         said=SEVERAL,
     ),
     Planted(
