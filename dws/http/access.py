@@ -9,7 +9,6 @@ writing takes a token, and reading one where a prefix is private.
 """
 
 import base64
-import binascii
 import shlex
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
@@ -97,7 +96,7 @@ def _token_in(field: str) -> str:
         return ""
     try:
         name, _, password = base64.b64decode(rest.strip()).decode().partition(":")
-    except (binascii.Error, UnicodeDecodeError):
+    except ValueError:
         return ""
     return password or name
 

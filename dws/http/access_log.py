@@ -1,8 +1,7 @@
 """The access log: one line for each answer, in the combined format of Apache and nginx.
 
 Whatever a visitor sends, its line is one line of printable ASCII with the same fields, and has no
-credentials. What lives here: the line, whose address it has, and `Logged`, by which answers are
-noticed. What must not: the file (log_file.py).
+credentials. What lives here: the line, and whose address it has. What must not: the file (log_file.py).
 """
 
 import re
@@ -16,7 +15,6 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from dws.http.log_file import LogFile
-from dws.http.pages import Headers
 from dws.http.urls import url_path
 from dws.nodes.processes import AccessLogSettings
 
@@ -45,16 +43,16 @@ class AccessLog:
         self._second = 0.0
         self._time = ""
 
-    def note(self, scope: Any, fields: Any, status: int, size_bytes: int | str) -> None:
-        """fields: the request's header fields. size_bytes: of the body; "-" if it is not known."""
-        if (second := time() // 1) != self._second:
-            self._second, self._time = second, time_field(second)
-        method, peer = scope.method, scope.client.rpartition(":")[0]
+    def note(self, scope: Any, peer: str, status: int, size_bytes: int | None) -> None:
+        """peer: the address at the connection's other end. size_bytes: of the body, if it is known."""
+        if not 0.0 <= (now := time()) - self._second < 1.0:
+            self._second, self._time = now // 1, f" - - [{time_field(now)}] "
+        fields = scope.headers
         forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._proxies else ""
         self._append(
-            f"{self._visitor(peer, forwarded)} - - [{self._time}]"
-            f" {_exchange(method, scope.path, scope.query_string, scope.http_version, status, size_bytes)}"
-            f' "{_shown(fields.get("referer"))}" "{_shown(fields.get("user-agent"))}"\n'
+            f"{self._visitor(peer, forwarded)}{self._time}"
+            f"{_asked(scope.method, scope.path, scope.query_string, scope.http_version, status, size_bytes)}"
+            f"{_sender(fields.get('referer'), fields.get('user-agent'))}"
         )
 
     def _find_visitor(self, peer: str, forwarded: str) -> str:
@@ -100,10 +98,15 @@ def time_field(now: float) -> str:
 
 
 @lru_cache(_REMEMBERED)
-def _exchange(method: str, path: str, query: str, version: str, status: int, size_bytes: int | str) -> str:
+def _asked(method: str, path: str, query: str, version: str, status: int, size_bytes: int | None) -> str:
     target = _cleaned(f"{url_path(path)}?{query}" if query else url_path(path))
-    request = f"{method[:_METHOD_MAX_CHARS]} {target} HTTP/{version if '.' in version else version + '.0'}"
-    return f'"{request}" {status} {0 if method == "HEAD" else size_bytes}'
+    request = f"{method[:_METHOD_MAX_CHARS]} {target} HTTP/{version}"
+    return f'"{request}" {status} {"-" if size_bytes is None else size_bytes}'
+
+
+@lru_cache(_REMEMBERED)
+def _sender(referer: str | None, agent: str | None) -> str:
+    return f' "{_shown(referer)}" "{_shown(agent)}"\n'
 
 
 @lru_cache(_REMEMBERED)
@@ -126,46 +129,4 @@ def _without_secret(parameter: re.Match[str]) -> str:
 
 
 def _escaped(character: re.Match[str]) -> str:
-    return "".join(f"\\x{byte:02X}" for byte in character[0].encode("utf-8", "replace"))
-
-
-class Logged:
-    """Stands for a request's RSGI protocol, and notes the answer when it begins."""
-
-    __slots__ = ("_fields", "_log", "_proto", "_scope")
-
-    def __init__(self, log: AccessLog, scope: Any, fields: Any, proto: Any) -> None:
-        self._log = log
-        self._scope = scope
-        self._fields = fields
-        self._proto = proto
-
-    def __aiter__(self) -> Any:
-        return aiter(self._proto)
-
-    def client_disconnect(self) -> Any:
-        return self._proto.client_disconnect()
-
-    def response_empty(self, status: int, headers: Headers) -> None:
-        self._proto.response_empty(status, headers)
-        self._log.note(self._scope, self._fields, status, 0)
-
-    def response_bytes(self, status: int, headers: Headers, body: bytes) -> None:
-        self._proto.response_bytes(status, headers, body)
-        self._log.note(self._scope, self._fields, status, len(body))
-
-    def response_str(self, status: int, headers: Headers, body: str) -> None:
-        self.response_bytes(status, headers, body.encode())
-
-    def response_file(self, status: int, headers: Headers, path: str) -> None:
-        self._proto.response_file(status, headers, path)
-        length = dict(headers).get("content-length", "")
-        self._log.note(self._scope, self._fields, status, int(length) if length.isdecimal() else "-")
-
-    def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:
-        self._proto.response_file_range(status, headers, path, start, end)
-        self._log.note(self._scope, self._fields, status, end - start)
-
-    def response_stream(self, status: int, headers: Headers) -> Any:
-        self._log.note(self._scope, self._fields, status, "-")
-        return self._proto.response_stream(status, headers)
+    return "".join(f"\\x{byte:02X}" for byte in character[0].encode("latin-1", "replace"))

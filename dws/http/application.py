@@ -24,9 +24,10 @@ import msgspec
 
 from dws.errors import DwsError
 from dws.http import pages
-from dws.http.access_log import AccessLog, Logged
+from dws.http.access_log import AccessLog
 from dws.http.apps import AppFront
 from dws.http.leading import LeaderCalls
+from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import HttpError, Permission, send_refusal
 from dws.http.site import Site, send_page
@@ -43,7 +44,7 @@ _TICK_S: Final = 1.0
 
 
 class Application:
-    """An RSGI application. Subclasses make `site`, and answer the routes of their own. own_hosts: what
+    """As service.py wants it. Subclasses make `site`, and answer the routes of their own. own_hosts: what
     browsers may call it (see origins.py). keyring: the cluster's keys, if it has any. max_stale_s: how old
     pages may be."""
 
@@ -108,7 +109,7 @@ class Application:
         self._tick()
 
     def ending(self) -> None:
-        """Before Granian waits for all answers to end."""
+        """Before the server waits for all answers to end."""
         self.apps.ending()
         if self._uploads is not None:
             self._uploads.ending()
@@ -140,12 +141,9 @@ class Application:
     # -- requests ----------------------------------------------------------------------------------
 
     def begin(self, scope: Any, proto: Any) -> bool:
-        """The way of almost every request: see shortcut.py."""
-        fields = scope.headers
-        if not self.apps.are_known or len(fields.get_all("host")) > 1:
+        """The way of almost every request: see service.py."""
+        if not self.apps.are_known:
             return False
-        if self.access_log is not None:
-            proto = Logged(self.access_log, scope, fields, proto)
         if self.apps:
             if (route := self.apps.route(self.site.root_of(scope), scope.path)) is not None:
                 # What is private, or may be, and paths that are not in order are looked at more closely.
@@ -158,12 +156,12 @@ class Application:
         return self.site.begin(scope, proto)
 
     async def __rsgi__(self, scope: Any, proto: Any) -> None:
-        if self.access_log is not None:
-            proto = Logged(self.access_log, scope, scope.headers, proto)
         try:
             await self._answer(scope.method, scope, proto)
         except HttpError as error:
             send_refusal(proto, scope.method, error)
+        except ClientGone:
+            raise
         except DwsError as error:
             self.site.not_now(proto, error)
         except Exception:
@@ -171,10 +169,6 @@ class Application:
             proto.response_str(500, TEXT_HEADERS, f"this is a fault of {self.name}; its log says more\n")
 
     async def _answer(self, method: str, scope: Any, proto: Any) -> None:
-        if len(scope.headers.get_all("host")) > 1:
-            # RFC 9112, 3.2: a proxy in front may have gone by the other one.
-            proto.response_str(400, TEXT_HEADERS, "the request has more than one Host\n")
-            return
         path = resolved(scope.path)
         if not self.apps.are_known and not is_reserved(path):
             # Or a PUT to an app would become a page.

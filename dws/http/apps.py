@@ -62,7 +62,7 @@ _LOOK_MOST_S: Final = 0.5
 _REMEMBERED_S: Final = 600.0
 #: After so long it is watched whether a visitor still waits.
 _WATCHED_AFTER_S: Final = 1.0
-#: Answers that stream at once: each takes a thread of Granian's while the visitor is slower than the app.
+#: Answers that stream at once: each holds a few parts in memory while the visitor is slower than the app.
 _STREAMS_MAX: Final = 512
 _ROUTES_MAX: Final = 8192
 #: Of a body, on the way to an app that has not taken it yet.
@@ -252,7 +252,7 @@ class AppFront:
     # -- a request's way -----------------------------------------------------------------------------
 
     async def answer(self, scope: Any, proto: Any, route: tuple[_App, str, str]) -> None:
-        """Until it is answered: Granian answers by itself what a task has left open."""
+        """Until it is answered: the server answers 500 to what a task has left open."""
         answered = self._loop.create_future()
         self.serve(scope, proto, route, answered)
         await answered
@@ -490,8 +490,7 @@ class AppFront:
                 text = pages.not_now("As many answers are on their way as are sent at once.")
                 visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
             else:
-                client = visit.request.client
-                await send_stream(visit.proto, client, head.status, headers, head.data, next_part)
+                await send_stream(visit.proto, head.status, headers, head.data, next_part)
         except ClientGone:
             _log.debug("the visitor left %s", visit.app.prefix)
         except DwsError as error:
@@ -533,7 +532,7 @@ class AppFront:
             _log.error("a request to an app failed here", exc_info=error)
 
     def ending(self) -> None:
-        """Granian waits for every answer to end; some never do."""
+        """The server waits for every answer to end; some never do."""
         self._loop.call_later(_LAST_S, self._cancel)
 
     def _cancel(self) -> None:

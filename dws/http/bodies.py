@@ -4,10 +4,7 @@ What lives here: a body's bounds in time and bytes, its end told apart from its
 breaking off, and the bounded queue between the loop and a thread. What must not:
 what a body is for (uploads.py).
 
-Granian hands a body out chunk by chunk, as it is asked: what nobody asks for stays
-with the client. It tells an end by one empty chunk; one that broke off by an empty
-chunk more, and a chunked body with trailer fields in the very same way. So such a body
-is refused, whole as it may be: a page that broke off must never be stored.
+A body is read as it is asked for: what nobody asks for stays with the client.
 """
 
 import asyncio
@@ -19,9 +16,9 @@ from typing import Any, Final
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.http.outlet import ClientGone
 from dws.limits import MIB, PAGE_MAX_BYTES
 
-NO_TRAILERS: Final = "send the page without trailer fields, or with a Content-Length"
 _DRAIN_BYTES: Final = 16 * MIB
 
 
@@ -94,7 +91,7 @@ class BodyReader:
             self._chunks = aiter(self._proto)
         chunk = await self._timed(self._chunks)
         if not chunk:
-            await self._check_end(self._chunks)
+            self.ended = True
             return b""
         self.received += len(chunk)
         if self.received > self._bounds.page_max_bytes:
@@ -114,28 +111,18 @@ class BodyReader:
             if self._interrupted is not None:
                 raise self._interrupted
             async with asyncio.timeout(max(0.0, min(left_s, bounds.idle_s))) as self._limit:
-                chunk = await _next(chunks) or b""
+                chunk = await anext(chunks, b"")
         except TimeoutError:
             if self._interrupted is not None:
                 raise self._interrupted from None
             raise BodyFailed(408, f"the body came too slowly: {self.received:,} bytes so far") from None
-        except RuntimeError as error:  # Granian's errors of a closed connection
-            raise BodyFailed(400, f"the body broke off after {self.received:,} bytes: {error}") from None
+        except ClientGone:
+            promised = f" of the {self.length:,} promised" if self.length >= 0 else ""
+            raise BodyFailed(400, f"the body broke off after {self.received:,} bytes{promised}") from None
         finally:
             self._limit = None
         self._waited_s += loop.time() - began
-        return bytes(chunk)
-
-    async def _check_end(self, chunks: AsyncIterator[bytes]) -> None:
-        self.ended = True
-        # A second iterator of a body is an error to Granian: no `async for` here.
-        broken = await _next(chunks) is not None
-        if broken or 0 <= self.length != self.received:
-            if self.length >= 0:
-                more = f" of the {self.length:,} promised"
-            else:
-                more = f", or trailer fields follow it, which look the same here: {NO_TRAILERS}"
-            raise BodyFailed(400, f"the body broke off after {self.received:,} bytes{more}")
+        return chunk
 
     async def drain(self) -> None:
         """Take what the client is still sending, within reason: to one that is cut off while it sends, its
@@ -147,9 +134,9 @@ class BodyReader:
         left_bytes = _DRAIN_BYTES
         try:
             async with asyncio.timeout(self._bounds.drain_s):
-                while left_bytes > 0 and (chunk := await _next(self._chunks)):
+                while left_bytes > 0 and (chunk := await anext(self._chunks, b"")):
                     left_bytes -= len(chunk)
-        except (TimeoutError, RuntimeError):
+        except (TimeoutError, ClientGone):
             pass
         self.ended = True
 
@@ -163,14 +150,6 @@ class BodyReader:
             keep(len(chunk))
             parts.append(chunk)
         return parts
-
-
-async def _next(chunks: AsyncIterator[bytes]) -> bytes | None:
-    # Not anext with a default: CPython 3.11 crashes when that wraps one of Granian's awaitables.
-    try:
-        return await anext(chunks)
-    except StopAsyncIteration:
-        return None
 
 
 class BodyPipe:

@@ -3,7 +3,7 @@
 What lives here: the bridge between the request/reply pattern's sockets and the
 loop that runs an HTTP process. What must not: what is asked, and HTTP. The loop's
 thread owns the sockets. No receive is ever wrapped in a cancellation: replies are
-taken off the sockets when they are readable, and whoever no longer waits for one
+taken off the sockets when they are readable, and a caller that no longer waits for one
 is passed over.
 """
 
@@ -84,7 +84,7 @@ class LoopCalls:
     def send(
         self, endpoint: str, message: Any, timeout_s: float, replied: Replied, data: bytes | None = None
     ) -> None:
-        """As `call`, for whoever wants the reply as it came, or its data frame, or sends one."""
+        """As `call`, for a caller that wants the reply as it came, or its data frame, or sends one."""
         try:
             self._calls.call(endpoint, encode(message), replied, time.monotonic() + timeout_s, data)
             socket = self._calls.link(endpoint)
@@ -176,7 +176,7 @@ class LoopCalls:
 
 
 def _hoped_until(replied: Replied) -> float:
-    """Whoever knows that an answer may still come has a method for it."""
+    """A caller that knows that an answer may still come has a method for it."""
     hoped_until = getattr(replied, "hoped_until", None)
     return hoped_until() if hoped_until is not None else 0.0
 

@@ -6,11 +6,10 @@ serving with them (server.py).
 
 import binascii
 import logging
-import os
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 from msgspec import Struct
 
@@ -22,7 +21,7 @@ _Stamp = tuple[tuple[int, int, int], ...]
 _OTHER_KEY: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
-#: Kinds of key that OpenSSL knows and Granian's library does not, by their identifiers in DER.
+#: Kinds of key that OpenSSL knows and Chromium does not, by their identifiers in DER.
 _TOO_RARE: Final = {bytes.fromhex("06052b81040023"): "P-521", bytes.fromhex("06032b6571"): "Ed448"}
 
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name.
@@ -48,21 +47,11 @@ class Certificate(Struct, frozen=True):
     def check(self) -> datetime:
         """When it ends. Raises ConfigError if it cannot be used. One that has expired can: a web server
         that did not start for it would take its copies of pages from the whole cluster."""
-        with self.take() as taken:
-            return taken.ends
+        return self.load()[1]
 
-    def take(self) -> "Taken":
-        """As it is now, whatever becomes of its files. Raises as `check`."""
+    def load(self) -> tuple[ssl.SSLContext, datetime]:
+        """What serves with it, whatever becomes of its files, and when it ends. Raises as `check`."""
         chain, key = _read(self.cert), _read(self.key)
-        taken = Taken(chain, key)
-        try:
-            taken.ends = self._end_of(taken, chain, key)
-        except BaseException:
-            taken.close()
-            raise
-        return taken
-
-    def _end_of(self, taken: "Taken", chain: str, key: str) -> datetime:
         for path, text, wanted in (
             (self.cert, chain, "CERTIFICATE-----"),
             (self.key, key, "PRIVATE KEY-----"),
@@ -78,23 +67,25 @@ class Certificate(Struct, frozen=True):
                 f"the key in {self.key} is of a kind that is not served, {kind}: take P-256 or RSA"
             )
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        server.options |= ssl.OP_NO_RENEGOTIATION
+        server.set_alpn_protocols(["http/1.1"])
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
         # Whom it is signed by is for browsers to judge.
         client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
         try:
-            server.load_cert_chain(taken.cert, taken.key, password="")
+            server.load_cert_chain(self.cert, self.key, password="")
             client.load_verify_locations(cadata=chain)
             begins, ends = _validity(server, client)
         except ssl.SSLCertVerificationError as error:
             raise ConfigError(f"{self.cert}: {error.verify_message}") from None
-        except ssl.SSLError as error:
-            if error.reason in _OTHER_KEY:
+        except OSError as error:
+            if isinstance(error, ssl.SSLError) and error.reason in _OTHER_KEY:
                 raise ConfigError(f"{self.key} is not the key of the certificate in {self.cert}") from None
             raise ConfigError(f"{self.cert} and {self.key} cannot be used for HTTPS: {error}") from None
         if begins > datetime.now(UTC):
             raise ConfigError(f"{self.cert}: certificate is not yet valid")
-        return ends
+        return server, ends
 
 
 class Reminder:
@@ -117,31 +108,8 @@ class Reminder:
         return logging.ERROR, f"has expired, on {when}: browsers refuse it until it is renewed"
 
 
-class Taken:
-    """A certificate and its key in memory, under paths of this process. Granian reads its files by itself,
-    and aborts where they are no longer what was checked."""
-
-    def __init__(self, chain: str, key: str) -> None:
-        self.ends = datetime.now(UTC)
-        self._descriptors = [os.memfd_create("certificate"), os.memfd_create("key")]
-        self.cert, self.key = (Path(f"/proc/self/fd/{each}") for each in self._descriptors)
-        self.cert.write_text(chain)
-        self.key.write_text(key)
-
-    def close(self) -> None:
-        for descriptor in self._descriptors:
-            os.close(descriptor)
-        self._descriptors.clear()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
 def _rare_kind(key: str) -> str:
-    """Of a key in PEM, if Granian does not know it; damage is for OpenSSL to find."""
+    """Of a key in PEM, if it is too rare; damage is for OpenSSL to find."""
     try:
         der = binascii.a2b_base64(key.partition("PRIVATE KEY-----")[2].partition("-----END")[0])
     except binascii.Error:

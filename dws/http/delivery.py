@@ -21,7 +21,7 @@ from dws.http.fetching import Fetching
 from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
 from dws.http.memory import PAGE_MAX, HeldPage, Memory, is_small
-from dws.http.outlet import SHORT_BYTES, send_long
+from dws.http.outlet import send_stream
 from dws.http.pages import Headers
 from dws.http.passwords import Guard, lock_of
 from dws.http.rules import Rules
@@ -40,7 +40,7 @@ from dws.http.serving import (
     stand_in_headers,
 )
 from dws.http.urls import SUFFIXES, candidates, fault_of, uncompressed
-from dws.limits import CHUNK_BYTES
+from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Record, Stat, Stated
 from dws.nodes.content_types import bare_type, content_type
 
@@ -50,6 +50,8 @@ _log = logging.getLogger(__name__)
 _LONG_LOADS_MAX: Final = 32
 #: Large pages that come from other servers at once: each has a few MiB on the way.
 _STREAMS_MAX: Final = 512
+#: Up to here an answer is fetched whole before its head is sent, so that a failure can be told.
+_SHORT_BYTES: Final = MIB
 #: Large pages whose records are remembered.
 _LARGE_MAX: Final = 4096
 _REFUSALS: Final = {412: "the page is another one than was asked for\n", 416: "the page has no such part\n"}
@@ -194,7 +196,7 @@ class Delivery:
         if loading is None:
             loading = self._loading[key] = self._loop.create_task(self._load(page, record))
             loading.add_done_callback(lambda _: self._loading.pop(key, None))
-        # Whoever hangs up must not take the page from the others.
+        # A client that hangs up must not take the page from the others.
         loaded, is_fetched = await asyncio.shield(loading)
         return loaded, is_fetched and is_first
 
@@ -255,8 +257,10 @@ class Delivery:
         status, (_, start, end) = answer.status_of(verdict), verdict
         has_file = record.size > PAGE_MAX  # a sibling may be small
         if has_file and self._local is not None and (file := await self._local.file(record, start, end)):
-            # Granian opens the file, and reads on as fast as the client takes it.
-            request.proto.response_file_range(status, headers, str(file), start, end)
+            try:
+                request.proto.response_file_range(status, headers, str(file), start, end)
+            except FileNotFoundError:
+                raise Unavailable(f"{page.name} was replaced while it was read") from None
             return Sent(end - start, is_first=not start)
         if self._streams >= _STREAMS_MAX:
             raise Unavailable("as many large pages are on their way as are sent at once")
@@ -272,14 +276,14 @@ class Delivery:
         """From another server."""
         reader = self.fetching.open(page, start, end)
         part = await reader.next()
-        if end - start <= SHORT_BYTES:
+        if end - start <= _SHORT_BYTES:
             parts = [part]
             while part := await reader.next():
                 parts.append(part)
             request.proto.response_bytes(status, headers, b"".join(parts))
             return Sent(end - start, is_fetched=True, is_first=not start)
         try:
-            await send_long(request.proto, status, headers, end - start, part, reader.next)
+            await send_stream(request.proto, status, headers, part, reader.next)
         except DwsError as error:
             # Its head is sent: that it breaks off is all that the client can be told.
             _log.warning("%s broke off: %s", ascii(page.name[:200]), error)

@@ -8,8 +8,7 @@ Nobody watching costs nothing: the cluster is asked once a second while somebody
 the dashboard open, and for a minute after, so that a page that is loaded again has its
 history; else only when a status or metrics request comes, and at most once a second.
 
-Granian's stream response takes whatever is sent, however slow the reader. So an event
-is small, and a stream ends after a while or after a number of bytes: the page comes
+An event is small, and a stream ends after a while or after a number of bytes: the page comes
 back by itself and asks for what it has missed.
 """
 
@@ -200,10 +199,7 @@ class Figures:
         event = self._history(since)
         sent = 0
         while event and not gone.done():
-            try:
-                await transport.send_bytes(event)
-            except Exception:  # of Granian's own kinds: the client is gone
-                return
+            await transport.send_bytes(event)
             sent += len(event)
             left_s = end - time.monotonic()
             if sent > STREAM_MAX_BYTES or left_s <= 0:

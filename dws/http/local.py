@@ -119,7 +119,7 @@ class LocalPages:
         first, last = start // CHUNK_BYTES, (end - 1) // CHUNK_BYTES + 1
         if self._is_checked(key, first, last):
             return True
-        # Who asks for the same page meanwhile waits, and then finds its chunks checked.
+        # A request for the same page meanwhile waits, and then finds its chunks checked.
         lock = self._checking.setdefault(key, asyncio.Lock())
         try:
             async with lock:

@@ -1,171 +1,182 @@
-"""Long answers, sent no faster than the client takes them.
+"""A connection's outgoing bytes: in order, and no faster than the client takes them.
 
-What lives here: a pipe between whoever brings the bytes and Granian, which reads it as a
-file. Its own streams have no bound: all of a large page would wait in memory for a slow
-client. What must not: where the bytes come from, and headers.
-
-Granian opens the pipe by its path in /proc, in a thread of its own, and reads on while the
-client takes bytes. The kernel tells when there is room, and when nobody reads any more.
+A slow client costs the copy of one piece, however large its page: bytes wait where they are, and files go
+by sendfile unless they are encrypted. What must not live here: what the bytes mean (exchange.py).
 """
 
 import asyncio
 import fcntl
 import os
-import socket
-import sys
 import termios
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from dws.http.pages import Headers
-from dws.limits import KIB
+from dws.http.tls import Tls
+from dws.limits import KIB, MIB
 
-_PIPE_BYTES: Final = 512 * KIB
-#: Only longer answers may come this way: that the pipe was full, and then was not, tells that it was opened.
-SHORT_BYTES: Final = 2 * _PIPE_BYTES
+#: What is copied at once: to be encrypted, or to save a system call.
+PIECE_BYTES: Final = 64 * KIB
+#: What a fast client gets before the others have their turn.
+_TURN_BYTES: Final = 2 * MIB
 #: A client that takes nothing for so long is gone.
 _STALLED_S: Final = 60.0
 
 
-#: Between two looks whether Granian has opened the pipe.
-_FIRST_LOOK_S: Final = 0.000_2
-_LAST_LOOK_S: Final = 0.02
-
-
 class ClientGone(Exception):
-    """Nobody takes the rest of the answer."""
+    """The client sends no more of its body, or takes no more of the answer."""
 
 
-async def send_long(
-    proto: Any,
-    status: int,
-    headers: Headers,
-    size: int,
-    part: "bytes | memoryview",
-    next_part: "Callable[[], Awaitable[bytes | memoryview]]",
-) -> None:
-    """Send `size` bytes, over SHORT_BYTES: `part`, then what `next_part` gives until it gives nothing.
+class FileRange:
+    """The bytes of an open file that are still to be sent."""
 
-    Raises ClientGone. Where `next_part` raises or ends too early the client sees that the answer broke off.
-    """
-    assert size > SHORT_BYTES
-    pipe = _Pipe(asyncio.get_running_loop())
-    try:
-        proto.response_file(status, headers, pipe.path)
-        while part:
-            await pipe.write(part)
-            part = await next_part()
-    finally:
-        pipe.close()
+    def __init__(self, path: str, start: int, end: int) -> None:
+        self._path = path
+        self._descriptor = os.open(path, os.O_RDONLY)
+        self._start = start
+        self._end = end
+
+    def __len__(self) -> int:
+        return self._end - self._start
+
+    def send(self, socket: int) -> int:
+        """As many as the socket takes now."""
+        try:
+            sent = os.sendfile(socket, self._descriptor, self._start, min(len(self), _TURN_BYTES))
+        except BlockingIOError:
+            return 0
+        self._start += sent
+        return sent
+
+    def read(self) -> bytes:
+        piece = os.pread(self._descriptor, min(len(self), PIECE_BYTES), self._start)
+        if not piece and len(self):
+            raise OSError(f"{self._path} is shorter than it was")
+        self._start += len(piece)
+        return piece
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+
+class Outlet:
+    """socket: the transport's descriptor."""
+
+    def __init__(self, transport: asyncio.Transport, socket: int, tls: Tls | None) -> None:
+        self.tls = tls
+        self.waiting_bytes = 0
+        self.is_blocked = False
+        """Whether the transport holds bytes that the kernel has not taken; set by its protocol."""
+        transport.set_write_buffer_limits(0)
+        self._transport = transport
+        self._socket = socket
+        self._waiting: deque[bytes | memoryview | FileRange] = deque()
+        self._sent_bytes = 0
+        self._progress: tuple[int, int, bytes] | None = None
+        self._progress_at = 0.0
+        self._room: asyncio.Event | None = None
+
+    def add(self, part: bytes | memoryview | FileRange) -> None:
+        self._waiting.append(part)
+        self.waiting_bytes += len(part)
+        if self._transport.is_closing():
+            self.discard()
+
+    def flush(self) -> None:
+        """Send for one turn. Raises OSError."""
+        waiting, until_bytes = self._waiting, self._sent_bytes + _TURN_BYTES
+        while waiting and not self.is_blocked and self._sent_bytes < until_bytes:
+            if self._transport.is_closing():
+                self.discard()
+                return
+            first = waiting[0]
+            if isinstance(first, FileRange):
+                sent = self._send_file(first)
+            elif len(first) == self.waiting_bytes <= PIECE_BYTES:
+                waiting.popleft()
+                sent = self._write(first)
+            else:
+                sent = self._write(self._piece())
+            self._sent_bytes += sent
+            self.waiting_bytes -= sent
+        if self._room is not None and not waiting:
+            self._room.set()
+
+    def _piece(self) -> bytes | memoryview:
+        """Small parts together, or a large one without a copy."""
+        parts: list[bytes | memoryview] = []
+        waiting, size_bytes = self._waiting, 0
+        while waiting and not isinstance(part := waiting[0], FileRange):
+            size_bytes += len(part)
+            if size_bytes > PIECE_BYTES:
+                if parts:
+                    break
+                if self.tls is not None:
+                    waiting[0] = memoryview(part)[PIECE_BYTES:]
+                    return part[:PIECE_BYTES]
+            parts.append(part)
+            waiting.popleft()
+        return parts[0] if len(parts) == 1 else b"".join(parts)
+
+    def _send_file(self, file: FileRange) -> int:
+        sent = file.send(self._socket) if self.tls is None else 0
+        if not sent:
+            # Also where the socket is full: the transport then tells when there is room again.
+            sent = self._write(file.read())
+        if not len(file):
+            self._waiting.popleft()
+            file.close()
+        return sent
+
+    def _write(self, piece: bytes | memoryview) -> int:
+        self._transport.write(piece if self.tls is None else self.tls.encrypt(piece))
+        return len(piece)
+
+    async def room(self) -> None:
+        """Until little waits here. Raises ClientGone."""
+        if self.waiting_bytes >= PIECE_BYTES:
+            self._room = asyncio.Event()
+            await self._room.wait()
+        if self._transport.is_closing():
+            raise ClientGone
+
+    def is_stalled(self, now: float) -> bool:
+        """To be asked regularly while it is blocked."""
+        # The kernel holds megabytes: a slow client takes from those for minutes before there is room.
+        with_kernel = fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))
+        progress = (self._sent_bytes, self._transport.get_write_buffer_size(), with_kernel)
+        if progress != self._progress:
+            self._progress, self._progress_at = progress, now
+        return now - self._progress_at >= _STALLED_S
+
+    def discard(self) -> None:
+        """Drop what waits, once the connection is closed."""
+        while self._waiting:
+            if isinstance(part := self._waiting.pop(), FileRange):
+                part.close()
+        self.waiting_bytes = 0
+        if self._room is not None:
+            self._room.set()
 
 
 async def send_stream(
     proto: Any,
-    client: str,
     status: int,
     headers: Headers,
-    part: bytes,
-    next_part: "Callable[[], Awaitable[bytes]]",
+    part: bytes | memoryview,
+    next_part: Callable[[], Awaitable[bytes | memoryview]],
 ) -> None:
-    """Send `part`, then what `next_part` gives until it gives nothing, of whatever length: the head goes out
-    with the first bytes. client: its address and port, as Granian has them.
+    """Answer with `part`, then with what `next_part` gives until it gives nothing.
 
-    Raises ClientGone. Where `next_part` raises later, the client sees that the answer broke off.
+    Raises ClientGone. Where `next_part` raises or ends too early, the client sees that the answer broke off.
     """
-    part = part or await next_part()
-    if not part:
-        proto.response_empty(status, headers)
-        return
-    pipe = _Pipe(asyncio.get_running_loop())
+    stream = proto.response_stream(status, headers)
     try:
-        proto.response_file(status, headers, pipe.path)
-        await pipe.write_first(part)
+        await stream.send_bytes(part)
         while part := await next_part():
-            await pipe.write(part)
-    except ClientGone:
-        raise
+            await stream.send_bytes(part)
     except BaseException:
-        # Before the pipe's end, which would be the end of an answer that came in chunks.
-        _break_off(client)
+        stream.break_off()
         raise
-    finally:
-        pipe.close()
-
-
-def _break_off(client: str) -> None:
-    """Close the connection to this client: Granian has no way to say that an answer has failed."""
-    for name in os.listdir("/proc/self/fd"):
-        try:
-            if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
-                continue
-            with socket.socket(fileno=os.dup(int(name))) as connection:
-                peer = connection.getpeername()
-                if isinstance(peer, tuple) and client in (f"{peer[0]}:{peer[1]}", f"[{peer[0]}]:{peer[1]}"):
-                    connection.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            continue  # closed meanwhile, or connected to nobody
-
-
-class _Pipe:
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._out, self._in = os.pipe2(os.O_CLOEXEC)
-        self.path = f"/proc/self/fd/{self._out}"
-        os.set_blocking(self._in, False)
-        try:
-            fcntl.fcntl(self._in, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        except PermissionError:
-            pass  # this user has many wide pipes already: a narrow one is slower, and that is all
-
-    def close(self) -> None:
-        """What was written is still read, if it was opened."""
-        self._close_out()
-        os.close(self._in)
-
-    async def write_first(self, part: bytes) -> None:
-        """Until some of it is read: then Granian has opened the pipe, and what is written may be its end."""
-        await self.write(part)
-        pause_s, until = _FIRST_LOOK_S, self._loop.time() + _STALLED_S
-        while self._out >= 0 and _unread(self._in) >= min(len(part), _PIPE_BYTES):
-            if self._loop.time() >= until:
-                raise ClientGone
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _LAST_LOOK_S)
-        self._close_out()
-
-    async def write(self, part: "bytes | memoryview") -> None:
-        left = memoryview(part)
-        while left:
-            try:
-                left = left[os.write(self._in, left) :]
-            except BlockingIOError:
-                await self._has_room()
-            except BrokenPipeError:
-                raise ClientGone from None
-
-    async def _has_room(self) -> None:
-        room = self._loop.create_future()
-        self._loop.add_writer(self._in, _done, room)
-        try:
-            async with asyncio.timeout(_STALLED_S):
-                await room
-        except TimeoutError:
-            raise ClientGone from None
-        finally:
-            self._loop.remove_writer(self._in)
-        # Somebody reads: from now on it is theirs alone, so that their end is noticed here.
-        self._close_out()
-
-    def _close_out(self) -> None:
-        if self._out >= 0:
-            os.close(self._out)
-            self._out = -1
-
-
-def _unread(pipe: int) -> int:
-    return int.from_bytes(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
-
-
-def _done(waiter: "asyncio.Future[None]") -> None:
-    if not waiter.done():
-        waiter.set_result(None)
+    stream.end()

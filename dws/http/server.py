@@ -1,12 +1,9 @@
-"""The one place where an HTTP server gets its options.
+"""The life of an HTTP server: its listening socket, its certificate, and a clean end at a signal.
 
-What lives here: the listening socket, Granian's embedded server around it, its
-bounds, its certificate, and a clean end at a signal. What must not: routes. One
-process, one event loop, whose thread runs the application; Granian's own threads
-only parse and write. It is embedded, since its usual parent and worker would be two processes
-for each web server.
+One thread runs the connections, the application and its ZeroMQ sockets. What must not live here: routes,
+and what happens on a connection (connection.py).
 
-An idle connection costs about 10 KB and keeps nobody waiting: there may be as many
+An idle connection costs little and keeps nobody waiting: there may be as many
 as there may be open files. What is worked on at once is for the application to bound:
 it knows what a request costs.
 """
@@ -14,19 +11,21 @@ it knows what a request costs.
 import asyncio
 import errno
 import logging
-import os
 import random
 import resource
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
+from weakref import WeakSet
 
 from dws.errors import ConfigError, Refused
-from dws.http import shortcut
-from dws.http.certificates import Certificate, Reminder, Taken
-from dws.nodes.http_extra import how_to_install
+from dws.http.certificates import Certificate, Reminder
+from dws.http.connection import Connection
+from dws.http.service import Service
+from dws.nodes.http_extra import how_to_install, is_installed
 
 _log = logging.getLogger(__name__)
 
@@ -34,16 +33,17 @@ _log = logging.getLogger(__name__)
 _BACKLOG: Final = 1024
 #: Open files that are neither a connection nor the file of the page that is sent on it.
 _OTHER_FILES: Final = 256
-#: A client that has not sent its whole head by then is let go.
-_HEAD_TIMEOUT_MS: Final = 10_000
-_HEAD_MAX_BYTES: Final = 64 * 1024
 _TRIES: Final = 50
-#: How often it is looked whether there is a new certificate.
-_LOOK_EVERY_S: Final = 1.0
-#: How long connections go on that were made with the one before.
+#: How often time limits and the certificate's files are looked at.
+_TICK_S: Final = 1.0
+#: Until it is tried again to accept a connection for which there was no room.
+_FULL_S: Final = 0.1
+_ACCEPTS_AT_ONCE: Final = 64
+#: How long connections go on that were made with the certificate before.
 _KEPT_S: Final = 600.0
-#: What Granian's threads get to let go of the last answers.
-_DROP_S: Final = 0.1
+#: What answers get to end after a signal, and how often it is looked whether they have.
+_LAST_S: Final = 30.0
+_LAST_TICK_S: Final = 0.02
 
 
 def run_http(
@@ -56,31 +56,20 @@ def run_http(
     certificate: Certificate | None = None,
     on_certificate: Callable[[datetime], None] = lambda ends: None,
 ) -> None:
-    """Serve an RSGI application until SIGINT or SIGTERM. port 0: a free one, told to `on_listening`; it is
-    `port_before`, unless that is 0 or taken. certificate: for HTTPS; it is read again when its files change,
-    and `on_certificate` hears when each one ends.
+    """Serve an application (see service.py) until SIGINT or SIGTERM. port 0: a free one, told to
+    `on_listening`; it is `port_before`, unless that is 0 or taken. certificate: for HTTPS; it is read again
+    when its files change, and `on_certificate` hears when each one ends.
 
     Raises Refused if the port is taken, ConfigError if the address is none of this machine's or the
     certificate cannot be used, and whatever `app.__rsgi_init__` raises.
     """
-    try:
-        from granian.server.embed import Server  # noqa: F401
-    except ImportError:
-        raise ConfigError(how_to_install()) from None
-    if certificate is not None:
-        certificate.check()
-    with listen(host, port, port_before) as listener, asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    if not is_installed():
+        raise ConfigError(how_to_install())
+    import uvloop
+
+    runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
+    with listen(host, port, port_before) as listener, runner:
         runner.run(_serve(app, listener, on_listening, certificate, on_certificate))
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """uvloop's, where it is installed: some 5 % less work for a redirect, measured in turns."""
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
 
 
 def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
@@ -120,7 +109,7 @@ def _listen(host: str, port: int) -> socket.socket:
 
 
 def _connections_max() -> int:
-    """Those beyond wait to be accepted. Without a file left for one, Granian would try on without a pause."""
+    """Those beyond wait to be accepted. Each may need a second descriptor, for its page."""
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(1, (most - _OTHER_FILES) // 2)
 
@@ -133,135 +122,125 @@ async def _serve(
     on_certificate: Callable[[datetime], None],
 ) -> None:
     loop = asyncio.get_running_loop()
+    service = Service(app, loop)
+    renewal = _Renewal(certificate, service, on_certificate) if certificate is not None else None
     ended = asyncio.Event()
-
-    def stop() -> None:
-        # Granian waits for every answer to end; an application with endless ones ends them in `ending`.
-        getattr(app, "ending", lambda: None)()
-        loop.call_soon(ended.set)
-
     for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop)
-    for name in ("_granian", "granian.access"):
-        logging.getLogger(name).setLevel(logging.ERROR)
-    shortcut.install(app)
+        loop.add_signal_handler(number, ended.set)
     on_listening(listener.getsockname()[1])
-    # Not by Granian, since it would do so for each of its servers.
     getattr(app, "__rsgi_init__", lambda _: None)(loop)
     try:
-        await _serve_until(ended, app.__rsgi__, listener, certificate, on_certificate)
+        acceptor = _Acceptor(loop, listener, service)
+        while not ended.is_set():
+            service.tick(loop.time())
+            if renewal is not None:
+                renewal.tick()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ended.wait(), _TICK_S)
+        await acceptor.close()
+        # An application with endless answers ends them here.
+        getattr(app, "ending", lambda: None)()
+        await _finish(loop, service)
     finally:
         getattr(app, "__rsgi_del__", lambda _: None)(loop)
-    # Granian's threads still drop what belonged to the last answers; they abort, with a loud trace, if
-    # the interpreter ends under them.
-    await asyncio.sleep(_DROP_S)
 
 
-async def _serve_until(
-    ended: asyncio.Event,
-    answer: Any,
-    listener: socket.socket,
-    certificate: Certificate | None,
-    on_certificate: Callable[[datetime], None],
-) -> None:
-    """A server reads its certificate once. So a new one gets a server of its own, on the same socket, and the
-    one before goes on with the connections that it has."""
-    loop = asyncio.get_running_loop()
-    stamp = certificate.stamp() if certificate is not None else None
-    newest = _Server(answer, listener, certificate.take() if certificate is not None else None)
-    servers = [newest]
-    reminder = Reminder()
-    while not ended.is_set() and not newest.serving.done():
-        if certificate and newest.ends and (due := reminder.due(newest.ends, datetime.now(UTC))):
+async def _finish(loop: asyncio.AbstractEventLoop, service: Service) -> None:
+    _end(service.connections)
+    deadline = loop.time() + _LAST_S
+    while service.connections and loop.time() < deadline:
+        service.tick(loop.time())
+        await asyncio.sleep(_LAST_TICK_S)
+    if service.connections:
+        _log.warning("answers that are cut off after %g s: %d", _LAST_S, len(service.connections))
+    for connection in list(service.connections):
+        connection.abort()
+
+
+def _end(connections: Iterable[Connection]) -> None:
+    for connection in connections:
+        connection.end()
+
+
+class _Acceptor:
+    """Accepts connections while there is room for them; the loop's own server knows no bound."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: Service) -> None:
+        self._loop = loop
+        self._listener = listener
+        self._service = service
+        self._most = _connections_max()
+        self._opening: set[asyncio.Task[None]] = set()
+        self._resuming = loop.call_soon(self._resume)
+
+    async def close(self) -> None:
+        self._resuming.cancel()
+        self._loop.remove_reader(self._listener.fileno())
+        self._listener.close()
+        await asyncio.gather(*self._opening)
+
+    def _resume(self) -> None:
+        self._loop.add_reader(self._listener.fileno(), self._accept)
+
+    def _pause(self) -> None:
+        self._loop.remove_reader(self._listener.fileno())
+        self._resuming = self._loop.call_later(_FULL_S, self._resume)
+
+    def _accept(self) -> None:
+        for _ in range(_ACCEPTS_AT_ONCE):
+            if len(self._service.connections) + len(self._opening) >= self._most:
+                self._pause()
+                return
+            try:
+                client, address = self._listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                _log.warning("cannot accept a connection: %s", error)
+                self._pause()
+                return
+            task = self._loop.create_task(self._open(client, *address[:2]))
+            self._opening.add(task)
+            task.add_done_callback(self._opening.discard)
+
+    async def _open(self, client: socket.socket, host: str, port: int) -> None:
+        try:
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection = Connection(self._service, client.fileno(), host, port)
+            await self._loop.connect_accepted_socket(lambda: connection, client)
+        except OSError as error:
+            _log.debug("the connection of %s ended at once: %s", host, error)
+            client.close()
+
+
+class _Renewal:
+    """Gives the service the newest certificate that can be used. Raises ConfigError if the first cannot."""
+
+    def __init__(self, certificate: Certificate, service: Service, told: Callable[[datetime], None]) -> None:
+        self._certificate = certificate
+        self._service = service
+        self._told = told
+        self._reminder = Reminder()
+        self._stamp = certificate.stamp()
+        service.tls, self._ends = certificate.load()
+
+    def tick(self) -> None:
+        if (stamp := self._certificate.stamp()) != self._stamp:
+            self._stamp = stamp
+            try:
+                self._renew()
+            except ConfigError as error:
+                # Its two files are seldom replaced at the same moment.
+                _log.error("the certificate stays the one from before: %s", error)
+        if due := self._reminder.due(self._ends, datetime.now(UTC)):
             level, text = due
-            _log.log(level, "the certificate in %s %s", certificate.cert, text)
-            on_certificate(newest.ends)
-        waited = asyncio.ensure_future(ended.wait())
-        look_s = None if certificate is None else _LOOK_EVERY_S
-        await asyncio.wait({waited, newest.serving}, timeout=look_s, return_when=asyncio.FIRST_COMPLETED)
-        waited.cancel()
-        if certificate is None or ended.is_set() or certificate.stamp() == stamp:
-            continue
-        stamp = certificate.stamp()
-        if (newer := _renewed(answer, listener, certificate)) is not None:
-            newest.take_no_more()
-            loop.call_later(_KEPT_S, newest.stop)
-            newest = newer
-            servers = [*(server for server in servers if not server.serving.done()), newest]
-    for server in servers:
-        server.stop()
-    await asyncio.gather(*(server.serving for server in servers))
+            _log.log(level, "the certificate in %s %s", self._certificate.cert, text)
+            self._told(self._ends)
 
-
-def _renewed(answer: Any, listener: socket.socket, certificate: Certificate) -> "_Server | None":
-    """One with the new certificate; None if that cannot be used: its two files are seldom replaced at the
-    same moment."""
-    try:
-        taken = certificate.take()
-    except ConfigError as error:
-        _log.error("the certificate stays the one from before: %s", error)
-        return None
-    if taken.ends <= datetime.now(UTC):
-        taken.close()
-        _log.error("the certificate stays the one from before: that in %s has expired", certificate.cert)
-        return None
-    _log.info("there is a new certificate")
-    return _Server(answer, listener, taken)
-
-
-class _Server:
-    """Granian, on a socket that others listen on, too. `serving` ends with the last answer after `stop`."""
-
-    def __init__(self, answer: Any, listener: socket.socket, taken: Taken | None) -> None:
-        from granian._granian import SocketHolder
-        from granian.constants import HTTPModes, Interfaces, SSLProtocols
-        from granian.http import HTTP1Settings
-        from granian.server.embed import Server
-
-        # Its constructor's arguments are missing from Granian's type stubs.
-        holder: Any = SocketHolder
-        self.ends = taken.ends if taken is not None else None
-        self._descriptor = -1
-        outer = self
-
-        class OnListener(Server):
-            """On a socket of ours: Granian's own is shared, so a taken port would go unnoticed."""
-
-            def _init_shared_socket(self) -> None:
-                # It closes the descriptor that it is given.
-                outer._descriptor = os.dup(listener.fileno())
-                self._ssp, self._shd = None, holder(outer._descriptor, False, _BACKLOG)
-
-        host, port = listener.getsockname()[:2]
-        server: Any = OnListener(
-            answer,
-            address=host,
-            port=port,
-            interface=Interfaces.RSGI,
-            http=HTTPModes.http1,
-            websockets=False,
-            backlog=_BACKLOG,
-            backpressure=_connections_max(),
-            http1_settings=HTTP1Settings(
-                header_read_timeout=_HEAD_TIMEOUT_MS, max_buffer_size=_HEAD_MAX_BYTES
-            ),
-            log_enabled=False,
-        )
-        if taken is not None:
-            # As its constructor makes it, which would look for what these paths lead to.
-            files = (str(taken.cert), str(taken.key))
-            server.ssl_ctx = (True, *files, None, str(SSLProtocols.tls12), None, [], False)
-        self.stop: Callable[[], None] = server.stop
-        self.serving = asyncio.get_running_loop().create_task(server.serve())
-        if taken is not None:
-            self.serving.add_done_callback(lambda _: taken.close())
-
-    def take_no_more(self) -> None:
-        """Leave new connections to the next one. Granian can only stop, which fails those that are in their
-        handshake; so its descriptor becomes that of a socket to which nobody connects."""
-        with socket.socket(socket.AF_UNIX) as nobody:
-            # An abstract name that the kernel chooses.
-            nobody.bind("")
-            nobody.listen()
-            nobody.setblocking(False)
-            os.dup2(nobody.fileno(), self._descriptor, inheritable=False)
+    def _renew(self) -> None:
+        context, ends = self._certificate.load()
+        if ends <= datetime.now(UTC):
+            raise ConfigError(f"that in {self._certificate.cert} has expired")
+        _log.info("there is a new certificate")
+        self._service.tls, self._ends = context, ends
+        asyncio.get_running_loop().call_later(_KEPT_S, _end, WeakSet(self._service.connections))

@@ -126,10 +126,10 @@ class Site:
         self._tasks: set[asyncio.Task[None]] = set()
         self._warned_at = -_WARN_EVERY_S
 
-    # -- the way of almost every request, without a task: see shortcut.py ----------------------------
+    # -- the way of almost every request, without a task: see service.py -----------------------------
 
     def begin(self, scope: Any, proto: Any) -> bool:
-        # Granian has percent-decoded the path, once.
+        # The server has percent-decoded the path, once.
         path: str = scope.path
         method = scope.method
         if (

@@ -41,7 +41,7 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
-from dws.http.bodies import NO_TRAILERS, BodyBounds, BodyFailed, BodyPipe, BodyReader, too_large
+from dws.http.bodies import BodyBounds, BodyFailed, BodyPipe, BodyReader, too_large
 from dws.http.client_threads import ClientThreads, Run, ThreadBounds
 from dws.http.joining import SMALL_MAX_BYTES, WAITING_MAX, Joining
 from dws.http.permission import HttpError, Permission
@@ -433,8 +433,6 @@ def _read_put_head(head: _Head, headers: Any, bounds: BodyBounds) -> None:
     encoding = headers.get("content-encoding", "identity").strip().lower()
     if encoding not in ("", "identity"):
         raise HttpError(415, f"pages are served as they were put, and not as {encoding}: send it decoded")
-    if "trailer" in headers:
-        raise HttpError(400, f"trailer fields cannot be told from a body that broke off: {NO_TRAILERS}")
     length = headers.get("content-length")
     if length is None and "transfer-encoding" not in headers:
         raise HttpError(411, "say how long the page is, by Content-Length, or send it chunked")

@@ -109,7 +109,7 @@ def is_reserved(path: str) -> bool:
 def fault_of(name: str) -> str | None:
     """Why there can be no such page."""
     if "\N{REPLACEMENT CHARACTER}" in name:
-        # What Granian makes of percent-encoded bytes that are no UTF-8.
+        # What the server makes of percent-encoded bytes that are no UTF-8.
         return "is not valid UTF-8"
     return name_fault(name)
 

@@ -15,7 +15,7 @@ _OF_THE_EXTRA: Final = 'extra == "http"'
 
 
 def is_installed() -> bool:
-    return all(importlib.util.find_spec(name) is not None for name in ("granian", "werkzeug"))
+    return all(importlib.util.find_spec(name) is not None for name in ("uvloop", "werkzeug"))
 
 
 def has_tokens() -> bool:

@@ -17,7 +17,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Sequence
-from importlib.metadata import version
+from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -257,7 +257,10 @@ class GranianBehindNginx(Nginx):
     def __init__(self, directory: Path, app: str) -> None:
         super().__init__(directory, directory)
         self._app = app
-        self.version = f"{version('granian')} and {self.version}"
+        try:
+            self.version = f"{version('granian')} and {self.version}"
+        except PackageNotFoundError:
+            raise Missing("granian (pip install granian)") from None
 
     def _start(self) -> None:
         port = free_port()

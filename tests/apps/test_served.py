@@ -19,7 +19,7 @@ from tests.apps.tried import PART
 from tests.http.real_cluster import RealCluster, eventually
 
 pytestmark = pytest.mark.slow
-pytest.importorskip("granian")
+pytest.importorskip("werkzeug")
 
 
 @pytest.fixture(scope="module")

@@ -123,7 +123,7 @@ READER = f"Bearer {token(read=('/internal/', '/site/'))}"
     ],
 )
 def test_a_token_reaches_its_prefix_and_no_name_that_looks_like_it(path: str, expected: int) -> None:
-    """Paths as they come from Granian, which has decoded them, once."""
+    """Paths as they come from the server, which has decoded them, once."""
     assert status(True, resolved(path), WRITER) == expected
 
 

@@ -3,32 +3,21 @@
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from dws.cli.front import parse_proxies
 from dws.errors import ConfigError
-from dws.http.access_log import AccessLog, Logged, time_field
+from dws.http.access_log import AccessLog, time_field
+from dws.http.heads import Fields
 from dws.http.log_file import WAITING_MAX, LogFile
 
 
-class Fields(dict[str, str]):
-    def get_all(self, name: str) -> list[str]:
-        return [self[name]] if name in self else []
-
-
-def line_of(
-    fields: dict[str, str],
-    answer: tuple[Any, ...] = ("response_bytes", 200, [], b"abc"),
-    proxies: str = "",
-    **request: str,
-) -> str:
-    usual = {"client": "10.0.0.1:99", "method": "GET", "path": "/", "query_string": "", "http_version": "1.1"}
+def line_of(fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1", **request: str) -> str:
+    usual = {"method": "GET", "path": "/", "query_string": "", "http_version": "1.1"}
     lines: Any = []
-    log, proto = AccessLog(lines, parse_proxies(proxies)), Mock()
-    getattr(Logged(log, SimpleNamespace(**usual | request), Fields(fields), proto), answer[0])(*answer[1:])
-    assert len(proto.method_calls) == len(lines) == 1
+    scope = SimpleNamespace(**usual | request, headers=Fields(fields))
+    AccessLog(lines, parse_proxies(proxies)).note(scope, client, 200, 3)
     return str(lines[0])
 
 
@@ -40,7 +29,6 @@ def test_the_time_is_as_apache_writes_it() -> None:
     ("asked", "told"),
     [
         ({}, '"GET / HTTP/1.1" 200 3'),
-        ({"method": "HEAD", "http_version": "1"}, '"HEAD / HTTP/1.0" 200 0'),
         ({"path": '/ä "\n?'}, "/%C3%A4%20%22%0A%3F HTTP"),
         ({"query_string": "a=1&Access_T%6Fken=x&api_key=y"}, "?a=1&Access_T%6Fken=REDACTED&api_key=REDACTED"),
         ({"query_string": "t=eyJhbG.eyJpc3.c2ln&author=ann"}, "?t=REDACTED&author=ann "),
@@ -50,23 +38,8 @@ def test_the_request(asked: dict[str, Any], told: str) -> None:
     assert told in line_of({}, **asked)
 
 
-@pytest.mark.parametrize(
-    ("answer", "told"),
-    [
-        (("response_empty", 304, []), "304 0"),
-        (("response_str", 404, [], "ä"), "404 2"),
-        (("response_file", 200, [("content-length", "9")], "file"), "200 9"),
-        (("response_file", 200, [], "pipe"), "200 -"),
-        (("response_file_range", 206, [], "file", 2, 7), "206 5"),
-        (("response_stream", 200, []), "200 -"),
-    ],
-)
-def test_the_answer(answer: tuple[Any, ...], told: str) -> None:
-    assert line_of({}, answer).endswith(f'" {told} "-" "-"\n')
-
-
 def test_header_fields_stay_text_and_lose_credentials() -> None:
-    line = line_of({"referer": "https://ann:x@a.test/?token=y", "user-agent": 'ä"\x1b\\'})
+    line = line_of({"referer": "https://ann:x@a.test/?token=y", "user-agent": '\xc3\xa4"\x1b\\'})
     assert line.endswith(' "https://REDACTED@a.test/?token=REDACTED" "\\xC3\\xA4\\x22\\x1B\\x5C"\n')
 
 
@@ -80,12 +53,12 @@ def test_the_longest_line_fits_a_pipe() -> None:
 @pytest.mark.parametrize(
     ("proxies", "client", "forwarded", "visitor"),
     [
-        ("", "10.0.0.1:9", "192.0.2.7", "10.0.0.1"),
-        ("10.0.0.2", "10.0.0.1:9", "192.0.2.7", "10.0.0.1"),
-        ("10.0.0.1", "10.0.0.1:9", "", "10.0.0.1"),
-        ("10.0.0.1", "10.0.0.1:9", "192.0.2.7, unknown", "10.0.0.1"),
-        ("10.0.0.1/8", "[::ffff:10.0.0.1]:9", "192.0.2.66, 192.0.2.7:80,10.1.1.1", "192.0.2.7"),
-        ("10.0.0.1, [::1]", "[::1]:9", '2001:DB8::1%" x', "2001:db8::1"),
+        ("", "10.0.0.1", "192.0.2.7", "10.0.0.1"),
+        ("10.0.0.2", "10.0.0.1", "192.0.2.7", "10.0.0.1"),
+        ("10.0.0.1", "10.0.0.1", "", "10.0.0.1"),
+        ("10.0.0.1", "10.0.0.1", "192.0.2.7, unknown", "10.0.0.1"),
+        ("10.0.0.1/8", "[::ffff:10.0.0.1]", "192.0.2.66, 192.0.2.7:80,10.1.1.1", "192.0.2.7"),
+        ("10.0.0.1, [::1]", "[::1]", '2001:DB8::1%" x', "2001:db8::1"),
     ],
 )
 def test_the_visitor(proxies: str, client: str, forwarded: str, visitor: str) -> None:

@@ -5,10 +5,12 @@ from collections.abc import Awaitable, Callable
 from time import monotonic
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from dws.http.apps import AppFront
+from dws.http.exchange import Stream
 from dws.limits import MIB
 from dws.messages import (
     AppBody,
@@ -77,7 +79,7 @@ class Calls:
 
 
 class Visitor:
-    """Granian's side of a request."""
+    """The server's side of a request."""
 
     def __init__(self, body: bytes = b"") -> None:
         self.answers: list[tuple[int, bytes | str]] = []
@@ -88,8 +90,9 @@ class Visitor:
 
     response_str = response_bytes
 
-    def response_file(self, status: int, headers: Any, path: str) -> None:
-        self.answers.append((status, path))
+    def response_stream(self, status: int, headers: Any) -> Any:
+        self.answers.append((status, "a stream"))
+        return Mock(Stream)
 
     def response_empty(self, status: int, headers: Any) -> None:
         self.answers.append((status, b""))
@@ -98,12 +101,9 @@ class Visitor:
         return self
 
     async def __anext__(self) -> bytes:
-        if self._parts is None:
+        if not self._parts:
             raise StopAsyncIteration
-        if self._parts:
-            return self._parts.pop(0)
-        self._parts = None
-        return b""
+        return self._parts.pop(0)
 
 
 def scope(method: str = "GET", body: bytes = b"") -> Any:

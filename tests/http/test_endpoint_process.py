@@ -20,7 +20,7 @@ from dws.nodes.processes import Backoff, NodeProcess
 from dws.stores.page_reader import SharedPageReader
 from tests.waiting import until
 
-pytest.importorskip("granian")
+pytest.importorskip("werkzeug")
 
 WITHIN_S = 30.0
 SMALL = os.urandom(4096)

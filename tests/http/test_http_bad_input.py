@@ -324,6 +324,15 @@ def test_conditions_that_cannot_be_read(site: Site) -> None:
             check_plain(body)
 
 
+def test_fields_beyond_ascii_are_no_fault_of_the_server(place: Place) -> None:
+    names = "Accept Accept-Encoding Authorization Cache-Control Content-Encoding Content-Type Expect If-Match"
+    names += " If-None-Match If-Modified-Since If-Unmodified-Since If-Range Origin Range Sec-Fetch-Site"
+    for name, start in itertools.product(names.split(), ["GET /page.html", "PUT /fields"]):
+        for value in ("Basic \xff", "http://\xe4\x85", "gzip;q=\xb2, max-age=\xb2"):
+            head = f"{start} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n{name}: {value}\r\n\r\n"
+            assert 200 <= place.raw(head.encode("latin-1"))[0] < 500, head
+
+
 # -- clients that go, or stay
 
 

@@ -1,4 +1,4 @@
-"""The embedded HTTP server: its port, its end."""
+"""The HTTP server: its port, its end."""
 
 import os
 import signal

@@ -20,7 +20,7 @@ WITHIN_S = 60.0
 
 #: Where nothing is asked for, nobody is let go: what the test sees does not depend on how long it takes.
 APP = """
-from dws.http import server
+from dws.http import connection, server
 from patterns.zeromq.process import prepare_process
 
 class App:
@@ -28,7 +28,7 @@ class App:
     def __rsgi_del__(self, loop): pass
     async def __rsgi__(self, scope, proto): proto.response_str(200, [], "here")
 
-server._HEAD_TIMEOUT_MS = 3_600_000
+connection.IDLE_S = 3600.0
 prepare_process()
 server.run_http(App(), "127.0.0.1", 0, lambda port: print(port, flush=True))
 """

@@ -7,7 +7,7 @@ import pytest
 from tests.http.real_cluster import RealCluster
 from tests.http.test_proxy_gateway import ask
 
-pytest.importorskip("granian")
+pytest.importorskip("werkzeug")
 
 
 @pytest.fixture(scope="module")

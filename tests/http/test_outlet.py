@@ -1,111 +1,137 @@
-"""Long answers through a pipe: a reader of its other end stands for Granian."""
+"""Long answers on real sockets, plain and encrypted: to clients that are slow, stall, or leave."""
 
 import asyncio
-import os
-import threading
-from typing import Any
+import random
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
+import uvloop
 
-from dws.http import outlet
-from dws.http.outlet import SHORT_BYTES, ClientGone, send_long
-from dws.limits import MIB
+from dws.http.certificates import Certificate
+from dws.http.connection import Connection
+from dws.http.exchange import Exchange
+from dws.http.service import Service
+from dws.limits import KIB, MIB
+from tests.http.certificates import made
 
-PART = bytes(range(256)) * 4096
-PARTS = 5
-
-
-class Reader:
-    """A proto whose client reads when the test says so. most: bytes after which it hangs up."""
-
-    def __init__(self, most: int = 1 << 40) -> None:
-        self.got = b""
-        self.may_read = threading.Event()
-        self.head: tuple[int, Any] | None = None
-        self._most = most
-        self._thread: threading.Thread | None = None
-
-    def response_file(self, status: int, headers: Any, path: str) -> None:
-        self.head = status, headers
-        self._thread = threading.Thread(target=self._read, args=(os.open(path, os.O_RDONLY),))
-        self._thread.start()
-
-    def _read(self, descriptor: int) -> None:
-        self.may_read.wait(30)
-        while len(self.got) < self._most and (data := os.read(descriptor, 65536)):
-            self.got += data
-        os.close(descriptor)
-
-    def join(self) -> None:
-        assert self._thread is not None
-        self._thread.join(30)
+PAGE = random.Random(1).randbytes(3 * MIB)
+PART_BYTES = 100 * KIB
+each_scheme = pytest.mark.parametrize("scheme", ["http", "https"])
+each_source = pytest.mark.parametrize("path", ["/bytes", "/file", "/stream"])
 
 
-class Source:
-    """Gives the same part again and again, and counts."""
+class App:
+    def __init__(self, file: Path) -> None:
+        self.file = file
+        self.streamed_bytes = 0
+        self.ended = asyncio.Event()
 
-    def __init__(self, parts: int = PARTS) -> None:
-        self.left = parts - 1
+    async def __rsgi__(self, scope: Exchange, proto: Exchange) -> None:
+        try:
+            if scope.path == "/bytes":
+                proto.response_bytes(200, [], PAGE)
+            elif scope.path == "/stream":
+                stream = proto.response_stream(200, [("content-length", str(len(PAGE)))])
+                for start in range(0, len(PAGE), PART_BYTES):
+                    await stream.send_bytes(PAGE[start : start + PART_BYTES])
+                    self.streamed_bytes = start
+            else:
+                end = 1 + len(PAGE) if scope.path == "/file" else 2 * len(PAGE)
+                proto.response_file_range(200, [], str(self.file), 1, end)
+        finally:
+            self.ended.set()
 
-    async def next(self) -> bytes:
-        self.left -= 1
-        return PART if self.left >= 0 else b""
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = made(tmp_path_factory.mktemp("outlet"))
+    (directory / "page").write_bytes(b"<" + PAGE + b">")
+    return directory
 
 
-def test_all_of_it_arrives_in_order() -> None:
-    reader, source = Reader(), Source()
-    reader.may_read.set()
-    asyncio.run(send_long(reader, 200, [("a", "b")], PARTS * MIB, PART, source.next))
-    reader.join()
-    assert reader.head == (200, [("a", "b")])
-    assert reader.got == PART * PARTS
+@asynccontextmanager
+async def asked(
+    files: Path, scheme: str, path: str, *, is_client_plain: bool = False
+) -> AsyncIterator[tuple[App, Connection, asyncio.StreamReader, asyncio.StreamWriter]]:
+    loop, app = asyncio.get_running_loop(), App(files / "page")
+    service, options = Service(app, loop), {}
+    if scheme == "https":
+        service.tls, _ = Certificate(files / "one.pem", files / "one.key").load()
+        if not is_client_plain:
+            context = ssl.create_default_context(cafile=files / "one.pem")
+            options = {"ssl": context, "server_hostname": "localhost"}
+    ours, theirs = socket.socketpair()
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 * KIB)
+    connection = Connection(service, ours.fileno(), "127.0.0.1", 9)
+    await loop.connect_accepted_socket(lambda: connection, ours)
+    reader, writer = await asyncio.open_connection(sock=theirs, **options)
+    writer.write(f"GET {path} HTTP/1.1\r\nHost: h\r\n\r\n".encode())
+    async with asyncio.timeout(120):
+        try:
+            await reader.readuntil(b"\r\n\r\n")
+            yield app, connection, reader, writer
+        finally:
+            writer.transport.abort()
+            while service.connections:
+                await asyncio.sleep(0)
 
 
-def test_no_more_is_fetched_than_the_client_takes() -> None:
-    reader, source = Reader(), Source()
-
-    async def watch() -> None:
-        sending = asyncio.create_task(send_long(reader, 200, [], PARTS * MIB, PART, source.next))
-        # The first part does not fit into the pipe, so the next one is not asked for.
+async def settle() -> None:
+    """Both ends run on this loop: after so many rounds all buffers between them are full."""
+    for _ in range(200):
         await asyncio.sleep(0)
-        await asyncio.wait({sending}, timeout=0.1)
-        assert not sending.done() and source.left == PARTS - 1
-        reader.may_read.set()
-        await sending
-
-    asyncio.run(watch())
-    reader.join()
-    assert len(reader.got) == PARTS * MIB
 
 
-def test_a_client_that_hangs_up_ends_it() -> None:
-    reader, source = Reader(most=MIB), Source(1000)
-    reader.may_read.set()
-    with pytest.raises(ClientGone):
-        asyncio.run(send_long(reader, 200, [], 1000 * MIB, PART, source.next))
-    reader.join()
-    assert source.left > 990
+@each_scheme
+@each_source
+def test_a_slow_client_gets_all_and_holds_its_source_back(files: Path, scheme: str, path: str) -> None:
+    async def play() -> None:
+        async with asked(files, scheme, path) as (app, connection, reader, _):
+            for start in range(0, len(PAGE), MIB):
+                await settle()
+                assert app.streamed_bytes < start + 2 * MIB
+                connection.service.tick(connection.service.now + 50)
+                assert await reader.readexactly(MIB) == PAGE[start : start + MIB]
+
+    uvloop.run(play())
 
 
-def test_a_client_that_takes_nothing_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outlet, "_STALLED_S", 0.05)
-    reader = Reader()
-    with pytest.raises(ClientGone):
-        asyncio.run(send_long(reader, 200, [], PARTS * MIB, PART, Source().next))
-    reader.may_read.set()
-    reader.join()
-    assert len(reader.got) < SHORT_BYTES
+@each_scheme
+@each_source
+@pytest.mark.parametrize("client", ["stalls", "leaves"])
+def test_a_client_that_takes_no_more_is_let_go(files: Path, scheme: str, path: str, client: str) -> None:
+    async def play() -> None:
+        async with asked(files, scheme, path) as (app, connection, _, writer):
+            await settle()
+            if client == "leaves":
+                writer.transport.abort()
+            else:
+                for seconds in (1, 61):
+                    connection.service.tick(connection.service.now + seconds)
+            await settle()
+            assert app.ended.is_set()
+            assert not connection.service.connections
+            assert not connection.outlet.waiting_bytes
+
+    uvloop.run(play())
 
 
-def test_descriptors_are_given_back() -> None:
-    before = set(os.listdir("/proc/self/fd"))
+def test_too_short_a_file_breaks_the_answer_off(files: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def play() -> bytes:
+        async with asked(files, "http", "/beyond") as (_, _, reader, _):
+            return await reader.read()
 
-    async def broken() -> bytes:
-        raise OSError("the source has failed")
+    assert uvloop.run(play()) == PAGE + b">"
+    assert "is shorter than it was" in caplog.text
 
-    reader = Reader()
-    reader.may_read.set()
-    with pytest.raises(OSError, match="the source has failed"):
-        asyncio.run(send_long(reader, 200, [], PARTS * MIB, PART, broken))
-    reader.join()
-    assert set(os.listdir("/proc/self/fd")) <= before
+
+def test_plain_http_to_the_https_port_is_answered_in_words(files: Path) -> None:
+    async def play() -> bytes:
+        async with asked(files, "https", "/bytes", is_client_plain=True) as (_, _, reader, _):
+            return await reader.read()
+
+    assert uvloop.run(play()).endswith(b"begin the URL with https://\n")

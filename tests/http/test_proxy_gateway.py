@@ -11,7 +11,7 @@ import pytest
 from dws.limits import CHUNK_BYTES, MIB
 from tests.http.real_cluster import RealCluster, eventually
 
-pytest.importorskip("granian")
+pytest.importorskip("werkzeug")
 
 TEXT = "<title>Grüße</title>\n".encode() * 500
 LATIN = "<meta charset=iso-8859-1>Grüße".encode("latin-1")

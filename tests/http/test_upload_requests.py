@@ -72,16 +72,17 @@ def test_a_date_that_is_none_is_ignored(front: Front, date: str) -> None:
 
 
 @pytest.mark.parametrize("announced", [True, False])
-def test_trailer_fields_are_refused_with_the_cause(
+def test_trailer_fields_are_no_part_of_the_page(
     running: ClusterUnderTest, front: Front, announced: bool
 ) -> None:
     headers = ["Transfer-Encoding: chunked", *(["Trailer: Digest"] if announced else [])]
     with front.wire() as wire:
-        wire.head("PUT /trailed", *headers)
+        wire.head(f"PUT /trailed-{announced}", *headers)
         wire.send(b"3\r\nabc\r\n0\r\nDigest: x\r\n\r\n")
         answer = wire.answer()
-    assert (answer.status, "without trailer fields" in answer.text) == (400, True)
-    assert running.holders("/trailed") == []
+    assert answer.status == 201
+    with running.client() as client:
+        assert client.get(f"/trailed-{announced}") == b"abc"
 
 
 def test_a_chunked_body_that_breaks_off_is_not_stored(running: ClusterUnderTest, front: Front) -> None:

@@ -468,7 +468,9 @@ def test_what_its_sender_did_not_wait_for_revives_no_page(running: ClusterUnderT
             stack.enter_context(half)
             wire.send(body[10 * MIB :])
             half.reach()
-        front.descriptors()
+        sockets = psutil.Process(front.process.pid).net_connections
+        open_here = (front.port, psutil.CONN_ESTABLISHED)
+        until(lambda: all((each.laddr.port, each.status) != open_here for each in sockets()), "its end came")
         assert front.ask("PUT /left/").status == 400, "what comes later is answered, so it has seen the end"
         client.remove(["/left"])
         half.go_on()
@@ -478,6 +480,7 @@ def test_what_its_sender_did_not_wait_for_revives_no_page(running: ClusterUnderT
 # -- a cluster that cannot
 
 
+@pytest.mark.slow
 def test_too_few_servers_and_no_room_are_said(
     clusters: Callable[..., ClusterUnderTest], fronts: Callable[..., Front]
 ) -> None:

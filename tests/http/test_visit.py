@@ -8,7 +8,7 @@ import pytest
 
 from tests.http.real_cluster import RealCluster
 
-pytest.importorskip("granian")
+pytest.importorskip("werkzeug")
 
 
 def test_folders_are_listed_where_the_visit_stands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,241 @@
+"""One client's connection: its requests are answered one after another, in bounded memory and time.
+
+Nothing more is read while a body waits for its reader or answers wait for the client. What lives here: whose
+turn it is, time limits, and closing. What must not: syntax (parsing.py, exchange.py), and the time that a
+body may take (bodies.py).
+"""
+
+import asyncio
+import logging
+import ssl
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Final, cast
+
+from dws.http.exchange import Exchange
+from dws.http.heads import BadRequest
+from dws.http.outlet import PIECE_BYTES, Outlet
+from dws.http.parsing import RequestParser
+from dws.http.tls import Tls
+from dws.limits import KIB
+
+if TYPE_CHECKING:
+    from dws.http.service import Service
+
+_log = logging.getLogger(__name__)
+
+#: For a handshake and a head, for the next head, and for an answer to a client that has closed its side.
+IDLE_S: Final = 10.0
+#: How long bytes are read and dropped after the last answer: a reset could destroy it (RFC 9112, 9.6).
+LINGER_S: Final = 5.0
+_LINGER_AT_END_S: Final = 0.5
+#: Parsed at once, which bounds the requests that wait for their turn.
+_SLICE_BYTES: Final = 16 * KIB
+#: Of a body, until its reader takes them.
+_UNREAD_BYTES: Final = 256 * KIB
+#: Slices and requests of one connection before the others have their turn.
+_TURN_STEPS: Final = range(64)
+_PLAIN_HTTP: Final = "this port speaks HTTPS, and the request was plain HTTP: begin the URL with https://"
+
+
+class Connection(asyncio.Protocol):
+    """socket: its descriptor. host, port: the client's. The transport's calls only take note; the service
+    then calls `advance` and `flush`."""
+
+    outlet: Outlet
+
+    def __init__(self, service: "Service", socket: int, host: str, port: int) -> None:
+        self.service = service
+        self.host = f"[{host}]" if ":" in host else host
+        self.port = port
+        self.tls = Tls(service.tls) if service.tls is not None else None
+        self.left = asyncio.Event()
+        self._socket = socket
+        self._parser = RequestParser(partial(Exchange, self))
+        self._unparsed: deque[bytes] = deque()
+        self._current: Exchange | None = None
+        #: When it last had something to send. Bytes that come do not count: a head may trickle for ever.
+        self._active_at = service.now
+        self._is_due = False
+        self._has_more = False
+        self._is_paused = False
+        self._is_at_eof = False
+        self._is_ending = False
+        self._is_closing = False
+        self._is_lingering = False
+
+    # -- called by the transport ---------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self.outlet = Outlet(self._transport, self._socket, self.tls)
+        self.service.connections.add(self)
+
+    def connection_lost(self, _: Exception | None) -> None:
+        self.service.connections.discard(self)
+        self._take_no_more()
+        self.outlet.discard()
+        self.left.set()
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        if self.tls is not None:
+            data = self._decrypted(self.tls, data)
+        if len(data) > _SLICE_BYTES:
+            self._unparsed.extend(data[at : at + _SLICE_BYTES] for at in range(0, len(data), _SLICE_BYTES))
+            self._pause(True)
+        elif data:
+            self._unparsed.append(data)
+        self.wake()
+
+    def eof_received(self) -> bool:
+        """The client may still want its answers."""
+        self._is_at_eof = True
+        self._active_at = self.service.now
+        self.wake()
+        return True
+
+    def pause_writing(self) -> None:
+        self.outlet.is_blocked = True
+
+    def resume_writing(self) -> None:
+        self.outlet.is_blocked = False
+        self._active_at = self.service.now
+        self.wake()
+
+    def _decrypted(self, tls: Tls, data: bytes) -> bytes:
+        if not tls.is_begun and data[:1].isalpha():
+            self.tls = self.outlet.tls = None
+            self._parser.refuse(BadRequest(400, _PLAIN_HTTP))
+            return b""
+        try:
+            data = tls.decrypt(data)
+        except ssl.SSLError as error:
+            _log.debug("TLS with %s failed: %s", self.host, error)
+            self._transport.write(tls.pending())
+            self.abort()
+            return b""
+        self._transport.write(tls.pending())
+        if tls.has_ended:
+            self.eof_received()
+        return data
+
+    # -- called by its exchanges ---------------------------------------------------------------------
+
+    def write(self, data: bytes | memoryview) -> None:
+        self.outlet.add(data)
+        self.wake()
+
+    def wake(self) -> None:
+        """Have a turn in the service's next round."""
+        if not self._is_due:
+            self._is_due = True
+            self.service.schedule(self)
+
+    # -- called by the service -----------------------------------------------------------------------
+
+    def advance(self) -> None:
+        """Parse what has come, and begin the requests whose turn it is."""
+        requests = self._parser.requests
+        self._has_more = False
+        for _ in _TURN_STEPS:
+            current = self._current
+            if current is not None and current.is_answered:
+                if not current.is_kept:
+                    self._take_no_more()
+                current = self._current = None
+            if requests:
+                if current is not None:
+                    return
+                if self.outlet.waiting_bytes >= PIECE_BYTES:
+                    break
+                self._current = current = requests.popleft()
+                if self._is_ending:
+                    current.is_kept = False
+                self.service.begin(current)
+            elif self._unparsed:
+                if current is not None and len(current.unread) >= _UNREAD_BYTES:
+                    return
+                self._parser.feed(self._unparsed.popleft())
+            else:
+                if self._is_at_eof:
+                    self._parser.end()
+                    self.left.set()
+                if current is None and (self._is_at_eof or self._is_ending):
+                    self._take_no_more()
+                return
+        self._has_more = True
+
+    def flush(self) -> None:
+        """Send what there is; then read on, wait, or close."""
+        self._is_due = False
+        outlet = self.outlet
+        if outlet.waiting_bytes:
+            self._active_at = self.service.now
+            outlet.flush()
+        if self._unparsed or self._is_paused:
+            self._pause(bool(self._unparsed))
+        if outlet.is_blocked:
+            return
+        current = self._current
+        if outlet.waiting_bytes or self._has_more or (current is not None and current.is_answered):
+            self.wake()
+        elif self._is_closing:
+            self._linger()
+
+    def tick(self, now: float) -> None:
+        """Close it if the client has taken too long."""
+        if self._transport.is_closing():
+            return
+        idle_s = now - self._active_at
+        if self.outlet.is_blocked:
+            if self.outlet.is_stalled(now):
+                self.abort()
+        elif self._is_lingering:
+            if idle_s > (_LINGER_AT_END_S if self._is_ending else LINGER_S):
+                self.abort()
+        elif idle_s > IDLE_S and (self._current is None or self._is_at_eof):
+            self._take_no_more()
+            self.wake()
+
+    def end(self) -> None:
+        """Close it after the answer that is under way."""
+        self._is_ending = True
+        if self._current is not None:
+            self._current.is_kept = False
+        self.wake()
+
+    def abort(self) -> None:
+        self._take_no_more()
+        self._transport.abort()
+
+    def _pause(self, is_paused: bool) -> None:
+        if is_paused != self._is_paused and not self._transport.is_closing():
+            self._is_paused = is_paused
+            if is_paused:
+                self._transport.pause_reading()
+            else:
+                self._transport.resume_reading()
+
+    def _take_no_more(self) -> None:
+        self._is_closing = True
+        if self._current is not None:
+            self._current.is_answered = True
+            self._current = None
+        self._parser.end()
+        self._parser.requests.clear()
+        self._unparsed.clear()
+
+    def _linger(self) -> None:
+        if self._transport.is_closing():
+            return
+        if not self._is_lingering:
+            self._is_lingering = True
+            self._active_at = self.service.now
+            if self.tls is not None:
+                self._transport.write(self.tls.close_notify())
+            if not self._transport.is_closing():
+                self._transport.write_eof()
+        if self._is_at_eof and not self.outlet.is_blocked:
+            self._transport.close()

@@ -1,0 +1,214 @@
+"""A request and its answer, as an application sees them: `Exchange` is both its `scope` and its `proto`.
+
+A request gets one answer, the first that is given, framed so that the next one cannot be mistaken for a
+part of it. A body that broke off never looks complete. What must not live here: the order of requests, and
+time limits (connection.py).
+"""
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final, Self
+from urllib.parse import unquote_to_bytes
+
+from dws.http.heads import WITHOUT_BODY, BadRequest, Fields, Head, answer_head
+from dws.http.outlet import PIECE_BYTES, ClientGone, FileRange
+from dws.http.pages import TEXT_HEADERS, Headers
+
+if TYPE_CHECKING:
+    from dws.http.connection import Connection
+
+_log = logging.getLogger(__name__)
+
+_CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+class Exchange:
+    """path: percent-decoded once; what is no UTF-8 is U+FFFD. Belongs to the loop's thread."""
+
+    # Defaults of the class cost a request nothing.
+    refusal: BadRequest | None = None
+    stream: "Stream | None" = None
+    unread: bytes | bytearray = b""
+    _is_broken = False
+    _arrived: asyncio.Event | None = None
+
+    def __init__(
+        self, connection: "Connection", method: str, target: bytes, version: str, headers: Fields
+    ) -> None:
+        self.connection = connection
+        self.method = method
+        self.http_version = version
+        self.headers = headers
+        path, _, query = target.partition(b"#")[0].partition(b"?")
+        self.path = path.decode("utf-8", "replace")
+        if "%" in self.path:
+            self.path = unquote_to_bytes(path).decode("utf-8", "replace")
+        self.query_string = query.decode("latin-1")
+        self.is_kept = False
+        """Whether another request may follow on its connection."""
+        self.is_received = False
+        self.is_answered = False
+
+    @property
+    def scheme(self) -> str:
+        return "http" if self.connection.tls is None else "https"
+
+    @property
+    def client(self) -> str:
+        return f"{self.connection.host}:{self.connection.port}"
+
+    async def client_disconnect(self) -> None:
+        """Until the client has closed its side of the connection."""
+        await self.connection.left.wait()
+
+    # -- the request's body --------------------------------------------------------------------------
+
+    def __aiter__(self) -> Self:
+        expects = self.http_version == "1.1" and self.headers.get("expect", "").lower() == "100-continue"
+        if expects and not (self.is_received or self.is_answered or self.stream):
+            self.connection.write(_CONTINUE)
+        return self
+
+    async def __anext__(self) -> bytes:
+        """All that has come since the last call. Raises ClientGone if the body broke off."""
+        while not self.unread:
+            if self.is_received:
+                raise StopAsyncIteration
+            if self._is_broken:
+                raise ClientGone
+            self._arrived = asyncio.Event()
+            await self._arrived.wait()
+        part, self.unread = bytes(self.unread), b""
+        self.connection.wake()
+        return part
+
+    def add_body(self, part: bytes) -> None:
+        self.unread = self.unread or bytearray()
+        self.unread += part
+        self._wake_reader()
+
+    def end_body(self) -> None:
+        self.is_received = True
+        self._wake_reader()
+
+    def break_body(self) -> None:
+        self._is_broken = True
+        self._wake_reader()
+
+    def _wake_reader(self) -> None:
+        if self._arrived is not None:
+            self._arrived.set()
+
+    # -- the answer ----------------------------------------------------------------------------------
+
+    def response_empty(self, status: int, headers: Headers) -> None:
+        self.response_bytes(status, headers, b"")
+
+    def response_str(self, status: int, headers: Headers, body: str) -> None:
+        self.response_bytes(status, headers, body.encode())
+
+    def response_bytes(self, status: int, headers: Headers, body: bytes) -> None:
+        # Without a body, the headers have the length of the one that GET would bring.
+        if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
+            self.is_answered = True
+
+    def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:
+        """Raises OSError, with nothing sent, if the file cannot be opened."""
+        file = FileRange(path, start, end)
+        if self._send_head(status, headers, end - start):
+            self.is_answered = True
+            if self._has_body(status):
+                self.connection.outlet.add(file)
+                return
+        file.close()
+
+    def response_stream(self, status: int, headers: Headers) -> "Stream":
+        """Of the length that the headers give, if they do. Raises ClientGone if it cannot begin."""
+        head = self._send_head(status, headers, None)
+        if head is None:
+            raise ClientGone
+        self.stream = Stream(self, head.length, self._has_body(status))
+        return self.stream
+
+    def fail(self) -> None:
+        """Answer 500, or break off the stream that has begun. Nothing once it is answered."""
+        self.response_str(500, TEXT_HEADERS, "this is a fault of the server; its log says more\n")
+
+    def _has_body(self, status: int) -> bool:
+        return self.method != "HEAD" and status not in WITHOUT_BODY
+
+    def _send_head(self, status: int, headers: Headers, length: int | None, body: bytes = b"") -> Head | None:
+        """With `body`, if one is due. None: nothing may follow, since there is another answer."""
+        if self.stream is not None:
+            self.stream.break_off()
+        if self.is_answered:
+            return None
+        try:
+            head = answer_head(status, tuple(headers), length)
+        except ValueError as error:
+            _log.error("%s %s: %s", self.method, ascii(self.path[:200]), error)
+            self.fail()
+            return None
+        connection = self.connection
+        service = connection.service
+        lines, length = head
+        size_bytes = length if self._has_body(status) else 0
+        if size_bytes is None:
+            if self.http_version == "1.1":
+                lines += b"transfer-encoding: chunked\r\n"
+            else:
+                self.is_kept = False
+        if not (self.is_kept and self.is_received):
+            self.is_kept = False
+            lines += b"connection: close\r\n"
+        elif self.http_version == "1.0":
+            lines += b"connection: keep-alive\r\n"
+        if size_bytes and len(body) < PIECE_BYTES:
+            connection.write(lines + service.end_of_head + body)
+        else:
+            connection.write(lines + service.end_of_head)
+            if size_bytes:
+                connection.write(body)
+        if service.access_log is not None:
+            service.access_log.note(self, connection.host, status, size_bytes)
+        return head
+
+
+class Stream:
+    """An answer's body, sent no faster than the client takes it. length: what its head has promised."""
+
+    def __init__(self, exchange: Exchange, length: int | None, has_body: bool) -> None:
+        self._exchange = exchange
+        self._connection = exchange.connection
+        self._left_bytes = length if has_body else 0
+        self._is_chunked = self._left_bytes is None and exchange.http_version == "1.1"
+
+    async def send_bytes(self, part: bytes | memoryview) -> None:
+        """What is beyond the promised length is dropped. Raises ClientGone."""
+        connection = self._connection
+        await connection.outlet.room()
+        if self._exchange.is_answered:
+            raise ClientGone
+        if self._left_bytes is not None:
+            part = part[: self._left_bytes]
+            self._left_bytes -= len(part)
+        if part:
+            connection.write(b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked else part)
+
+    def end(self) -> None:
+        self._finish(is_whole=not self._left_bytes)
+
+    def break_off(self) -> None:
+        """Close the connection before the body's end, if that has not come yet."""
+        self._finish(is_whole=False)
+
+    def _finish(self, *, is_whole: bool) -> None:
+        exchange = self._exchange
+        if exchange.is_answered:
+            return
+        exchange.is_answered, exchange.stream = True, None
+        if not is_whole:
+            exchange.is_kept = False
+        elif self._is_chunked:
+            self._connection.write(b"0\r\n\r\n")
+        self._connection.wake()

@@ -1,0 +1,103 @@
+"""The heads of HTTP/1.1: which requests RFC 9112 rules out, and the bytes with which an answer begins.
+
+Field values are text in Latin-1, a character for each byte, in both directions. No value can add a line to
+an answer. What must not live here: parsing (parsing.py), and anything that waits.
+"""
+
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple
+
+_HOST: Final = re.compile(r"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?", re.ASCII)
+_ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
+_FIELD: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+: [\t -~\x80-\xff]*", re.ASCII)
+_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
+_REMEMBERED: Final = 256
+WITHOUT_BODY: Final = frozenset({204, 304})
+
+
+class BadRequest(Exception):
+    """Nothing more can be read on this connection: the status and text to answer."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+        self.text = text
+
+
+class Fields(dict[str, str]):
+    """By lower-case names. Of a repeated field a lookup gives the first; `items` and `get_all` give all."""
+
+    repeated: Sequence[tuple[str, str]] = ()
+
+    def items(self) -> Any:
+        return [*super().items(), *self.repeated]
+
+    def get_all(self, name: str) -> list[str]:
+        if name not in self:
+            return []
+        if not self.repeated:
+            return [self[name]]
+        return [value for other, value in self.items() if other == name]
+
+
+@lru_cache(_REMEMBERED)
+def _is_host(text: str) -> bool:
+    return _HOST.fullmatch(text) is not None
+
+
+def check_request(version: str, fields: Fields) -> None:
+    """Raises BadRequest for what a proxy in front may have understood in another way (RFC 9112, 3.2, 6.1)."""
+    if version not in ("1.1", "1.0"):
+        raise BadRequest(505, "this server speaks HTTP/1.1")
+    host = fields.get("host")
+    if host is None:
+        if version == "1.1":
+            raise BadRequest(400, "the request has no Host")
+    elif fields.repeated and len(fields.get_all("host")) > 1:
+        raise BadRequest(400, "the request has more than one Host")
+    elif not _is_host(host):
+        raise BadRequest(400, "the request's Host is no name or address in ASCII")
+    if "transfer-encoding" in fields:
+        *others, last = ",".join(fields.get_all("transfer-encoding")).lower().split(",")
+        if version == "1.0" or last.strip() != "chunked":
+            raise BadRequest(400, "with this Transfer-Encoding the body's end cannot be found")
+        if others:
+            raise BadRequest(501, "the only Transfer-Encoding that is known here is chunked")
+
+
+def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
+    """Path and query of a target that begins with no slash. A URL's host replaces Host (RFC 9112, 3.2.2)."""
+    if method == "OPTIONS" and target == b"*":
+        return target
+    url = _ABSOLUTE.fullmatch(target)
+    if url is None or not _is_host(host := url[1].decode("latin-1")):
+        raise BadRequest(400, "the request's target is neither a path nor a URL")
+    fields["host"] = host
+    return b"/" + url[2]
+
+
+class Head(NamedTuple):
+    """lines: without the date and the fields of the connection. length: the body's, if it is known."""
+
+    lines: bytes
+    length: int | None
+
+
+@lru_cache(_REMEMBERED)
+def answer_head(status: int, headers: tuple[tuple[str, str], ...], length: int | None) -> Head:
+    """length: None leaves it to the headers. Raises ValueError for a field that HTTP cannot carry."""
+    lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}"]
+    for name, value in headers:
+        if not _FIELD.fullmatch(line := f"{name}: {value}"):
+            raise ValueError(f"the header field {name!a} has a character that HTTP does not allow")
+        lower = name.lower()
+        if lower == "content-length":
+            length = int(value) if length is None else length
+        elif lower != "date":
+            lines.append(line)
+    if length is not None and status != 204:
+        lines.append(f"content-length: {length}")
+    return Head("\r\n".join([*lines, ""]).encode("latin-1"), length)
