@@ -253,6 +253,7 @@ def test_an_endpoint_that_dies_comes_back_where_it_was(site: Site) -> None:
     assert site.get("/small")[2] == SMALL
 
 
+@pytest.mark.slow
 def test_visits_reach_the_balancer_and_it_ends_with_its_web_server(tmp_path: Path) -> None:
     made = Site(tmp_path)
     try:

@@ -120,7 +120,8 @@ def _processes_by_port(pid: int) -> dict[int, psutil.Process]:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with RealCluster(tmp_path_factory.mktemp("bad") / "data", webservers=2, site=None) as cluster:
+    data = tmp_path_factory.mktemp("bad") / "data"
+    with RealCluster(data, "--listings", webservers=2, site=None) as cluster:
         yield Site(cluster)
 
 
@@ -179,6 +180,13 @@ def test_names_that_are_none(place: Place, method: str) -> None:
         assert status == wanted, path[:100]
         assert "x-evil" not in fields
         check_plain(body)
+
+
+def test_a_folder_is_listed_also_where_a_gateway_has_led_the_visitor(site: Site) -> None:
+    with site.cluster.client() as client:
+        client.put({"/files/a.txt": b"a"})
+    for server in site.places:
+        assert b'href="./a.txt"' in server.ask("GET", "/files/")[2]
 
 
 def test_no_path_leads_out_of_the_site(place: Place) -> None:

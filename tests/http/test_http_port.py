@@ -4,10 +4,13 @@ import socket
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import pytest
+
 from tests.cluster.conftest import QUICK, ClusterUnderTest
 from tests.waiting import until
 
 
+@pytest.mark.slow
 def test_a_web_server_keeps_its_http_port(tmp_path: Path) -> None:
     cluster = ClusterUnderTest(tmp_path, QUICK | {"copies": 1})
 

@@ -69,7 +69,8 @@ def get(port: int, path: str = "/") -> bytes:
         return client.recv(65_536)
 
 
-def test_who_is_connected_and_idle_keeps_nobody_waiting() -> None:
+@pytest.mark.slow
+def test_idle_connections_keep_nobody_waiting() -> None:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     command = [sys.executable, "-c", APP]
     with soft_limit(USUAL_FILES):

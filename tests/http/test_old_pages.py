@@ -13,8 +13,8 @@ pytest.importorskip("werkzeug")
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     data = tmp_path_factory.mktemp("old") / "data"
-    flags = ("--http-mode", "proxy", "--max-stale", "1h")
-    with RealCluster(data, *flags, webservers=2, site=None) as running:
+    flags = ("--http-mode", "proxy", "--max-stale", "1h", "--copies", "1")
+    with RealCluster(data, *flags, webservers=1, site=None) as running:
         yield running
 
 
