@@ -6,8 +6,8 @@ beat and job numbers), which belong to the patterns.
 
 A message is a msgpack array whose first element is its tag. Unknown trailing
 elements are ignored, so a later version may append fields. Bounds stand in the
-types, so that an over-long list is refused while it is decoded. docs/protocol.md
-says the same in prose; tests/vectors/ holds a golden frame of each.
+types, so that an over-long list is refused while it is decoded. The tables of
+docs/protocol.md are made from this module; tests/vectors/ holds a golden frame of each.
 """
 
 from typing import Annotated, Any, Final

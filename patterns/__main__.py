@@ -33,7 +33,7 @@ def main(arguments: list[str] | None = None) -> int:
     bench = commands.add_parser("bench", help="measure a pattern beside the bare sockets that it uses")
     bench.add_argument("name", metavar="NAME", nargs="?", choices=index.NAMES, help="one of them alone")
     diagrams = commands.add_parser("diagrams", help="print the state and sequence diagrams, as Markdown")
-    diagrams.add_argument("--write", action="store_true", help="write them into docs/ and patterns/README.md")
+    diagrams.add_argument("--write", action="store_true", help="update the table of patterns/README.md")
     chosen = parser.parse_args(arguments)
     if chosen.command == "list":
         print(index.listing())

@@ -1,4 +1,4 @@
-"""A process of an app that knows the protocol from docs/protocol.md alone: pyzmq and msgpack, nothing of dws.
+"""A process of an app that knows the protocol from the documents alone: pyzmq and msgpack, nothing of dws.
 
 It answers with the request's method, path and body: a short answer at once, a long one in parts.
 """

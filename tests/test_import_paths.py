@@ -38,6 +38,7 @@ SHOWN = {
     "patterns.mutex.resource": "Resource",
     "patterns.rendezvous": "Rendezvous",
     "patterns.request_reply": "Requester Replier",
+    "patterns.sim.connections": "Way",
     "patterns.sim.network": "Network",
     "patterns.snapshot": "Feed",
     "patterns.transfer": "Transfer",

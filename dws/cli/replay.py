@@ -25,7 +25,7 @@ Examples:
 \b
 The options of a seed are printed first; those that are given replace them.
 The digest is over the whole trace: two runs with one digest did the same.
-A recording is to be played by the version of dws that made it; docs/whatif.md
+A recording is to be played by the version of dws that made it; docs/simulation.md
 says what is in one.
 
 \b

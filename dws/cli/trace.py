@@ -165,7 +165,7 @@ Examples:
 
 \b
 Times are this client's: a message is sent when ZeroMQ has it, and received when
-this program takes it. docs/trace.md reads one line by line.
+this program takes it. docs/python.md explains the output.
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)

@@ -52,7 +52,7 @@ Examples:
 \b
 Every policy meets the same requests, pages and service times, drawn from --seed.
 Servers are queues; loads, policies and placement are the code that runs in
-production, and what the balancer hears is a heartbeat old. docs/whatif.md says
+production, and what the balancer hears is a heartbeat old. docs/simulation.md says
 what the model leaves out.
 """
 )

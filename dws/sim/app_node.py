@@ -11,8 +11,7 @@ from dws.messages import AppBeat, AppHello, Apps, AppWelcome, decode_server_repl
 from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, Surroundings
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM
-from patterns.sim.connections import PUB
-from patterns.sim.network import Socket
+from patterns.sim.network import PUB, Socket
 
 _EVERY_S: Final = 1.0
 _PORT: Final = 6000

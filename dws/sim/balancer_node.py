@@ -39,8 +39,7 @@ from dws.sim.nodes import (
 from dws.stores.interface import Decision
 from patterns.jobs import HEADER_BYTES
 from patterns.request_reply import NO_REALM
-from patterns.sim.connections import PUSH, SUB, Frames
-from patterns.sim.network import Socket
+from patterns.sim.network import PUSH, SUB, Frames, Socket
 
 _QUEUE_DECISIONS = 100_000
 _BATCH_DECISIONS = 1_000

@@ -97,7 +97,7 @@ def drawn(rate: float, requests: int, page_count: int, skew: str, rng: Random, p
     return Demand(times, pages, page_count)
 
 
-# -- recordings of loadgen: lines of JSON, see docs/load-traces.md ------------------------------
+# -- recordings of loadgen: lines of JSON, see docs/load.md ------------------------------
 
 
 class _Header(Struct):

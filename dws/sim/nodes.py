@@ -22,8 +22,7 @@ from dws.stores.interface import Decision
 from patterns.fair import FairQueue
 from patterns.request_reply import HEADER_BYTES, NO_REALM, Replier, Requester, request_id_of
 from patterns.sim.clock import Clock
-from patterns.sim.connections import DEALER, ROUTER, Frames
-from patterns.sim.network import Host, Network, Socket, Unreachable
+from patterns.sim.network import DEALER, ROUTER, Frames, Host, Network, Socket, Unreachable
 
 BALANCER_HOST: Final = "balancer"
 CLIENTS_PORT, SERVERS_PORT, BEATS_PORT = 5600, 5601, 5602

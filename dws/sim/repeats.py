@@ -15,7 +15,7 @@ import msgspec
 from dws.messages import Fetch, Read, decode_page_request
 from dws.sim.rules import require
 from dws.sim.world import World
-from patterns.sim.connections import Way
+from patterns.sim.network import Way
 
 _ASKED_MAX: Final = 10_000
 

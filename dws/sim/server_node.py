@@ -42,8 +42,7 @@ from dws.webserver.webserver import WebServer
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM
-from patterns.sim.connections import PUB, PULL, Frames
-from patterns.sim.network import Socket
+from patterns.sim.network import PUB, PULL, Frames, Socket
 
 _BEATS_HWM = 16
 _JOBS_PORT, _PAGES_PORT = 30_000, 10_000

@@ -1,4 +1,4 @@
-"""One short run of each pattern in made-up time; its messages become the sequence diagrams of the docs.
+"""One short run of each pattern in made-up time; its messages become the sequence diagrams.
 
 What lives here: runs of the very machines, with a wire between them that this
 module drops messages from. Nothing is drawn that a machine did not say: states,

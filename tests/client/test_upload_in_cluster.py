@@ -13,8 +13,7 @@ from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Error
 from dws.sim.options import Options
 from dws.sim.world import World
-from patterns.sim.connections import Frames
-from patterns.sim.network import Host
+from patterns.sim.network import Frames, Host
 from tests.client.upload_by_hand import item
 
 

@@ -1,4 +1,4 @@
-"""An app's process that knows docs/protocol.md alone, in a real cluster: requests, and a drain."""
+"""An app's process that knows the documents alone, in a real cluster: requests, and a drain."""
 
 import subprocess
 import sys

@@ -397,7 +397,7 @@ def frame_of(envelope: str, message: Any) -> bytes:
 
 
 def envelope_of(envelope: str, frame: bytes) -> tuple[dict[str, Any], bytes]:
-    """The envelope's fields, read by the layouts of docs/protocol.md alone, and the body."""
+    """The envelope's fields, read by the layouts of docs/frames.md alone, and the body."""
     if envelope in (REQUEST, REPLY):
         fields = {
             "signature": frame[0], "version": frame[1], "kind": frame[2], "reserved": frame[3],
