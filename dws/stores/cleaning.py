@@ -14,7 +14,7 @@ from typing import Final
 from dws.stores import segments
 from dws.stores.page_index import Edits, Live
 from dws.stores.page_log import Entry, Lying, pages_in
-from dws.stores.segments import Draft, Segments, unpack_place
+from dws.stores.segments import Draft, Segments, unpack_extent
 
 #: Of all bytes of the segments.
 WASTE_SHARE: Final = 1 / 3
@@ -122,7 +122,7 @@ class Cleaner:
     def _read(self, extent: bytes) -> bytes | None:
         """None if it is not to be read as a whole: then it stays."""
         try:
-            segment, offset, size = unpack_place(extent)
+            segment, offset, size = unpack_extent(extent)
             data = self._segments.read(segment, offset, size)
         except OSError:
             return None

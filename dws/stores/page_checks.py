@@ -13,7 +13,7 @@ from dws.messages import Record
 from dws.stores.disk_reads import DiskReads
 from dws.stores.interface import Part
 from dws.stores.page_files import PageFiles
-from dws.stores.segments import SegmentReader, unpack_place
+from dws.stores.segments import SegmentReader, unpack_extent
 
 _DIGEST_BYTES: Final = 32
 
@@ -33,7 +33,7 @@ class PageChecks:
 
     def small(self, record: Record, extent: bytes, part: Part) -> bool:
         """A page that lies in a segment."""
-        segment, offset, size = unpack_place(extent)
+        segment, offset, size = unpack_extent(extent)
         data = self._disk.read(self._segments.path(segment), offset, size)
         if not has_digest(data, record):
             return False

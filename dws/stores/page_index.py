@@ -19,7 +19,7 @@ from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record, decode_record
 from dws.names import bucket_of, record_hash
 from dws.stores.page_tables import State, Tables, change_key, inline_key, page_key_of
-from dws.stores.segments import unpack_place
+from dws.stores.segments import unpack_extent
 
 LOG_MAX_CHANGES: Final = 1024
 #: Forgotten together, when that is reached: to forget one with each commit made each write two pages more.
@@ -161,7 +161,7 @@ class Edits:
         self._log_bytes += len(encoded)
 
     def _settle(self, key: bytes, extent: bytes) -> None:
-        segment, _, size = unpack_place(extent)
+        segment, _, size = unpack_extent(extent)
         self._mine.places[key] = extent
         self._growth[segment] = self._growth.get(segment, 0) + TEXT_BYTES + size
 
@@ -170,7 +170,7 @@ class Edits:
         if extent is None:
             self._mine.inline[key] = None
             return
-        segment, _, size = unpack_place(extent)
+        segment, _, size = unpack_extent(extent)
         self._mine.places[key] = None
         self._growth[segment] = self._growth.get(segment, 0) - TEXT_BYTES - size
         self.left_bytes += size

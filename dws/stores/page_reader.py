@@ -31,7 +31,7 @@ from dws.stores.page_checks import PageChecks, has_digest
 from dws.stores.page_files import PageFiles
 from dws.stores.page_index import Layer, Newer
 from dws.stores.page_tables import Tables, change_key, find_tables, inline_key, record_key
-from dws.stores.segments import SegmentReader, unpack_place
+from dws.stores.segments import SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
 _log = logging.getLogger("dws.store")
@@ -322,7 +322,7 @@ class PageReader:
     def _read_extent(self, key: bytes, extent: bytes) -> bytes | None:
         """A small page; None if it was dropped since, or cannot be read."""
         data = b""
-        segment, offset, size = unpack_place(extent)
+        segment, offset, size = unpack_extent(extent)
         try:
             data = self._segments.read(segment, offset, size)
         except OSError as error:

@@ -41,7 +41,7 @@ from dws.stores.page_index import Edits
 from dws.stores.page_log import Entry, encode_entry
 from dws.stores.page_tables import encode_identity, inline_key, record_key
 from dws.stores.quarantine import Quarantine
-from dws.stores.segments import Segments, unpack_place
+from dws.stores.segments import Segments, unpack_extent
 from dws.stores.store_directory import sync_directory
 
 _DIGEST_BYTES: Final = 32
@@ -208,7 +208,7 @@ class PageTransaction:
         if extent is None:
             return self._edits.get("inline", key)
         try:
-            return self._parts.segments.read(*unpack_place(extent))
+            return self._parts.segments.read(*unpack_extent(extent))
         except OSError:
             return None
 

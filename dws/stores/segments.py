@@ -89,7 +89,7 @@ def pack_extent(segment: int, offset: int, size: int) -> bytes:
 
 
 #: Segment, offset, size.
-unpack_place: Final[Callable[[bytes], tuple[int, int, int]]] = _EXTENT.unpack
+unpack_extent: Final[Callable[[bytes], tuple[int, int, int]]] = _EXTENT.unpack
 
 
 class _Open:

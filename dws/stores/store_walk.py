@@ -50,7 +50,7 @@ from dws.stores.page_tables import (
     record_key,
 )
 from dws.stores.resuming import resume, write_all_down
-from dws.stores.segments import SegmentReader, Segments, sizes_in, unpack_place
+from dws.stores.segments import SegmentReader, Segments, sizes_in, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 from patterns.zeromq.lifeline import tie
 
@@ -254,7 +254,7 @@ class _Look:
         """Whether the segments are there, and as long as they have to be."""
         with self._environment.begin() as txn:
             for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
-                segment, offset, size = unpack_place(extent)
+                segment, offset, size = unpack_extent(extent)
                 if offset + size > self._segments.get(segment, -1):
                     raw = txn.get(
                         bucket_of(int.from_bytes(key[:8])).to_bytes() + key, db=self._tables.records

@@ -17,7 +17,7 @@ from dws.errors import Unavailable
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import NodeStats, NodeStatsAre, Verified, Verify
 from dws.names import bucket_of, page_key
-from dws.stores.segments import unpack_place
+from dws.stores.segments import unpack_extent
 from tests.cluster.conftest import MAP_BYTES, ClusterUnderTest, Wire, running_cluster, until
 
 Make = Callable[..., ClusterUnderTest]
@@ -70,7 +70,7 @@ def spoil(running: ClusterUnderTest, server: str, name: str, at: int = 100) -> N
     """One byte of the page changes where it lies on this server's disk."""
     path = page_file(running, server, name)
     if not path.exists():
-        segment, offset, _ = unpack_place(
+        segment, offset, _ = unpack_extent(
             until(lambda: _place(running, server, name), f"{name} is in the index")
         )
         path, at = running.data(server) / "segments" / f"{segment:08x}", offset + at

@@ -24,7 +24,7 @@ from dws.stores.interface import (
     WriteStaged,
 )
 from dws.stores.page_store import LmdbPageStore
-from dws.stores.segments import unpack_place
+from dws.stores.segments import unpack_extent
 
 INLINE, CHUNK = limits.INLINE_MAX_BYTES, limits.CHUNK_BYTES
 SIZES = (0, 1, 300, 4096, INLINE, INLINE + 1, CHUNK, CHUNK + 1)
@@ -113,7 +113,7 @@ def spoil_small(store: LmdbPageStore, name: str, version: int, at: int = 0) -> N
     """Change one byte of a page that lies in a segment."""
     extent = store._extent(page_tables.record_key(name, version))
     assert extent is not None
-    segment, offset, _ = unpack_place(extent)
+    segment, offset, _ = unpack_extent(extent)
     spoil_byte(store.path / "segments" / f"{segment:08x}", offset + at)
 
 

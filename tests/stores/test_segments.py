@@ -8,7 +8,7 @@ import pytest
 
 from dws.limits import MIB
 from dws.stores import segments
-from dws.stores.segments import Position, Segments, unpack_place
+from dws.stores.segments import Position, Segments, unpack_extent
 
 START = Position()
 
@@ -44,7 +44,7 @@ def three(path: Path) -> Iterator[tuple[Segments, list[bytes]]]:
 
 def test_pages_are_read_at_once_and_frames_after_an_opening(three: tuple[Segments, list[bytes]]) -> None:
     made, extents = three
-    assert [made.read(*unpack_place(extent)) for extent in extents] == [
+    assert [made.read(*unpack_extent(extent)) for extent in extents] == [
         b"a" * 49,
         b"b",
         b"a" * 50,
@@ -55,8 +55,8 @@ def test_pages_are_read_at_once_and_frames_after_an_opening(three: tuple[Segment
     again, texts = opened(made.directory)
     assert texts == [b"text 1", b"text 2", b"text 3"]
     assert again.end == made.end
-    assert [again.read(*unpack_place(extent)) for extent in extents] == [
-        made.read(*unpack_place(extent)) for extent in extents
+    assert [again.read(*unpack_extent(extent)) for extent in extents] == [
+        made.read(*unpack_extent(extent)) for extent in extents
     ]
     assert opened(made.directory, made.end)[1] == []
 
@@ -115,8 +115,8 @@ def test_what_was_cut_off_by_others_is_missed(three: tuple[Segments, list[bytes]
     again, texts = opened(made.directory, made.end)
     assert texts == []
     [extent] = append(again, b"new", b"page")
-    assert again.read(*unpack_place(extent)) == b"page"
-    assert again.read(*unpack_place(extents[-1])) == b""
+    assert again.read(*unpack_extent(extent)) == b"page"
+    assert again.read(*unpack_extent(extents[-1])) == b""
     again.close()
 
 
@@ -126,12 +126,12 @@ def test_a_full_segment_is_followed_by_another(path: Path, monkeypatch: pytest.M
     made, _ = opened(path)
     extents = [append(made, b"%d" % number, b"page" * 20)[0] for number in range(10)]
     assert len(os.listdir(path)) == 10
-    assert {made.read(*unpack_place(extent)) for extent in extents} == {b"page" * 20}
+    assert {made.read(*unpack_extent(extent)) for extent in extents} == {b"page" * 20}
     assert opened(path)[1] == [b"%d" % number for number in range(10)]
     assert opened(path, Position(7, 0, 7))[1] == [b"7", b"8", b"9"]
     made.remove(3)
     with pytest.raises(FileNotFoundError):
-        made.read(*unpack_place(extents[3]))
+        made.read(*unpack_extent(extents[3]))
     # The first frame of a new segment may be the one that was cut off.
     os.truncate(made.path(9), 50)
     assert opened(path, Position(7, 0, 7))[1] == [b"7", b"8"]
