@@ -118,11 +118,11 @@ def parse_key(text: str) -> "ClientKey":
 
 def parse_peers(text: str) -> str:
     """Where etcd is, or "none": a balancer that had peers has none any more."""
-    from dws.stores.etcd import NO_PEERS, place_of
+    from dws.stores.etcd import NO_PEERS, address_of
 
     if text != NO_PEERS:
         try:
-            place_of(text)
+            address_of(text)
         except ConfigError as error:
             raise ValueError(str(error)) from None
     return text

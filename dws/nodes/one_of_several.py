@@ -28,7 +28,7 @@ from dws.nodes.decision_log import Handle, Used
 from dws.nodes.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.nodes.keyring import keyring_of
 from dws.nodes.shared_log import SharedLog, lease_clock
-from dws.stores.etcd import Etcd, place_of
+from dws.stores.etcd import Etcd, address_of
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
@@ -46,7 +46,7 @@ def serve_one_of_several(settings: BalancerSettings) -> int:
             "with `--rebuild --peers none`, and then start it with --peers on a new prefix"
         )
     host = advertised(settings.bind, settings.advertise)
-    place_of(settings.peers)
+    address_of(settings.peers)
     while True:
         life = _Life(settings, host)
         left = life.run()

@@ -80,7 +80,7 @@ def how_to_install() -> str:
     return f"{shlex.quote(sys.executable)} -m pip install etcd3gw"
 
 
-def place_of(text: str) -> EtcdAddress:
+def address_of(text: str) -> EtcdAddress:
     """What `etcd://HOST:PORT,…/PREFIX` says, or `etcds://…?ca=FILE&cert=FILE&key=FILE`."""
     address = _ADDRESS.fullmatch(text)
     if address is None:
@@ -207,7 +207,7 @@ class Etcd:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        return cls(place_of(text))
+        return cls(address_of(text))
 
     def transact(self, transaction: Transaction, timeout_s: float) -> Transacted:
         only_reads = all(isinstance(step, Read) for step in transaction.then)

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
-from dws.stores.etcd import Etcd, EtcdAddress, _Silent, place_of
+from dws.stores.etcd import Etcd, EtcdAddress, _Silent, address_of
 from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
 from tests.waiting import until
 
@@ -139,7 +139,7 @@ def base64(text: str) -> str:
     ],
 )
 def test_where_etcd_is(text: str, address: EtcdAddress) -> None:
-    assert place_of(text) == address
+    assert address_of(text) == address
 
 
 def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
     for file in files.values():
         Path(file).touch()
     query = "&".join(f"{name}={file}" for name, file in files.items())
-    assert place_of(f"etcds://a/p?{query}") == EtcdAddress((("a", 2379),), "p", True, **files)
+    assert address_of(f"etcds://a/p?{query}") == EtcdAddress((("a", 2379),), "p", True, **files)
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
 )
 def test_a_wrong_place_is_named(text: str, named: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        place_of(text)
+        address_of(text)
     assert named in str(caught.value)
 
 
