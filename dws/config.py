@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import ConfigError
-from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES, GIB, KIB, MIB, PRIVATE_MAX
+from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES, GIB, KIB, LEASE_MAX_S, MIB, PRIVATE_MAX
 from dws.names import below
 
 #: How a holder is chosen for a lookup: balancer/policy.py has what stands behind each name.
@@ -37,6 +37,11 @@ class Config(Struct, frozen=True, kw_only=True):
     """Prefixes such as /internal/: by HTTP, pages below them are shown to those alone who
     have a token. /_dws/ closes the dashboard, status, metrics and the like. The
     balancer tells all gateways and web servers; the cluster must have keys."""
+
+    lease_s: float = LEASE_MAX_S
+    """How long an HTTP process may answer from memory after it asked for a lease, and so
+    how long one that hangs delays puts. 0: no leases; each request asks the balancer,
+    and no put waits for a far gateway."""
 
     # -- places and hot pages -----------------------------------------------------------
 
@@ -236,6 +241,7 @@ class Config(Struct, frozen=True, kw_only=True):
             (1 <= self.copies <= 16, "1 <= copies <= 16"),
             (len(self.private) <= PRIVATE_MAX, f"at most {PRIVATE_MAX} prefixes that are private"),
             (self.policy in POLICIES, f"policy one of {', '.join(sorted(POLICIES))}"),
+            (self.lease_s == 0 or 0.5 <= self.lease_s <= LEASE_MAX_S, "lease_s 0, or from 0.5 to 1"),
             (0 <= self.near_s <= 3600, "0 <= near_s <= 3600"),
             (self.spread_bytes_s >= 16 * KIB, "spread_bytes_s >= 16 KiB"),
             (1 <= self.copies_max <= 16, "1 <= copies_max <= 16"),

@@ -77,6 +77,12 @@ HOT_MAX: Final = 100
 CHOICES_MAX: Final = 20
 #: Balancers of one cluster; three are enough to lose one.
 BALANCERS_MAX: Final = 16
+#: The longest lease: what a holder that hangs costs writers, and what a balancer waits after a restart.
+LEASE_MAX_S: Final = 1.0
+#: Processes that hold a lease; each costs a decision two messages. Others ask for each page.
+HOLDERS_MAX: Final = 256
+#: Changed pages that a holder is told at once; of more it is told to forget all.
+HELD_MAX_NAMES: Final = 4_000
 #: Processes of apps that a balancer tells of.
 APPS_MAX: Final = 4096
 #: Pairs of web servers that cannot talk, as far as a balancer notes and tells them.

@@ -23,6 +23,7 @@ from dws.limits import (
     CONTENT_TYPE_MAX,
     EPOCH_BITS,
     FETCH_MAX_PAGES,
+    HELD_MAX_NAMES,
     HOT_MAX,
     KEEP_MAX_S,
     LIST_MAX_ENTRIES,
@@ -168,6 +169,37 @@ class Error(_Message, tag="error"):
 # -- client → balancer ----------------------------------------------------------
 
 
+class Mark(_Message):
+    """How far a balancer has come. start: its nonce. states: how often a server's state has changed since."""
+
+    start: U64
+    decision: Count
+    states: Count
+
+
+class Hold(_Message, tag="hold"):
+    """Give me a lease, and answer when there is news, or soon. lease_s 0: I have ended mine.
+
+    serial: rises with each request of a holder. heard: `told` of the last Held, which this confirms.
+    """
+
+    holder: Id
+    serial: Count
+    heard: Mark | None
+    lease_s: Seconds
+
+
+class Held(_Message, tag="held"):
+    """For lease_s from when the Hold was sent, no decision after `told` is shown unless it is confirmed.
+
+    names: the pages that change between `heard` and `told`; None: any may.
+    """
+
+    told: Mark
+    names: Annotated[list[Name], Meta(max_length=HELD_MAX_NAMES)] | None
+    lease_s: Seconds
+
+
 class Locate(_Message, tag="locate"):
     """Where are these pages? `table` is the server table the client has; `avoid`, its complaints."""
 
@@ -192,6 +224,7 @@ class Located(_Message, tag="located"):
     later: Annotated[list["Later"], Meta(max_length=LOCATE_MAX_NAMES)] = []
     # with `servers`: the prefixes below which pages are private, for nodes that answer browsers
     private: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] = []
+    shown: Mark | None = None  # what this answer rests on, while anybody holds a lease
 
 
 class Later(_Message):
@@ -1181,11 +1214,11 @@ class Beat(_Message, tag="beat", kw_only=True):
 
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
-    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay
+    | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
-    | Pong | Error | Rebalancing | AppsAre
+    | Pong | Error | Rebalancing | AppsAre | Held
 )  # fmt: skip
 ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply

@@ -26,6 +26,7 @@ from dws.messages import (
     Fetch,
     Forget,
     Hello,
+    Hold,
     List,
     Locate,
     Manifest,
@@ -70,6 +71,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN,
     Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Beat: NODE,
     AppHello: NODE, AppBeat: NODE, Relayed: NODE,
+    Hold: NODE,  # a holder can make writers wait
     # to an app
     AppTalk: NODE,
     # to both

@@ -36,6 +36,7 @@ from dws.balancer.garbage import Garbage
 from dws.balancer.health import PROBE_TIMEOUT_S, Health, Probe, is_from
 from dws.balancer.hot import Demand, Hot
 from dws.balancer.jobs import Orders
+from dws.balancer.leases import Leases
 from dws.balancer.listing import Listings
 from dws.balancer.load import Loads
 from dws.balancer.lookup import Lookup
@@ -72,6 +73,7 @@ from dws.messages import (
     Error,
     Forget,
     Hello,
+    Hold,
     List,
     Locate,
     ManifestPage,
@@ -131,6 +133,9 @@ class Balancer:
         self.orders = Orders(head, config)
         self.sync = Sync(self.catalog, config, warm.shown)
         self.decisions = Decisions(head)
+        self.leases = Leases(head, config.lease_s, self.counters)
+        self.inherits_leases = head.epoch > 1 and config.lease_s > 0
+        """Whether an earlier start may have given some."""
         self.pairs = Pairs(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.orders, self.pairs)
         placement = Placement(*parts, config.copies, rng)
@@ -158,8 +163,9 @@ class Balancer:
         self.health = Health(config, now)
         self.rejected = RejectedHellos()
         self.lookup = Lookup(
-            self.catalog, self.members, self.loads, self.health, head.epoch, config, self.counters, self.rng
-        )
+            self.catalog, self.members, self.loads, self.health, head.epoch, config, self.counters, self.rng,
+            self.leases.shown,
+        )  # fmt: skip
         self.locate = self.lookup.locate
         self.listings = Listings(self.catalog)
         self.report = Report(self, head, config, now)
@@ -208,6 +214,8 @@ class Balancer:
                 return self.batches.remove(token, message, now)
             case Locate():
                 return [Answer(token, self.locate(message, now))]
+            case Hold():
+                return self.leases.asked(token, message, now) + self._show(now)
             case List():
                 listed = self.listings.asked(token, message, now)
                 self._wake_at = min(self._next_tick, self.listings.due)
@@ -414,8 +422,15 @@ class Balancer:
         self.surplus.reported(number)
 
     def _persisted(self, event: Persisted, now: float) -> Effects:
-        effects = self.decisions.persisted(event.number, now)
-        return effects + self.batches.decided(event.number)
+        return self.leases.persisted(event.number, self.decisions.names(event.number), now) + self._show(now)
+
+    def _show(self, now: float) -> Effects:
+        """Durable decisions take effect, as far as no holder of a lease has yet to hear of them."""
+        effects: Effects = []
+        while (number := self.leases.due(now)) is not None:
+            effects += self.decisions.persisted(number, now)
+            effects += self.batches.decided(number)
+        return effects
 
     def _link_up(self, event: LinkUp, now: float) -> Effects:
         self.members.link_up(event.server)
@@ -437,6 +452,7 @@ class Balancer:
             return listed
         self.loads.settle(now)
         effects = listed + self._changed(self.members.poll(now), now)
+        effects += self._show(now) + self.leases.tick(now)
         effects += self.pairs.tick(now)
         effects += self.batches.tick(now)
         effects += self.expiry.tick(event.wall, now)
@@ -476,6 +492,7 @@ class Balancer:
             server.sync(self.sync.is_live(server.number))
             if self._told.get(server.number) != server.state:
                 self._told[server.number] = server.state
+                effects += self.leases.states_changed()
                 self.surplus.disturbed(now)
                 why = f": {server.unhealthy}" if server.unhealthy and server.state == SUSPECT else ""
                 level = "warning" if server.state in (DEAD, CONTESTED) else "info"
@@ -490,7 +507,7 @@ class Balancer:
         self.sync.add_server(server.number)
 
     def check(self) -> None:
-        for part in (self.decisions, self.batches, self.orders, self.sync, self.pairs):
+        for part in (self.decisions, self.leases, self.batches, self.orders, self.sync, self.pairs):
             part.check()
         for work in (self.repair, self.surplus):
             work.check()

@@ -25,7 +25,7 @@ _NO_CONDITIONS: Final[Mapping[str, int]] = {}
 class Decisions:
     def __init__(self, head: CatalogHead) -> None:
         self.durable = head.decision
-        """The last decision known to be durable."""
+        """The last decision that is durable and shown; later ones may be durable, and wait (leases.py)."""
         self.handed = head.decision
         """The last one that was given to the writer."""
         self._writing: deque[tuple[int, list[str], Done]] = deque()
@@ -54,8 +54,12 @@ class Decisions:
         self._writing.append((number, list(versions), done))
         return number, [Persist(decision)]
 
+    def names(self, number: int) -> list[str]:
+        """The pages that a decision names, which is not shown yet."""
+        return self._writing[number - self.durable - 1][1]
+
     def persisted(self, number: int, now: float) -> Effects:
-        """The writer made the next decision durable."""
+        """The next decision is durable, and to be shown."""
         handed, names, done = self._writing.popleft()
         assert handed == number, f"decision {number} came back where {handed} was due"
         self.durable = number

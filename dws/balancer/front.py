@@ -5,9 +5,14 @@ machine behind; and the registry of apps, which outlasts a change of that machin
 clocks. The real process and the simulated one both carry out what this returns, and decide nothing.
 
 A request gets one reply, except for hellos that this balancer must not answer: their senders repeat them.
+
+No lease outlives the time for which a leader may answer, so the next one need not wait. A balancer that is
+started again has no such proof, and its catalog may have decisions that holders were never told: it holds
+back clients' requests until all leases of its last life are over.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from dws import messages
@@ -19,6 +24,7 @@ from dws.balancer.relays import Passed, Relays
 from dws.balancer.standby import Standby
 from dws.effects import Answer, Effect
 from dws.errors import BadRequest, Refused, TryAgain
+from dws.limits import LEASE_MAX_S, MIB
 from dws.messages import (
     AppBeat,
     AppHello,
@@ -28,9 +34,11 @@ from dws.messages import (
     Error,
     Forget,
     Hello,
+    Hold,
     Locate,
     Maintained,
     NodeStats,
+    Ping,
     ReadCatalog,
     Relay,
     Relayed,
@@ -49,6 +57,11 @@ CLIENTS, SERVERS = 0, 1
 #: port for servers. The route is in the lowest bits of a token, and the port in the lowest bit of the route.
 _RELAYED: Final = 3
 _ROUTE_BITS: Final = 2
+
+#: Requests that are held back after a start, with what each takes beside its frame.
+_HELD_BACK_BYTES: Final = 16 * MIB
+_REQUEST_BYTES: Final = 500
+_STARTING: Final = Error(TryAgain.code, "this balancer has just started, and too many requests wait", 0.1)
 
 _TEXT_MAX: Final = 500
 _ONLY_ONE: Final = Error(Refused.code, "this balancer shares its catalog with no other")
@@ -85,12 +98,17 @@ class Front:
         """If there are keys: why a user may not send a message."""
         self.log_refusal: Callable[[], Error | None] | None = None
         """If there are other balancers: why this one may not answer clients now."""
+        self.grant: Callable[[float], float] = lambda lease_s: lease_s
+        """If there are other balancers: shortens a lease to the time for which this one may answer."""
         self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
         """If there are other balancers: gives them a piece of the catalog."""
         self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
         """Gives up one of several balancers; None: none has that name."""
         self._repliers = repliers
         self._relays = Relays()
+        self._old_leases_until = now + LEASE_MAX_S
+        self._held_back: list[Callable[[float], Reply | ClientAsked | ServerAsked | None]] = []
+        self._held_back_bytes = 0
         self.take(machine)
 
     def take(self, machine: Machine) -> None:
@@ -106,7 +124,7 @@ class Front:
 
     def client_asked(
         self, peer: Any, frame: bytes, body: bytes | memoryview, user: str, now: float
-    ) -> Reply | PassOn | ClientAsked | ServerAsked:
+    ) -> Reply | PassOn | ClientAsked | ServerAsked | None:
         """user: the owner of the client's key, if there are keys."""
         message = self._client_request(body)
         if type(message) is Relay:
@@ -139,11 +157,22 @@ class Front:
 
     def _serve(
         self, route: int, peer: Any, frame: bytes, message: Any, user: str, now: float
-    ) -> Reply | ClientAsked | ServerAsked:
+    ) -> Reply | ClientAsked | ServerAsked | None:
+        """None: it is held back, and comes of a later `poll`."""
+        if now < self._old_leases_until and self._awaits_old_leases(message):
+            self._held_back_bytes += len(frame) + _REQUEST_BYTES
+            if self._held_back_bytes > _HELD_BACK_BYTES:
+                return self._reply(route, peer, frame, _STARTING)
+            self._held_back.append(partial(self._serve, route, peer, frame, message, user))
+            return None
         answer = message if type(message) is Error else self._answer_now(message, user, now)
         if answer is None:
             return self._defer(route, peer, frame, message)
         return self._reply(route, peer, frame, answer)
+
+    def _awaits_old_leases(self, message: Any) -> bool:
+        inherits = isinstance(self.machine, Balancer) and self.machine.inherits_leases
+        return inherits and not isinstance(message, Error | Ping | Status | NodeStats | Apps)
 
     def _answer_now(self, message: Any, user: str, now: float) -> Any:
         """None: the machine will have an answer."""
@@ -153,6 +182,10 @@ class Front:
             return refusal
         if type(message) is Locate:
             return self.locate(message, now)
+        if type(message) is Hold and message.lease_s:
+            # In the event, so that a recording has it. Cut to nothing it would say that the holder has none.
+            message.lease_s = self.grant(message.lease_s)
+            return None if message.lease_s > 0 else Error(TryAgain.code, "this leader's time is over", 0.1)
         if type(message) is Relay:
             return Error(BadRequest.code, "what is to be relayed is to be relayed again")
         return self._about_others(message, now)
@@ -233,9 +266,14 @@ class Front:
             self.machine.counters["malformed answers"] += 1
             return Unanswered(tag)
 
-    def poll(self, now: float) -> None:
-        """To be called with each Tick of the machine, after the heartbeats that wait."""
+    def poll(self, now: float) -> list[Reply | ClientAsked | ServerAsked]:
+        """To be called with each Tick of the machine, after the heartbeats that wait. Returns what comes
+        of requests that were held back."""
         self.apps.poll(now)
+        if now < self._old_leases_until:
+            return []
+        held_back, self._held_back = self._held_back, []
+        return [step for serve in held_back if (step := serve(now))]
 
     # -- replies -----------------------------------------------------------------------------------
 

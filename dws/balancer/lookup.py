@@ -24,7 +24,7 @@ from dws.balancer.membership import Members
 from dws.balancer.policy import POLICIES, REASONS, gather
 from dws.config import Config
 from dws.limits import CHOICES_MAX
-from dws.messages import DEAD, Error, Later, Locate, Located, RecentChoice
+from dws.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
 from dws.names import below
 from dws.places import nearness
 
@@ -64,6 +64,7 @@ class Lookup:
         config: Config,
         counters: Counter[str],
         rng: Random,
+        shown: Callable[[], Mark | None],
     ) -> None:
         self._catalog = catalog
         self._members = members
@@ -76,6 +77,7 @@ class Lookup:
         self._private = [below(prefix) for prefix in config.private]
         self._counters = counters
         self._rng = rng
+        self._shown = shown
         self.choices = Choices(config.policy)
         self._live_of: dict[tuple[int, ...], tuple[int, ...]] = {}
         self._near_s = config.near_s
@@ -142,8 +144,8 @@ class Lookup:
         self._counters["names looked up"] += len(found)
         table = self._members.table
         if request.table == table:
-            return Located(self._epoch, table, None, found, later)
-        return Located(self._epoch, table, self._members.refs(), found, later, self._private)
+            return Located(self._epoch, table, None, found, later, shown=self._shown())
+        return Located(self._epoch, table, self._members.refs(), found, later, self._private, self._shown())
 
     def states_changed(self) -> None:
         """Some server's state may have changed, or whose copies it has."""

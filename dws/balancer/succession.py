@@ -205,6 +205,7 @@ class Succession:
         self._claims_until = -inf
         """How long it says that it is there, since it may lead without knowing so yet."""
         self._answers_until = -inf
+        self._granted_until = -inf
         self._say_at = now
         self._unanswered_since: float | None = None
         self._appending: Appending | None = None
@@ -242,7 +243,7 @@ class Succession:
         if self.state == LEADING:
             assert self._appending is not None
             if reason := self._why_not_lead(now):
-                return [*self.resign(), *self._leave(reason)]
+                return [*self.resign(now), *self._leave(reason)]
             effects += self._appending.poll(now)
             if now >= self._trim_at:
                 effects += self._trim(now)
@@ -371,9 +372,16 @@ class Succession:
         silent = now >= self._answers_until if self.state == LEADING else now - self._heard_at >= 2 * LEASE_S
         return self._trouble if silent else ""
 
-    def resign(self) -> Effects:
-        """The last word of a leader that ends on purpose, and answers no more: others need not wait."""
-        if self.state != LEADING:
+    def grant(self, lease_s: float, now: float) -> float:
+        """How much of a lease this leader may give a holder (leases.py): it is over before another leads."""
+        lease_s = min(lease_s, self._answers_until - now)
+        self._granted_until = max(self._granted_until, now + lease_s)
+        return lease_s
+
+    def resign(self, now: float) -> Effects:
+        """The last word of a leader that ends on purpose, and answers no more: others need not wait.
+        They must while a holder may answer in its name."""
+        if self.state != LEADING or now < self._granted_until:
             return []
         transaction = Transaction((self._leads(),), (Put(ALIVE, GONE),))
         return [Transact(LEASE_LANE, transaction, Housekeeping(), _LEASE_ANSWER_S)]

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from dws.client.lease import Lease
 from dws.client.locations import Locations
 from dws.errors import DwsError, TimedOut, Unreachable, from_code
 from dws.limits import DIRECT_MAX_BYTES
@@ -60,6 +61,8 @@ class Directory:
         self.place = place
         self.locations = Locations(max_stale_s) if max_stale_s else None
         """None: each read asks the balancer."""
+        self.lease: Lease | None = None
+        """Of a process that holds one."""
         self.epoch = 0
         self.table = 0
         self.servers: dict[int, ServerRef] = {}
@@ -91,8 +94,12 @@ class Directory:
         if located.servers is not None:
             self.table = located.table
             self.servers = {server.number: server for server in located.servers}
-            if self.place and self.locations is not None:
-                self.locations.nearness = {s.number: nearness(s.place, self.place) for s in located.servers}
+            for locations in self._remembered() if self.place else ():
+                locations.nearness = {s.number: nearness(s.place, self.place) for s in located.servers}
+
+    def _remembered(self) -> list[Locations]:
+        leased = self.lease.locations if self.lease is not None else None
+        return [each for each in (self.locations, leased) if each is not None]
 
     def complain(self, server: int, now: float) -> None:
         last = self._complaints.get(server)
@@ -102,8 +109,8 @@ class Directory:
             # What failed together, or was under way when the first complained, is one complaint.
             last.length_s = min(_COMPLAINT_MAX_S, 2 * last.length_s)
             last.until = now + last.length_s
-        if self.locations is not None:
-            self.locations.failed(server)
+        for locations in self._remembered():
+            locations.failed(server)
 
     def changed(self, names: Iterable[str]) -> None:
         """This client has put or removed these pages, or has tried to."""

@@ -251,7 +251,8 @@ class BalancerNode:
 
     def _client_asked(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
         step = self.front.client_asked(peer, frame, body, self._services[CLIENTS].user, time.monotonic())
-        self._perform_by[type(step)](step)
+        if step:
+            self._perform_by[type(step)](step)
 
     def _server_asked(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.server_asked(peer, frame, body, time.monotonic()):
@@ -309,7 +310,8 @@ class BalancerNode:
             # Before any silence is judged.
             self._drain_beats(self._settings.config.round_beats)
             self._reactor.used(self._beats)
-            self.front.poll(now)
+            for step in self.front.poll(now):
+                self._perform_by[type(step)](step)
             is_ordering = isinstance(self.machine, Balancer) and self.machine.listings.is_ordering
             self.handle(Tick(time.time()))
             if is_ordering:

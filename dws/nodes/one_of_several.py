@@ -151,6 +151,7 @@ class _Life:
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
         self._node.front.forget_balancer = lambda name: self._succession.forget(name, lease_clock())
+        self._node.front.grant = lambda lease_s: self._succession.grant(lease_s, lease_clock())
         held = self._standby.held()
         self._node.replace(machine, recorder, head.cluster)
         _log.info("leads cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)

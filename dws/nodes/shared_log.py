@@ -171,7 +171,7 @@ class SharedLog:
     def close(self) -> None:
         """Decisions that are not in the log yet have not been made. If this balancer leads, others are told
         that they need not wait for it."""
-        self._perform(self._succession.resign())
+        self._perform(self._succession.resign(lease_clock()))
         try:
             self._writer.close()
         finally:

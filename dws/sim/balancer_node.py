@@ -146,7 +146,8 @@ class BalancerNode(Node):
             elif asker is self.machine:
                 self.handle(Unanswered(tag))
         if self.now >= self.machine.wake_at():
-            self.front.poll(self.now)
+            for step in self.front.poll(self.now):
+                self._perform_by[type(step)](step)
             self.handle(Tick())
 
     def handle(self, event: Any) -> None:
@@ -166,8 +167,8 @@ class BalancerNode(Node):
     # -- events in -----------------------------------------------------------------------------
 
     def _client_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
-        step = self.front.client_asked(peer, frame, body, "", self.now)
-        self._perform_by[type(step)](step)
+        if step := self.front.client_asked(peer, frame, body, "", self.now):
+            self._perform_by[type(step)](step)
 
     def _server_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.server_asked(peer, frame, body, self.now):

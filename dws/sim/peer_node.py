@@ -58,6 +58,7 @@ class PeerNode(BalancerNode):
             me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
         )
         self.front.log_refusal = lambda: self.succession.refusal(self.now)
+        self.front.grant = lambda lease_s: self.succession.grant(lease_s, self.now)
         self.entries: DiskWriter[list[Step], None] = DiskWriter(
             self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._taken_in
         )

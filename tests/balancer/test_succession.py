@@ -213,7 +213,7 @@ def test_a_leader_that_cannot_say_so_answers_no_longer_than_others_wait() -> Non
 
 def test_one_that_ends_on_purpose_is_not_waited_for() -> None:
     lab = Lab("a", "b").led_by("a")
-    lab["a"].perform(lab["a"].machine.resign())
+    lab["a"].perform(lab["a"].machine.resign(lab.now))
     lab["a"].is_up = False
     assert lab.run(9.0, lambda: lab["b"].leads) < 0.5
 

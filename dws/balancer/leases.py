@@ -1,0 +1,157 @@
+"""Leases, as the balancer sees them: who is told of a durable decision before it is shown.
+
+What it promises: `due` gives decisions in their order, each once all who had a lease when it became durable
+have confirmed it, or that lease is over. Later leases need no waiting: the answer that gives one tells of the
+decision. To all other parts a decision that waits here is still being written.
+
+What must not live here: leases that another start gave (front.py, succession.py), and what a holder remembers
+(dws/client/lease.py).
+"""
+
+from collections import Counter, deque
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from dws.effects import Answer, Effects
+from dws.errors import BadRequest, Refused
+from dws.limits import HELD_MAX_NAMES, HOLDERS_MAX
+from dws.messages import Error, Held, Hold, Mark
+from dws.stores.interface import CatalogHead
+
+#: A Hold for which there is no news is answered by the first tick after so long: before its sender takes the
+#: balancer for silent, and in time for the next one to be answered within the lease.
+RENEW_S: Final = 0.12
+#: How long a holder gets no lease after a decision has waited for it in vain.
+BARRED_S: Final = 10.0
+
+
+class _Poll(Struct):
+    """A Hold that waits for news."""
+
+    token: int
+    heard: Mark | None
+    lease_s: float
+    answer_at: float
+
+
+class _Holder(Struct, eq=False):
+    serial: int = 0
+    confirmed: int = 0
+    until: float = -inf
+    barred_until: float = -inf
+    poll: _Poll | None = None
+
+
+class _Unshown(Struct):
+    """awaited: who has yet to confirm it, and until when at most."""
+
+    number: int
+    names: list[str]
+    awaited: dict[_Holder, float]
+
+
+class Leases:
+    def __init__(self, head: CatalogHead, lease_s: float, counters: Counter[str]) -> None:
+        self._start = head.nonce
+        self._lease_s = lease_s
+        self._counters = counters
+        self._holders: dict[bytes, _Holder] = {}
+        self._unshown: deque[_Unshown] = deque()
+        self._shown = head.decision
+        self._states = 0
+
+    def shown(self) -> Mark | None:
+        """What a lookup's answer rests on; None while that is of use to nobody."""
+        return Mark(self._start, self._shown, self._states) if self._holders else None
+
+    def asked(self, token: int, hold: Hold, now: float) -> Effects:
+        """`due` may have more afterwards."""
+        if not self._lease_s:
+            return [Answer(token, Error(BadRequest.code, "this balancer gives no leases: lease_s is 0"))]
+        if hold.holder not in self._holders and len(self._holders) >= HOLDERS_MAX:
+            return self._refuse(token, f"{HOLDERS_MAX} processes hold a lease, the bound")
+        holder = self._holders.setdefault(hold.holder, _Holder())
+        if hold.serial < holder.serial:
+            return self._refuse(token, "a later request of this holder has come")
+        effects = self._answer(holder)
+        holder.serial = hold.serial
+        if not hold.lease_s:
+            holder.until, holder.confirmed = -inf, self._told().decision
+        elif hold.heard is not None and hold.heard.start == self._start:
+            holder.confirmed = max(holder.confirmed, hold.heard.decision)
+        if now < holder.barred_until:
+            return effects + self._refuse(token, "this holder did not confirm a change in time")
+        lease_s = min(hold.lease_s, self._lease_s)
+        can_wait = hold.heard == self._told() and holder.until - now > self._lease_s / 2
+        holder.until = max(holder.until, now + lease_s)
+        holder.poll = _Poll(token, hold.heard, lease_s, now + RENEW_S)
+        return effects if can_wait else effects + self._answer(holder)
+
+    def persisted(self, number: int, names: list[str], now: float) -> Effects:
+        """The next decision is durable, and may change these pages."""
+        awaited = {holder: holder.until for holder in self._holders.values() if now < holder.until}
+        self._unshown.append(_Unshown(number, names, awaited))
+        return self._answer_all()
+
+    def states_changed(self) -> Effects:
+        """Lookups name other servers from now on. Nothing waits for that to be heard."""
+        self._states += 1
+        return self._answer_all()
+
+    def due(self, now: float) -> int | None:
+        """The next decision, if it is to be shown now."""
+        if not self._unshown:
+            return None
+        first = self._unshown[0]
+        silent = [holder for holder in first.awaited if holder.confirmed < first.number]
+        if any(now < first.awaited[holder] for holder in silent):
+            return None
+        for holder in silent:
+            self._counters["leases lapsed"] += now >= holder.barred_until
+            holder.barred_until = now + BARRED_S
+        self._shown = self._unshown.popleft().number
+        return self._shown
+
+    def tick(self, now: float) -> Effects:
+        """Renews leases, and forgets holders that are gone."""
+        effects: Effects = []
+        for key, holder in list(self._holders.items()):
+            if holder.poll is not None:
+                effects += self._answer(holder) if now >= holder.poll.answer_at else []
+            elif now >= max(holder.until + self._lease_s, holder.barred_until):
+                del self._holders[key]
+        return effects
+
+    def _told(self) -> Mark:
+        return Mark(self._start, self._shown + len(self._unshown), self._states)
+
+    def _answer_all(self) -> Effects:
+        return [effect for holder in self._holders.values() for effect in self._answer(holder)]
+
+    def _answer(self, holder: _Holder) -> Effects:
+        poll, holder.poll = holder.poll, None
+        if poll is None:
+            return []
+        return [Answer(poll.token, Held(self._told(), self._changed_since(poll.heard), poll.lease_s))]
+
+    def _changed_since(self, heard: Mark | None) -> list[str] | None:
+        """None: any page may have."""
+        if heard is None or (heard.start, heard.states) != (self._start, self._states):
+            return None
+        news = [each.names for each in self._unshown if each.number > heard.decision]
+        if heard.decision < self._shown or sum(map(len, news)) > HELD_MAX_NAMES:
+            return None
+        return [name for names in news for name in names]
+
+    def _refuse(self, token: int, text: str) -> Effects:
+        self._counters["leases refused"] += 1
+        return [Answer(token, Error(Refused.code, text))]
+
+    def check(self) -> None:
+        """No decision is left out, and no Hold waits while there is news for it."""
+        told = self._told()
+        assert [each.number for each in self._unshown] == list(range(self._shown + 1, told.decision + 1))
+        assert all(each.poll is None or each.poll.heard == told for each in self._holders.values())
+        assert len(self._holders) <= HOLDERS_MAX
