@@ -10,17 +10,14 @@ import logging
 import ssl
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, Protocol, cast
 
-from dws.http.exchange import Exchange
+from dws.http.exchange import Exchange, Shared
 from dws.http.heads import BadRequest
 from dws.http.outlet import PIECE_BYTES, Outlet
 from dws.http.parsing import RequestParser
 from dws.http.tls import Tls
 from dws.limits import KIB
-
-if TYPE_CHECKING:
-    from dws.http.service import Service
 
 _log = logging.getLogger(__name__)
 
@@ -38,13 +35,24 @@ _TURN_STEPS: Final = range(64)
 _PLAIN_HTTP: Final = "this port speaks HTTPS, and the request was plain HTTP: begin the URL with https://"
 
 
+class Rounds(Shared, Protocol):
+    """What a connection needs of the service that gives it its turns (service.py)."""
+
+    now: float
+    tls: ssl.SSLContext | None
+    connections: "set[Connection]"
+
+    def schedule(self, connection: "Connection") -> None: ...
+    def begin(self, exchange: Exchange) -> None: ...
+
+
 class Connection(asyncio.Protocol):
     """socket: its descriptor. host, port: the client's. The transport's calls only take note; the service
     then calls `advance` and `flush`."""
 
     outlet: Outlet
 
-    def __init__(self, service: "Service", socket: int, host: str, port: int) -> None:
+    def __init__(self, service: Rounds, socket: int, host: str, port: int) -> None:
         self.service = service
         self.host = f"[{host}]" if ":" in host else host
         self.port = port

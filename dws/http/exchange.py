@@ -7,19 +7,41 @@ time limits (connection.py).
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Protocol, Self
 from urllib.parse import unquote_to_bytes
 
+from dws.http.access_log import AccessLog
 from dws.http.heads import WITHOUT_BODY, BadRequest, Fields, Head, answer_head
-from dws.http.outlet import PIECE_BYTES, ClientGone, FileRange
+from dws.http.outlet import PIECE_BYTES, ClientGone, FileRange, Outlet
 from dws.http.pages import TEXT_HEADERS, Headers
-
-if TYPE_CHECKING:
-    from dws.http.connection import Connection
+from dws.http.tls import Tls
 
 _log = logging.getLogger(__name__)
 
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+class Shared(Protocol):
+    """What all answers of a process have in common (service.py)."""
+
+    end_of_head: bytes
+    access_log: AccessLog | None
+
+
+class Channel(Protocol):
+    """What an exchange needs of its connection (connection.py)."""
+
+    host: str
+    port: int
+    tls: Tls | None
+    left: asyncio.Event
+    outlet: Outlet
+
+    @property
+    def service(self) -> Shared: ...
+    def write(self, data: bytes | memoryview) -> None: ...
+    def wake(self) -> None: ...
+    def abort(self) -> None: ...
 
 
 class Exchange:
@@ -33,7 +55,7 @@ class Exchange:
     _arrived: asyncio.Event | None = None
 
     def __init__(
-        self, connection: "Connection", method: str, target: bytes, version: str, headers: Fields
+        self, connection: Channel, method: str, target: bytes, version: str, headers: Fields
     ) -> None:
         self.connection = connection
         self.method = method
