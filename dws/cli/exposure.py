@@ -38,13 +38,13 @@ _NAMED_MAX: Final = 10
 def review(plan: Sequence[PlannedFile], to: str, *, may_ask: bool) -> bool:
     """Warn of what is hidden or secret, and ask about secrets if somebody is there. Whether to go on."""
     if hidden := _hidden((page.name for page in plan), to):
-        output.warn(f"hidden files are put too: {_listed(hidden)}; --no-hidden leaves them out")
+        output.warn(f"hidden files are put too: {_listed(hidden)}; dws put --no-hidden leaves them out")
     secrets = [str(page.path) for page in plan if _is_secret(page)]
     if not secrets:
         return True
     output.warn(
         f"likely secrets, which anybody can read unless their pages are private: {_listed(secrets)};"
-        " --exclude NAME leaves one out"
+        " dws put --exclude NAME leaves one out, and dws rm removes what is stored"
     )
     if may_ask and is_attended() and not click.confirm("store them all the same?", err=True):
         output.say("nothing was stored")

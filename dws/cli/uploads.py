@@ -6,6 +6,7 @@ file becomes (dws/nodes/trees.py), what --delete removes (mirror.py), what is wa
 """
 
 import sys
+import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -125,7 +126,7 @@ def put(
     told = _store(session, plan, condition, options, if_absent)
     if change is not None:
         told["removed"] = change.remove(session)
-    _report(session, told)
+    _report(session, told, keep_s)
     return exits.OK
 
 
@@ -185,7 +186,7 @@ def _put_stdin(
     check_name(name)
     if dry_run:
         return output.data(f"- → {name}")
-    _report(session, _put_one(session, name, sys.stdin.buffer, condition, options))
+    _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))
     if site_checks.holds_rules(name):  # a stream is read once, so it is the page that is checked
         with session.client() as client:
             for finding in site_checks.check_pages(client, [name], session.settings.get("sites")):
@@ -197,14 +198,15 @@ def _told(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, 
     return {"pages": pages, "bytes": total_bytes, "skipped": skipped, "copies": copies}
 
 
-def _report(session: Session, told: dict[str, Any]) -> None:
+def _report(session: Session, told: dict[str, Any], keep_s: float | None) -> None:
     if session.json:
         return output.emit_json(told)
     stored = f"stored {output.pages_text(told['pages'])}, {output.bytes_text(told['bytes'])}"
     unchanged = f", {told['skipped']:,} of them unchanged" if told["skipped"] else ""
     version = f", version {told['version']}" if "version" in told else ""
     removed = f"; removed {output.pages_text(told['removed'])}" if "removed" in told else ""
-    output.data(f"{stored}{unchanged}, copies {told['copies']}/{told['copies']}{version}{removed}")
+    kept = f", kept until {output.time_text(time.time() + keep_s)} UTC" if keep_s else ""
+    output.data(f"{stored}{unchanged}, copies {told['copies']}/{told['copies']}{version}{kept}{removed}")
 
 
 def _condition(if_absent: bool, if_version: str | None) -> int | None:

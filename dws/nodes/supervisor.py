@@ -96,6 +96,8 @@ class Supervisor:
 
     def __init__(self, options: ClusterOptions, say: Callable[[str], None] | None = None) -> None:
         self.options = options
+        self.review_site: Callable[[Path], None] = lambda site: None
+        """Called before the first site is uploaded."""
         self.endpoint = ""
         """The balancer's; of several, all, with commas between them."""
         self.url = ""
@@ -404,6 +406,7 @@ class Supervisor:
         if str(site.resolve()) in done:
             self._say(f"{site} was uploaded at an earlier start; `dws put {site}` uploads what has changed")
             return
+        self.review_site(site)
         with self.client() as client:
             result = client.upload(site, on_progress=lambda _: interrupts.check())
         write_whole(done_file, json.dumps([*done, str(site.resolve())]) + "\n")

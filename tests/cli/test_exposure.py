@@ -20,7 +20,7 @@ def test_hidden_files_are_stored_and_named(run: Run, client: FakeClient) -> None
     assert (result.exit_code, len(client.pages)) == (0, 6)
     assert result.stderr == (
         "dws: warning: hidden files are put too: /.p/.git/, /.p/.well-known/.y, /.p/a/.x;"
-        " --no-hidden leaves them out\n"
+        " dws put --no-hidden leaves them out\n"
     )
 
 

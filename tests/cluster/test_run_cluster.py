@@ -490,10 +490,12 @@ def test_with_http(tmp_path: Path) -> None:
     """The site's URL is printed and answers; the gateway, killed, comes back at it."""
     (tmp_path / "site").mkdir()
     (tmp_path / "site/index.html").write_text("<h1>hello</h1>")
+    (tmp_path / "site/.env").write_text("A=1")
     flags = ("--http-port", "0", "--webservers", "1", "--copies", "1", "--site", str(tmp_path / "site"))
     with Run(tmp_path / "data", *flags) as cluster:
         [url] = cluster.description["gateways"]
         assert f"site       {url}/\ndashboard  {url}/_dws/\n" in cluster.output
+        assert "likely secrets" in cluster.output
         assert read(f"{url}/") == b"<h1>hello</h1>"
         assert b"<title>" in read(f"{url}/_dws/")
         nodes = {node["name"]: node for node in cluster.description["nodes"]}
