@@ -166,14 +166,14 @@ def unrest(world: World) -> str:
     few = [name for name, count in copies.items() if count < world.options.copies]
     if few:
         return f"{len(few)} pages have too few copies, {few[0]} has {copies[few[0]]}"
-    if why := moving_copies(world):
+    if why := _moving_copies(world):
         return why
     if balancer.orders.open_orders() and not world.faults.lost_disks:
         return f"{balancer.orders.open_orders()} orders are open"
     return ""
 
 
-def moving_copies(world: World) -> str:
+def _moving_copies(world: World) -> str:
     """Why copies are still to be made or dropped, by the balancer's status; empty if none are."""
     told = world.balancer.balancer.report.status(world.now)
     if told.repair.missing or told.repair.moving:

@@ -23,11 +23,11 @@ from dws.limits import RECORD_FORMAT
 from dws.messages import Record
 from dws.names import make_version
 from dws.sim.disks import Held
-from dws.sim.fuzz import NoConvergence, moving_copies, resume_drained
+from dws.sim.fuzz import NoConvergence, resume_drained
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import REGIONS, Options
 from dws.sim.rules import require
-from dws.sim.spacing import check_spacing, holders_of
+from dws.sim.spacing import holders_of, too_near
 from dws.sim.world import World
 from dws.stores.interface import KnownServer
 
@@ -77,7 +77,6 @@ def run(options: Options, pages: int, kill: int | None, told: Callable[[Stage], 
         _until(world, "repair", told, _has_copies, text)
     if options.places == REGIONS:
         _until(world, "apart", told, _is_spaced, "each page is in as many regions as it can be")
-        check_spacing(world)
 
 
 def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
@@ -149,10 +148,9 @@ def _in_sync(world: World) -> bool:
 
 
 def _is_spaced(world: World) -> bool:
-    # Clients have drained some servers, whose copies do not count until that is taken back.
+    """By the disks. Copies too many are not waited for: here nearly each is a group, and takes seconds."""
     resume_drained(world)
-    is_drained = any(server.draining for server in _balancer(world).members.by_id.values())
-    return not is_drained and not moving_copies(world)
+    return not too_near(world)
 
 
 def _has_copies(world: World) -> bool:
