@@ -1,10 +1,11 @@
 """How a gateway shows pages to browsers, as people write it down.
 
 What lives here: the parsing of the gateway's mode, its public URLs, its sites by host
-name, its proxies and how old its pages may be. What must not: where such text comes from
+name, its proxies, its workers and how old its pages may be. What must not: where such text comes from
 (settings.py), and what a gateway does with it (dws/http).
 """
 
+import os
 import re
 from ipaddress import ip_network
 from typing import Final
@@ -13,6 +14,7 @@ from urllib.parse import urlsplit
 from dws.addresses import host_name, origin_of
 from dws.cli.times import seconds_of
 from dws.config import MODES, PROXY, REDIRECT
+from dws.limits import GIB
 from dws.names import name_fault
 
 #: Labels with dots between them, or an IPv6 address.
@@ -20,6 +22,24 @@ _HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0
 _STALE_MAX_S: Final = 86_400
 #: Where one of several HOST=PREFIX ends: a prefix may hold commas.
 _NEXT: Final = re.compile(r",(?=[^,=/]*=)")
+_WORKERS_MAX: Final = 32
+#: Each worker holds pages of its own, and has to hear of each change.
+_AUTO_WORKERS_MAX: Final = 8
+
+
+def parse_workers(text: str) -> int:
+    word = text.strip().lower()
+    if word == "auto":
+        memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        return workers_for(len(os.sched_getaffinity(0)), memory_bytes)
+    if not (word.isdecimal() and 1 <= int(word) <= _WORKERS_MAX):
+        raise ValueError(f"{text!r} is neither auto nor a number from 1 to {_WORKERS_MAX}")
+    return int(word)
+
+
+def workers_for(cores: int, memory_bytes: int) -> int:
+    """One a core, but no more than one a GiB: a small machine needs its memory for the page cache."""
+    return max(1, min(cores, round(memory_bytes / GIB), _AUTO_WORKERS_MAX))
 
 
 def parse_mode(text: str) -> str:

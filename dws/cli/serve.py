@@ -63,6 +63,15 @@ def listings_option(command: _Command) -> _Command:
     )(command)
 
 
+def workers_option(command: _Command) -> _Command:
+    return click.option(
+        "--workers",
+        metavar="N|auto",
+        help="Processes that serve HTTP on the one port. auto: one a core, as far as memory allows."
+        "  [env DWS_HTTP_WORKERS; default 1]",
+    )(command)
+
+
 def max_stale_option(command: _Command) -> _Command:
     return click.option(
         "--max-stale",
@@ -258,6 +267,7 @@ Examples:
     metavar="PORT",
     help="Where the balancer's orders come in; 0 takes a free port.  [env DWS_JOBS_PORT; default 0]",
 )
+@workers_option
 @listings_option
 @tls_options
 @access_log_options
@@ -293,6 +303,7 @@ def webserver(
     ports = settings.get("serve.jobs_port", jobs_port), settings.get("serve.http_port", http_port)
     tls = tls_of(settings, flags)
     log = access_log_settings(settings, flags)
+    workers = settings.get("serve.http_workers", flags["workers"])
     balancer, place = session.balancer, session.place
     _begin(settings, lifeline, flags)
     _look_up(balancer)
@@ -310,7 +321,9 @@ def webserver(
             port=port,
             jobs_port=ports[0],
             config=config,
-            http=HttpSettings(ports[1], settings.get("serve.listings", listings), access_log=log, **tls),
+            http=HttpSettings(
+                ports[1], settings.get("serve.listings", listings), access_log=log, workers=workers, **tls
+            ),
             record=record,
             keys=session.keys,
             place=place,
@@ -321,6 +334,7 @@ def webserver(
 @serve.command(hidden=True)
 @click.option("--name", required=True)
 @click.option("--server", required=True)
+@workers_option
 @listings_option
 @tls_options
 @access_log_options
@@ -347,6 +361,7 @@ def http(
     port = settings.get("serve.port", flags["port"]) or 0
     tls = tls_of(settings, flags)
     log = access_log_settings(settings, flags)
+    workers = settings.get("serve.http_workers", flags["workers"])
     _begin(settings, lifeline, flags)
     from dws.http.endpoint import serve_endpoint
     from dws.nodes.endpoint_process import EndpointProcessSettings, HttpSettings
@@ -359,7 +374,7 @@ def http(
             balancer=balancer,
             bind=bind,
             advertise=advertise,
-            http=HttpSettings(port, bool(listings), access_log=log, **tls),
+            http=HttpSettings(port, bool(listings), access_log=log, workers=workers, **tls),
             keys=session.keys,
             place=place,
         )
@@ -408,6 +423,7 @@ Examples:
     help="How browsers reach this gateway, such as https://www.example.org; repeatable."
     "  [env DWS_PUBLIC_URL]",
 )
+@workers_option
 @listings_option
 @tls_options
 @access_log_options
@@ -450,6 +466,7 @@ def gateway(
     data = settings.get("serve.data", flags["data"])
     front = front_of(settings, mode, listings, public_urls, sites, max_stale_s) | tls_of(settings, flags)
     log = access_log_settings(settings, flags)
+    workers = settings.get("serve.http_workers", flags["workers"])
     balancer, place = session.balancer, session.place
     _begin(settings, lifeline, flags)
     _look_up(balancer)
@@ -467,9 +484,35 @@ def gateway(
             keys=session.keys,
             place=place,
             access_log=log,
+            workers=workers,
             **front,
         )
     )
+
+
+@serve.command("http-worker", hidden=True)
+@click.argument("role", type=click.Choice(["gateway", "http"]))
+@click.argument("worker")
+@click.argument("settings")
+@click.option("--log-level")
+@click.option("--lifeline", type=int)
+@pass_session
+def http_worker(
+    session: Session, /, role: str, worker: str, settings: str, lifeline: int | None, **flags: Any
+) -> None:
+    """One process of a gateway or of a web server's HTTP. They start it: see --workers there."""
+    _begin(session.settings, lifeline, flags)
+    from dws.http.workers import Worker, decoded
+
+    if role == "gateway":
+        from dws.http import gateway
+
+        gateway.serve_as_worker(decoded(settings, gateway.GatewaySettings), decoded(worker, Worker))
+    else:
+        from dws.http import endpoint
+        from dws.nodes.endpoint_process import EndpointProcessSettings
+
+        endpoint.serve_as_worker(decoded(settings, EndpointProcessSettings), decoded(worker, Worker))
 
 
 def app_options(command: _Command) -> _Command:

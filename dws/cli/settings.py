@@ -34,7 +34,15 @@ import msgspec
 from msgspec import Struct
 
 from dws.addresses import EXAMPLE, endpoints_fault, listed
-from dws.cli.front import parse_mode, parse_proxies, parse_public_urls, parse_sites, parse_stale, parse_yes
+from dws.cli.front import (
+    parse_mode,
+    parse_proxies,
+    parse_public_urls,
+    parse_sites,
+    parse_stale,
+    parse_workers,
+    parse_yes,
+)
 from dws.cli.times import seconds_of
 from dws.config import PROXY, REDIRECT, Config
 from dws.errors import ConfigError
@@ -182,6 +190,7 @@ _PLAIN: Final = (
     Setting("serve.port", "DWS_PORT", parse_port, None),
     Setting("serve.jobs_port", "DWS_JOBS_PORT", parse_port, 0),
     Setting("serve.http_port", "DWS_HTTP_PORT", parse_http_port, -1),
+    Setting("serve.http_workers", "DWS_HTTP_WORKERS", parse_workers, 1, "--workers"),
     Setting("serve.data", "DWS_DATA", Path, None),
     Setting("serve.peers", "DWS_PEERS", parse_peers, ""),
     Setting("serve.record", "DWS_RECORD", Path, None),

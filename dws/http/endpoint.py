@@ -7,7 +7,10 @@ server; and its main. What must not: how a page is found and sent (site.py), and
 
 import asyncio
 import logging
+import socket
 import time
+from collections.abc import Callable
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Final
@@ -21,8 +24,9 @@ from dws.http.certificates import certificate_of, url_of
 from dws.http.local import LocalPages
 from dws.http.origins import own_hosts
 from dws.http.reports import Reporter
-from dws.http.server import run_http
+from dws.http.server import listeners_for, run_http
 from dws.http.site import Site
+from dws.http.workers import Worker, run_workers
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.nodes.endpoints import advertised, announce, withdraw
 from dws.nodes.keyring import keyring_of
@@ -31,6 +35,7 @@ from dws.stores.whole_files import write_whole
 
 _log = logging.getLogger(__name__)
 
+ROLE: Final = "http"
 #: In its own directory, the port that was taken last.
 _PORT_FILE: Final = "port"
 #: Without an answer from the web server for this long, a readiness probe fails.
@@ -105,41 +110,54 @@ def serve_endpoint(settings: EndpointProcessSettings) -> int:
     host = advertised(settings.bind, settings.advertise)
     directory = settings.data / HTTP_DIRECTORY
     certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
-    reader = SharedPageReader(settings.data)
 
     def on_listening(port: int) -> None:
         url = url_of(host, port, certificate)
         _log.info("%s serves HTTP at %s", settings.name, url)
-        announce(directory, "http", settings.name, url)
+        announce(directory, ROLE, settings.name, url)
         write_whole(directory / _PORT_FILE, f"{port}\n")
 
+    workers = settings.http.workers
+    try:
+        listeners = listeners_for(workers, settings.bind, settings.http.port, _port_before(directory))
+        if workers > 1:
+            return run_workers(ROLE, settings, listeners, on_listening)
+        with listeners[0] as listener:
+            _run(settings, listener, on_listening)
+        return 0
+    finally:
+        withdraw(directory)
+
+
+def serve_as_worker(settings: EndpointProcessSettings, worker: Worker) -> None:
+    _run(settings, worker.listening_socket(), is_first=worker.number == 0)
+
+
+def _run(
+    settings: EndpointProcessSettings,
+    listener: socket.socket,
+    on_listening: Callable[[int], None] = lambda port: None,
+    is_first: bool = True,
+) -> None:
+    """is_first: of several workers, that one alone tells of the certificate."""
+
     def on_certificate(ends: datetime) -> None:
+        if not is_first:
+            return
         try:
-            write_whole(directory / CERTIFICATE_END_FILE, f"{ends.timestamp():.0f}\n")
+            write_whole(settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE, f"{ends.timestamp():.0f}\n")
         except OSError as error:
             _log.warning("cannot tell the web server when the certificate ends: %s", error)
 
-    try:
-        told = EndpointSettings(
-            settings.name, settings.server, settings.balancer, host, settings.http.listings, settings.keys,
-            settings.place,
-        )  # fmt: skip
+    certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
+    told = EndpointSettings(
+        settings.name, settings.server, settings.balancer, advertised(settings.bind, settings.advertise),
+        settings.http.listings, settings.keys, settings.place,
+    )  # fmt: skip
+    with closing(SharedPageReader(settings.data)) as reader:
         app = Endpoint(told, reader)
-        port_before = _port_before(directory)
         with access_log_of(settings.http.access_log) as app.access_log:
-            run_http(
-                app,
-                settings.bind,
-                settings.http.port,
-                on_listening,
-                port_before=port_before,
-                certificate=certificate,
-                on_certificate=on_certificate,
-            )
-    finally:
-        withdraw(directory)
-        reader.close()
-    return 0
+            run_http(app, listener, on_listening, certificate=certificate, on_certificate=on_certificate)
 
 
 def _port_before(directory: Path) -> int:

@@ -80,9 +80,10 @@ class Figures:
         balancer: str,
         name: str,
         is_private: Callable[[str], bool] = lambda name: False,
+        redirects: Redirects | None = None,
     ) -> None:
         self.name = name
-        self.redirects = Redirects()
+        self.redirects = redirects or Redirects()
         self.watch = Watch(name)
         self.certificate_end_s: float | None = None
         self._calls = calls
@@ -212,6 +213,8 @@ class Figures:
     def _history(self, since: float) -> bytes:
         points = [point for point in self.watch.points if point[0] > since]
         history = {"fields": FIELDS, "points": points, "poll_s": _POLL_S, "feed": self._feed()}
+        # By it the page tells another host, whose clock is behind, from another worker, whose history is.
+        history["clock_s"] = time.monotonic()
         return b"retry: %d\n" % _RECONNECT_MS + framed("history", self._number, _json.encode(history))
 
     def _feed(self) -> dict[str, Any]:

@@ -13,6 +13,10 @@ proxy: one address for everything; browsers need not reach the web servers.
 
 import asyncio
 import logging
+import mmap
+import os
+import socket
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
@@ -30,10 +34,13 @@ from dws.http.origins import own_hosts
 from dws.http.pages import ANY_ORIGIN, JSON_HEADERS, NO_STORE, TEXT_HEADERS, Headers
 from dws.http.reports import Reporter
 from dws.http.site import Site
+from dws.http.tally import ROW_BYTES, Redirects
 from dws.http.urls import INDEX, WHY, fault_of, status_of
+from dws.http.workers import Worker, run_workers
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Because, Ping, Why, to_plain
 from dws.names import format_version
+from dws.nodes.endpoints import advertised, announce, withdraw
 from dws.nodes.keyring import Keyring, keyring_of
 from dws.nodes.processes import AccessLogSettings
 
@@ -59,10 +66,12 @@ class Gateway(Application):
         keyring: Keyring | None = None,
         max_stale_s: float = 0.0,
         place: str = "",
+        redirects: Redirects | None = None,
     ) -> None:
         super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place)
         self.url = ""
         """Where it is to be found, once that is known."""
+        self._redirects = redirects
         self._mode = mode
         self._sites = sites or {}
         self._listings = listings
@@ -81,7 +90,7 @@ class Gateway(Application):
             url=self.url,
             permission=self.permission,
         )
-        self._figures = Figures(self.calls, self.balancer, self.name, self.site.is_private)
+        self._figures = Figures(self.calls, self.balancer, self.name, self.site.is_private, self._redirects)
         self._observe = self._figures.redirects.observe
         self._tell_whether_there_is_a_balancer()
 
@@ -221,12 +230,48 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
     keys: Path | None = None
     place: str = ""
     access_log: AccessLogSettings = AccessLogSettings()
+    workers: int = 1
 
 
 def serve(settings: GatewaySettings) -> int:
     """Run a gateway until SIGINT or SIGTERM."""
+    from dws.http.server import listeners_for
+
+    host = advertised(settings.bind, settings.advertise)
+    certificate = certificate_of(settings.tls_cert, settings.tls_key)
+
+    def listening(port: int) -> None:
+        url = url_of(host, port, certificate)
+        _log.info("%s serves %s at %s/", settings.name, settings.balancer, url)
+        if settings.data is not None:
+            announce(settings.data, ROLE, settings.name, url)
+
+    listeners = listeners_for(settings.workers, settings.bind, settings.port)
+    try:
+        if settings.workers == 1:
+            with listeners[0] as listener:
+                _run(settings, listener, Redirects(), listening)
+            return 0
+        with os.fdopen(os.memfd_create("redirects"), "wb") as table:
+            table.truncate(settings.workers * ROW_BYTES)
+            return run_workers(ROLE, settings, listeners, listening, (table.fileno(),))
+    finally:
+        if settings.data is not None:
+            withdraw(settings.data)
+
+
+def serve_as_worker(settings: GatewaySettings, worker: Worker) -> None:
+    [table] = worker.shared
+    _run(settings, worker.listening_socket(), Redirects(memoryview(mmap.mmap(table, 0)), worker.number))
+
+
+def _run(
+    settings: GatewaySettings,
+    listener: socket.socket,
+    redirects: Redirects,
+    listening: Callable[[int], None] = lambda port: None,
+) -> None:
     from dws.http.server import run_http
-    from dws.nodes.endpoints import advertised, announce, withdraw
 
     host = advertised(settings.bind, settings.advertise)
     certificate = certificate_of(settings.tls_cert, settings.tls_key)
@@ -242,26 +287,11 @@ def serve(settings: GatewaySettings) -> int:
         keyring,
         settings.max_stale_s,
         settings.place,
+        redirects,
     )
-
-    def listening(port: int) -> None:
-        url = url_of(host, port, certificate)
-        gateway.url = settings.public_urls[0].rstrip("/") if settings.public_urls else url
-        _log.info("%s serves %s at %s/", settings.name, settings.balancer, url)
-        if settings.data is not None:
-            announce(settings.data, ROLE, settings.name, url)
-
-    try:
-        with access_log_of(settings.access_log) as gateway.access_log:
-            run_http(
-                gateway,
-                settings.bind,
-                settings.port,
-                listening,
-                certificate=certificate,
-                on_certificate=gateway.certificate_taken,
-            )
-    finally:
-        if settings.data is not None:
-            withdraw(settings.data)
-    return 0
+    url = url_of(host, listener.getsockname()[1], certificate)
+    gateway.url = settings.public_urls[0].rstrip("/") if settings.public_urls else url
+    with access_log_of(settings.access_log) as gateway.access_log:
+        run_http(
+            gateway, listener, listening, certificate=certificate, on_certificate=gateway.certificate_taken
+        )

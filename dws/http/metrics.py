@@ -8,10 +8,13 @@ A registry is made for each scrape: all values come from the answers just taken,
 that nothing lingers of servers that are gone.
 """
 
+import os
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from math import inf, isfinite
 from typing import TYPE_CHECKING, Any, Final
 
+import psutil
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -118,9 +121,35 @@ def exposition(
     """All metrics as text. No status: the balancer did not answer, which is itself a figure."""
     registry = CollectorRegistry()
     registry.register(_Families(status, stats, gateway, redirects, certificate_end_s))
-    ProcessCollector(registry=registry)
+    registry.register(ProcessCollector(registry=None) if redirects.workers == 1 else _AllWorkers())
     text: bytes = generate_latest(registry)
     return text
+
+
+class _AllWorkers(Collector):
+    """The usual figures of a process, for this worker's parent with all its workers. Open files are those of
+    the one that has most, since each has the bound for itself."""
+
+    def collect(self) -> Iterator[Metric]:
+        parent = psutil.Process(os.getppid())
+        cpu_s = resident = virtual = files = 0.0
+        for process in (parent, *parent.children()):
+            with suppress(psutil.Error):  # it has just ended
+                # With the time of children that have ended, so that the sum does not fall.
+                cpu_s += sum(process.cpu_times()[:4])
+                memory = process.memory_info()
+                resident += memory.rss
+                virtual += memory.vms
+                files = max(files, process.num_fds())
+        yield CounterMetricFamily("process_cpu_seconds", "Processor time of all processes.", cpu_s)
+        for name, text, value in (
+            ("process_resident_memory_bytes", "Resident memory of all processes.", resident),
+            ("process_virtual_memory_bytes", "Virtual memory of all processes.", virtual),
+            ("process_start_time_seconds", "When the gateway started.", parent.create_time()),
+            ("process_open_fds", "Open file descriptors of the process that has most.", files),
+            ("process_max_fds", "Bound on those of each.", os.sysconf("SC_OPEN_MAX")),
+        ):
+            yield GaugeMetricFamily(name, text, value)
 
 
 class _Families(Collector):

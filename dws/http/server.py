@@ -48,32 +48,43 @@ _LAST_TICK_S: Final = 0.02
 
 def run_http(
     app: Any,
-    host: str,
-    port: int,
-    on_listening: Callable[[int], None],
+    listener: socket.socket,
+    on_listening: Callable[[int], None] = lambda port: None,
     *,
-    port_before: int = 0,
     certificate: Certificate | None = None,
     on_certificate: Callable[[datetime], None] = lambda ends: None,
 ) -> None:
-    """Serve an application (see service.py) until SIGINT or SIGTERM. port 0: a free one, told to
-    `on_listening`; it is `port_before`, unless that is 0 or taken. certificate: for HTTPS; it is read again
-    when its files change, and `on_certificate` hears when each one ends.
+    """Serve an application (see service.py) until SIGINT or SIGTERM, and close the listener. on_listening:
+    hears the port. certificate: for HTTPS; it is read again when its files change, and `on_certificate` hears
+    when each one ends.
 
-    Raises Refused if the port is taken, ConfigError if the address is none of this machine's or the
-    certificate cannot be used, and whatever `app.__rsgi_init__` raises.
+    Raises ConfigError if the certificate cannot be used, and whatever `app.__rsgi_init__` raises.
     """
-    if not is_installed():
-        raise ConfigError(how_to_install())
     import uvloop
 
-    runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
-    with listen(host, port, port_before) as listener, runner:
+    with listener, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_serve(app, listener, on_listening, certificate, on_certificate))
 
 
+def listeners_for(workers: int, host: str, port: int, port_before: int = 0) -> list[socket.socket]:
+    """A listening socket for each, all on one port. Otherwise as `listen`."""
+    alone = listen(host, port, port_before)
+    if workers == 1:
+        return [alone]
+    # That it could listen shows that the port is free: shared ones would join another server's unnoticed.
+    with alone:
+        port = alone.getsockname()[1]
+    return [_listen(host, port, is_shared=True) for _ in range(workers)]
+
+
 def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
-    """A listening socket. Not shared (SO_REUSEPORT): a port that is taken is an error."""
+    """A listening socket that is not shared. port 0: `port_before`, or a free one if that is 0 or taken.
+
+    Raises Refused if the port is taken; ConfigError if the address is none of this machine's, or HTTP's
+    packages are missing.
+    """
+    if not is_installed():
+        raise ConfigError(how_to_install())
     if port:
         return _listen(host, port)
     if port_before:
@@ -91,11 +102,12 @@ def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
     raise Refused(f"found no free port on {host} in {_TRIES} tries: give one")
 
 
-def _listen(host: str, port: int) -> socket.socket:
+def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
         listener.bind((host.strip("[]"), port))
         listener.listen(_BACKLOG)
         listener.setblocking(False)

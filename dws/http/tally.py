@@ -17,6 +17,12 @@ _PAGES_MAX: Final = 50_000
 #: Reports that wait to be counted while the web server does not answer; then counts gather instead.
 _WAITING_MAX: Final = _PAGES_MAX // VISITS_MAX_PAGES
 
+#: Columns of a worker's row of doubles, behind the histogram's buckets.
+_SECONDS: Final = len(RESPONSE_BOUNDS_S) + 1
+_FAILURES: Final = _SECONDS + 1
+_COLUMNS: Final = _FAILURES + 1
+ROW_BYTES: Final = 8 * _COLUMNS
+
 
 class Tally:
     def __init__(self, endpoint: bytes) -> None:
@@ -94,19 +100,41 @@ class Tally:
 
 
 class Redirects:
-    """How long this gateway's redirects took. Called for each one: cheap."""
+    """How long this gateway's redirects took, of all its workers. Called for each one: cheap.
 
-    __slots__ = ("counts", "failures", "total_s")
+    table: memory that the workers share, ROW_BYTES for each. Each writes its own row alone, so there is no
+    lock, and a successor counts on where its worker ended, so no sum ever falls.
+    """
 
-    def __init__(self) -> None:
-        self.counts = [0] * (len(RESPONSE_BOUNDS_S) + 1)
-        self.total_s = 0.0
-        self.failures = 0
+    __slots__ = ("_own", "_table")
+
+    def __init__(self, table: memoryview | None = None, worker: int = 0) -> None:
+        self._table = (table or memoryview(bytearray(ROW_BYTES))).cast("d")
+        self._own = self._table[worker * _COLUMNS : (worker + 1) * _COLUMNS]
 
     def observe(self, seconds: float) -> None:
-        self.counts[bisect_left(RESPONSE_BOUNDS_S, seconds)] += 1
-        self.total_s += seconds
+        self._own[bisect_left(RESPONSE_BOUNDS_S, seconds)] += 1.0
+        self._own[_SECONDS] += seconds
 
     def failed(self) -> None:
         """No redirect could be given, for a reason that is not the client's."""
-        self.failures += 1
+        self._own[_FAILURES] += 1.0
+
+    @property
+    def workers(self) -> int:
+        return len(self._table) // _COLUMNS
+
+    @property
+    def counts(self) -> list[int]:
+        return [int(self._sum(bucket)) for bucket in range(_SECONDS)]
+
+    @property
+    def total_s(self) -> float:
+        return self._sum(_SECONDS)
+
+    @property
+    def failures(self) -> int:
+        return int(self._sum(_FAILURES))
+
+    def _sum(self, column: int) -> float:
+        return sum(self._table[column::_COLUMNS])

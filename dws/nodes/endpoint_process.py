@@ -44,6 +44,7 @@ class HttpSettings(Struct, frozen=True):
     tls_cert: Path | None = None
     tls_key: Path | None = None
     access_log: AccessLogSettings = AccessLogSettings()
+    workers: int = 1
 
 
 class EndpointProcessSettings(Struct, frozen=True):
@@ -90,7 +91,7 @@ class EndpointProcess:
             "--balancer", settings.balancer, "--bind", settings.bind,
             "--advertise", settings.advertise, "--port", str(settings.http.port), "--lifeline", str(read),
             "--log-level", logging.getLevelName(logging.getLogger().getEffectiveLevel()).lower(),
-            "--place", settings.place,
+            "--place", settings.place, "--workers", str(settings.http.workers),
             *(["--listings"] if settings.http.listings else []),
             *(["--keys", str(settings.keys)] if settings.keys else []),
             *tls_flags(settings.http.tls_cert, settings.http.tls_key),

@@ -18,7 +18,7 @@ _PAGES_MAX: Final = 200_000
 #: What is left, at the next beat, of the weight of all earlier rounds: a window of some ten beats.
 _AGING: Final = 0.9
 #: Lives of HTTP endpoints whose last report is remembered, so that none counts twice.
-_REPORTERS_MAX: Final = 16
+_REPORTERS_MAX: Final = 1024
 
 
 class LoadBook:

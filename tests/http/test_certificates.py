@@ -24,14 +24,14 @@ APP = """
 import sys
 from pathlib import Path
 from dws.http.certificates import Certificate
-from dws.http.server import run_http
+from dws.http.server import listen, run_http
 
 class App:
     async def __rsgi__(self, scope, proto):
         proto.response_str(200, [("content-type", "text/plain")], scope.path)
 
 certificate = Certificate(Path(sys.argv[1]), Path(sys.argv[2]))
-run_http(App(), "127.0.0.1", 0, lambda port: print(port, flush=True), certificate=certificate)
+run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True), certificate=certificate)
 """
 
 

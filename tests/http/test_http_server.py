@@ -14,7 +14,7 @@ from dws.http.server import listen
 
 APP = """
 import sys
-from dws.http.server import run_http
+from dws.http.server import listen, run_http
 
 class App:
     def __rsgi_init__(self, loop): pass
@@ -22,7 +22,7 @@ class App:
     async def __rsgi__(self, scope, proto):
         proto.response_str(200, [("content-type", "text/plain")], scope.path)
 
-run_http(App(), "127.0.0.1", 0, lambda port: print("port", port, flush=True))
+run_http(App(), listen("127.0.0.1", 0), lambda port: print("port", port, flush=True))
 print("ended", flush=True)
 """
 

@@ -27,7 +27,7 @@ PAGE_MAX_BYTES = 16 * MIB
 APP = """
 import json, sys
 from dws.http.bodies import BodyBounds
-from dws.http.server import run_http
+from dws.http.server import listen, run_http
 from dws.http.uploads import UploadBounds, Uploads
 
 class App:
@@ -39,7 +39,7 @@ class App:
     def __rsgi_del__(self, loop): self.uploads.close()
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope, proto)
 
-run_http(App(), "127.0.0.1", 0, lambda port: print(port, flush=True))
+run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True))
 """
 
 
