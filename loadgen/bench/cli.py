@@ -32,7 +32,7 @@ Examples:
 
 \b
 Keys for --only:
-{chr(10).join(f"  {key:<18} {title}" for key, (title, _) in ALL.items())}
+{chr(10).join(f"  {key:<20} {title}" for key, (title, _) in ALL.items())}
 
 \b
 Groups of them:

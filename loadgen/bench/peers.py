@@ -47,7 +47,7 @@ http {{
     gzip on;
     client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
     uwsgi_temp_path uwsgi; scgi_temp_path scgi;
-    server {{ listen 127.0.0.1:{port}; root {root}; {passes_on} }}
+    server {{ listen 127.0.0.1:{port}; root {root}; {passes_on} {https} }}
 }}
 """
 
@@ -57,19 +57,25 @@ location / {{
         proxy_pass http://127.0.0.1:{port}; proxy_http_version 1.1; proxy_set_header Connection "";
     }}"""
 
+_HTTPS: Final = """\
+listen 127.0.0.1:{port} ssl; ssl_protocols TLSv1.2 TLSv1.3;
+        ssl_certificate {pem}; ssl_certificate_key {pem};"""
+
 # Requests are formatted before the run, so that every server is asked by the same little code.
 _WRK_SCRIPT: Final = """\
 local requests, count, at, pause_ms = {}, 0, 0, 0
 function init(args)
   pause_ms = tonumber(args[2])
+  -- Even a delay of 0 costs wrk a timer and two system calls a request.
+  if pause_ms == 0 then delay = nil end
   for path in io.lines(args[1]) do
     count = count + 1
     requests[count] = wrk.format("GET", path)
   end
 end
 function delay()
-  -- Mean of a Poisson process of each connection; none if it asks as fast as it can.
-  return pause_ms > 0 and math.floor(0.5 - pause_ms * math.log(1 - math.random())) or 0
+  -- Mean of a Poisson process of each connection.
+  return math.floor(0.5 - pause_ms * math.log(1 - math.random()))
 end
 function request()
   at = at % count + 1
@@ -220,16 +226,18 @@ class Child:
 
 
 class Nginx(Child):
-    """nginx on the files below `root`, one worker, no access log, else the distribution's defaults."""
+    """nginx on the files below `root`, one worker, no access log, else the distribution's defaults.
+    pem: a certificate with its key, for `https_url`."""
 
-    def __init__(self, directory: Path, root: Path) -> None:
+    def __init__(self, directory: Path, root: Path, pem: Path | None = None) -> None:
         super().__init__()
         self._program = find("nginx", "Debian package nginx-light", Path("/usr/sbin"))
         self.version = _version([self._program, "-v"]).rpartition("/")[2]
         self._directory = directory
         self._root = root
         self._passes_on = ""
-        self.url = ""
+        self._pem = pem
+        self.url = self.https_url = ""
 
     def _start(self) -> None:
         port, directory = free_port(), self._directory
@@ -238,9 +246,15 @@ class Nginx(Child):
         # A worker of root's becomes nobody, who may not read a directory of ours.
         user = "user root;\n" if os.geteuid() == 0 else ""
         conf = directory / "nginx.conf"
-        conf.write_text(
-            _NGINX_CONF.format(user=user, port=port, root=self._root, passes_on=self._passes_on), "utf-8"
+        https = ""
+        if self._pem is not None:
+            https_port = free_port()
+            self.https_url = f"https://127.0.0.1:{https_port}"
+            https = _HTTPS.format(port=https_port, pem=self._pem)
+        text = _NGINX_CONF.format(
+            user=user, port=port, root=self._root, passes_on=self._passes_on, https=https
         )
+        conf.write_text(text, "utf-8")
         log = directory / "nginx.log"
         places = ["-p", str(directory), "-e", str(directory / "error.log"), "-c", str(conf)]
         self._run([self._program, *places], log, directory)
@@ -396,6 +410,19 @@ def find(name: str, package: str, beside: Path | None = None) -> str:
     if found is None:
         raise Missing(f"{name} ({package})")
     return found
+
+
+def self_signed(directory: Path) -> Path:
+    """A file with a new certificate and its key."""
+    pem = directory / "localhost.pem"
+    command = [
+        *(find("openssl", "Debian package openssl"), "req", "-x509", "-nodes", "-subj", "/CN=localhost"),
+        *("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-keyout", str(pem), "-out", str(pem)),
+    ]
+    done = _run_to_its_end(command, _START_S)
+    if done.returncode:
+        raise Missing(f"openssl made no certificate: {done.stderr.strip()[-300:]}")
+    return pem
 
 
 def free_port() -> int:

@@ -39,6 +39,8 @@ class Sizes(Struct, frozen=True, kw_only=True):
     page_bytes: int = 4 * KIB
     large_bytes: int = GIB
     http_large_bytes: int = 256 * MIB
+    disk_pages: int = 20_000
+    """More than an HTTP process holds in memory."""
     weed_files: int = 1_500
     """A second, in the first round; then what it did in the round before."""
     grow_few: int = 1_000
@@ -50,6 +52,7 @@ SMALL: Final = Sizes(
     pages=1_000,
     large_bytes=32 * MIB,
     http_large_bytes=16 * MIB,
+    disk_pages=2_000,
     weed_files=500,
     grow_many=20_000,
     overwritten=1_000,
@@ -92,7 +95,7 @@ class Run:
         """One round's figure of a key."""
         series = self._series[key]
         series.rates.append(value)
-        self.say(f"  {key:<16} {figure_text(value, series.unit)}")
+        self.say(f"  {key:<20} {figure_text(value, series.unit)}")
         if measured is not None:
             series.bad += measured.bad
             series.problem = series.problem or measured.problem

@@ -9,12 +9,15 @@ whom he is compared. Data are fresh in each round.
 
 import os
 import shutil
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from msgspec.structs import replace
 
@@ -23,13 +26,22 @@ from dws.config import PROXY, Config
 from dws.errors import DwsError, TimedOut
 from dws.names import format_version
 from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
-from dws.nodes.processes import Backoff, NodeProcess
+from dws.nodes.processes import Backoff, NodeProcess, tls_flags
 from dws.nodes.supervisor import GATEWAY, WEBSERVER, Supervisor
 from loadgen import runner
 from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed, Measured, drive, serving
 from loadgen.bench.jobs import Appends, Chunks, Commits, Down, Echoes, Lookups, Puts, Reads, Up
-from loadgen.bench.peers import Asked, GranianBehindNginx, Missing, Nginx, SeaweedFS, Wrk, answers
+from loadgen.bench.peers import (
+    Asked,
+    GranianBehindNginx,
+    Missing,
+    Nginx,
+    SeaweedFS,
+    Wrk,
+    answers,
+    self_signed,
+)
 from loadgen.bench.quiet import cpu_of, cpu_of_ended
 from loadgen.bench.run import Run, write_noise
 from loadgen.clients import RunError
@@ -59,6 +71,9 @@ _ECHO_BYTES: Final = 96
 _OPEN_CLIENTS: Final = 2
 _OPEN_THREADS: Final = 8
 _SMALL_CONNECTIONS: Final = 32
+#: What a key ends with → connections.
+_CROWDS: Final = {"": _SMALL_CONNECTIONS, "-256": 256, "-idle": 1}
+_VISIT_EVERY_S: Final = 0.05
 _LARGE_CONNECTIONS: Final = 4
 _LARGE: Final = "/large.bin"
 _HELLO: Final = "loadgen.bench.hello:app"
@@ -163,9 +178,9 @@ def nodes_of(running: Supervisor) -> list[tuple[str, int]]:
     return [("web servers" if node.role == WEBSERVER else node.role, node.pid) for node in running.nodes]
 
 
-def store(endpoint: str, count: int, size_bytes: int, names_file: Path) -> list[str]:
+def store(endpoint: str, count: int, size_bytes: int, names_file: Path, below: str = "/page") -> list[str]:
     """Made-up pages, and a file of their names."""
-    names = [f"/page/{number}" for number in range(count)]
+    names = [f"{below}/{number}" for number in range(count)]
     base = filling(Plan(size_bytes=size_bytes))
     with connect(endpoint, timeout_s=30) as client:
         for first in range(0, count, _BATCH_PAGES):
@@ -316,16 +331,29 @@ def _cpu(
 
 
 def _asked(
-    run: Run, key: str, wrk: Wrk, url: str, paths: Path, nodes: Sequence[tuple[str, int]] = ()
-) -> None:
+    run: Run, key: str, wrk: Wrk, url: str, paths: Path, nodes: Sequence[tuple[str, int]],
+    connections: int = _SMALL_CONNECTIONS,
+) -> None:  # fmt: skip
     before, client_s = cpu_of(nodes), cpu_of_ended()
     with run.watched():
-        asked = wrk.ask(url, paths, run.seconds, _SMALL_CONNECTIONS)
+        asked = wrk.ask(url, paths, run.seconds, connections)
     _note(run, key, asked, _cpu(nodes, before, "wrk", client_s, asked.requests))
 
 
+def _asked_warm(
+    run: Run, key: str, wrk: Wrk, url: str, paths: Path, nodes: Sequence[tuple[str, int]]
+) -> None:
+    """By each crowd that is wanted, after a second in which the pages come into memory."""
+    wanted = {key + end: connections for end, connections in _CROWDS.items() if run.wants(key + end)}
+    if wanted:
+        wrk.ask(url, paths, 1, _SMALL_CONNECTIONS)
+    for each, connections in wanted.items():
+        _asked(run, each, wrk, url, paths, nodes, connections)
+
+
 def _note(run: Run, key: str, asked: Asked, cpu: dict[str, float]) -> None:
-    run.note(key, asked.requests_per_s, Measured(0.0, 0, cpu, asked.status + asked.failed))
+    figure = asked.p50_us if key.endswith("-idle") else asked.requests_per_s
+    run.note(key, figure, Measured(0.0, 0, cpu, asked.status + asked.failed))
 
 
 def _asked_large(run: Run, key: str, wrk: Wrk, url: str, paths: Path) -> None:
@@ -347,61 +375,118 @@ def measure_http(run: Run, place: Path) -> None:
     )
     running = Supervisor(options)
     try:
-        running.start()
-        names = store(running.endpoint, _HTTP_PAGES, run.sizes.page_bytes, place / "names")
-        nodes = [(node.name, node.pid) for node in running.nodes]
-        with connect(running.endpoint, timeout_s=30) as client:
-            if run.wants("http-endpoint-large") or run.wants("http-proxy-large"):
-                write_noise(place / "large.bin", run.sizes.http_large_bytes)
-                client.put({_LARGE: place / "large.bin"})
-            versions = {record.name: record.version for record in client.list()}
-            status = client.status()
-        endpoint = next(one.http_endpoint for one in status.servers if one.http_endpoint)
-        if run.wants("http-gateway"):
-            paths = wrk.paths("gateway", [quote(name) for name in names])
-            _asked(run, "http-gateway", wrk, running.node("gateway").endpoint, paths, nodes)
-        exact = f"/_dws/version/{status.cluster.hex()}"
-        direct = {
-            name: f"{exact}/{format_version(version)}{quote(name)}" for name, version in versions.items()
-        }
-        if run.wants("http-endpoint"):
-            paths = wrk.paths("endpoint", [direct[name] for name in names])
-            _asked(run, "http-endpoint", wrk, endpoint, paths, nodes)
-        if run.wants("http-endpoint-large"):
-            _asked_large(run, "http-endpoint-large", wrk, endpoint, wrk.paths("large", [direct[_LARGE]]))
-        with _proxy(running.endpoint, place) as proxy:
-            if run.wants("http-proxy"):
-                paths = wrk.paths("proxy", [quote(name) for name in names])
-                _asked(run, "http-proxy", wrk, proxy.endpoint, paths, [*nodes, (proxy.name, proxy.pid or 0)])
-            if run.wants("http-proxy-large"):
-                _asked_large(
-                    run, "http-proxy-large", wrk, proxy.endpoint, wrk.paths("large", [quote(_LARGE)])
-                )
-            if run.wants("http-put"):
-                nodes.append((proxy.name, proxy.pid or 0))
-                before, client_s = cpu_of(nodes), cpu_of_ended()
-                with run.watched():
-                    put = wrk.put(proxy.endpoint, "/put/", run.sizes.page_bytes, run.seconds, _WINDOW)
-                _note(run, "http-put", put, _cpu(nodes, before, "wrk", client_s, put.requests))
+        _HttpCluster(run, place, running.start(), wrk).measure()
     finally:
         running.stop()
 
 
+class _HttpCluster:
+    """The measurements of one running cluster that speaks HTTP. Each web server holds every page."""
+
+    def __init__(self, run: Run, place: Path, running: Supervisor, wrk: Wrk) -> None:
+        self._run, self._place, self._wrk = run, place, wrk
+        self._balancer = running.endpoint
+        self._gateway = running.node("gateway").endpoint
+        self._nodes = [(node.name, node.pid) for node in running.nodes]
+        self._names = store(running.endpoint, _HTTP_PAGES, run.sizes.page_bytes, place / "names")
+        self._paths = wrk.paths("pages", self._names)
+        with connect(running.endpoint, timeout_s=30) as client:
+            if run.wants("http-endpoint-large", "http-proxy-large"):
+                write_noise(place / "large.bin", run.sizes.http_large_bytes)
+                client.put({_LARGE: place / "large.bin"})
+            status = client.status()
+            exact = f"/_dws/version/{status.cluster.hex()}"
+            self._by_version = {
+                each.name: f"{exact}/{format_version(each.version)}{quote(each.name)}"
+                for each in client.list()
+            }
+        self._endpoint = next(one.http_endpoint for one in status.servers if one.http_endpoint)
+        os.sync()
+
+    def measure(self) -> None:
+        run = self._run
+        # First: no process has had a visitor yet, so none holds a lease.
+        self._puts("put-unleased")
+        if run.wants("put-leased"):
+            with _visited(self._gateway, self._names[0]):
+                self._puts("put-leased")
+        _asked_warm(run, "http-gateway", self._wrk, self._gateway, self._paths, self._nodes)
+        self._of_endpoint()
+        self._of_proxy()
+        for workers in ("1", "2"):
+            self._of_other_proxy(f"http-workers-{workers}", 2 * _SMALL_CONNECTIONS, "--workers", workers)
+        if run.wants("https-proxy"):
+            pem = self_signed(self._place)
+            self._of_other_proxy("https-proxy", _SMALL_CONNECTIONS, *tls_flags(pem, pem))
+        if run.wants("http-disk"):
+            self._of_disk()
+
+    def _puts(self, key: str) -> None:
+        run = self._run
+        puts = Puts(self._balancer, f"/{key}", 1, _WINDOW, run.sizes.page_bytes, run.seconds, run.warm_s)
+        run.drive(key, [puts], self._nodes)
+
+    def _of_endpoint(self) -> None:
+        run, wrk, url = self._run, self._wrk, self._endpoint
+        versions = wrk.paths("versions", [self._by_version[name] for name in self._names])
+        _asked_warm(run, "http-endpoint", wrk, url, versions, self._nodes)
+        _asked_warm(run, "http-site", wrk, url, self._paths, self._nodes)
+        if run.wants("http-endpoint-large"):
+            _asked_large(run, "http-endpoint-large", wrk, url, wrk.paths("large", [self._by_version[_LARGE]]))
+
+    def _of_proxy(self) -> None:
+        run, wrk = self._run, self._wrk
+        with _proxy(self._balancer, self._place) as proxy:
+            nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
+            _asked_warm(run, "http-proxy", wrk, proxy.endpoint, self._paths, nodes)
+            if run.wants("http-proxy-large"):
+                _asked_large(run, "http-proxy-large", wrk, proxy.endpoint, wrk.paths("large", [_LARGE]))
+            if run.wants("http-put"):
+                before, client_s = cpu_of(nodes), cpu_of_ended()
+                with run.watched():
+                    put = wrk.put(proxy.endpoint, "/put/", run.sizes.page_bytes, run.seconds, _WINDOW)
+                _note(run, "http-put", put, _cpu(nodes, before, "wrk", client_s, put.requests))
+
+    def _of_other_proxy(self, key: str, connections: int, *flags: str) -> None:
+        if self._run.wants(key):
+            with _proxy(self._balancer, self._place, *flags) as proxy:
+                # Not counted, and longer than elsewhere: workers start after their port listens.
+                self._wrk.ask(proxy.endpoint, self._paths, 2, connections)
+                nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
+                _asked(self._run, key, self._wrk, proxy.endpoint, self._paths, nodes, connections)
+
+    def _of_disk(self) -> None:
+        """In turn, so that each page has left memory when it is asked for again."""
+        sizes = self._run.sizes
+        names = store(self._balancer, sizes.disk_pages, sizes.page_bytes, self._place / "names", "/disk")
+        _asked(self._run, "http-disk", self._wrk, self._endpoint, self._wrk.paths("disk", names), self._nodes)
+
+
 @contextmanager
-def _proxy(balancer: str, place: Path) -> Iterator[NodeProcess]:
+def _visited(url: str, path: str) -> Iterator[None]:
+    """Within, one visitor asks for a page now and then. It follows no redirect, so one process sees it."""
+    ended = threading.Event()
+
+    def visit() -> None:
+        with closing(HTTPConnection(urlsplit(url).netloc, timeout=_UP_WITHIN_S)) as connection:
+            while not ended.wait(_VISIT_EVERY_S):
+                connection.request("GET", path)
+                connection.getresponse().read()
+
+    with ThreadPoolExecutor(1) as pool:
+        visitor = pool.submit(visit)
+        try:
+            yield
+        finally:
+            ended.set()
+        visitor.result()
+
+
+@contextmanager
+def _proxy(balancer: str, place: Path, *more: str) -> Iterator[NodeProcess]:
     """A gateway that serves the site itself."""
-    flags = [
-        GATEWAY,
-        "--mode",
-        PROXY,
-        "--balancer",
-        balancer,
-        "--port",
-        "0",
-        "--data",
-        str(place / "proxy"),
-    ]
-    node = NodeProcess("proxy", GATEWAY, flags, place / "proxy", place / "proxy.log", Backoff())
+    flags = [GATEWAY, "--mode", PROXY, "--balancer", balancer, "--port", "0", "--data", str(place / "proxy")]
+    node = NodeProcess("proxy", GATEWAY, [*flags, *more], place / "proxy", place / "proxy.log", Backoff())
     node.start()
     try:
         give_up = time.monotonic() + _UP_WITHIN_S
@@ -428,14 +513,19 @@ def measure_nginx(run: Run, place: Path) -> None:
     run.say("nginx")
     wrk, root = Wrk(place), place / "files"
     root.mkdir()
-    for number, content in enumerate(_http_pages(run)):
+    count = run.sizes.disk_pages if run.wants("http-nginx-disk") else _HTTP_PAGES
+    for number, content in enumerate(_http_pages(run, count)):
         (root / f"{number}.bin").write_bytes(content)
-    with Nginx(place / "nginx", root) as nginx:
+    os.sync()
+    with Nginx(place / "nginx", root, self_signed(place) if run.wants("https-nginx") else None) as nginx:
         run.result.versions["nginx"] = nginx.version
         nodes = [("nginx", nginx.pid)]
-        if run.wants("http-nginx"):
-            paths = wrk.paths("nginx", [f"/{number}.bin" for number in range(_HTTP_PAGES)])
-            _asked(run, "http-nginx", wrk, nginx.url, paths, nodes)
+        files = [f"/{number}.bin" for number in range(count)]
+        paths = wrk.paths("nginx", files[:_HTTP_PAGES])
+        _asked_warm(run, "http-nginx", wrk, nginx.url, paths, nodes)
+        _asked_warm(run, "https-nginx", wrk, nginx.https_url, paths, nodes)
+        if run.wants("http-nginx-disk"):
+            _asked(run, "http-nginx-disk", wrk, nginx.url, wrk.paths("disk", files), nodes)
         if run.wants("http-nginx-large"):
             write_noise(root / "large.bin", run.sizes.http_large_bytes)
             _asked_large(run, "http-nginx-large", wrk, nginx.url, wrk.paths("large", ["/large.bin"]))
@@ -497,9 +587,9 @@ def _ask_app(run: Run, key: str, wrk: Wrk, url: str, nodes: Sequence[tuple[str, 
         run.note(f"{key}-p99", calm.p99_us, Measured(0.0, 0, bad=calm.status + calm.failed))
 
 
-def _http_pages(run: Run) -> list[bytes]:
+def _http_pages(run: Run, count: int = _HTTP_PAGES) -> list[bytes]:
     base = filling(Plan(size_bytes=run.sizes.page_bytes))
-    return [made_up(number, run.sizes.page_bytes, base) for number in range(_HTTP_PAGES)]
+    return [made_up(number, run.sizes.page_bytes, base) for number in range(count)]
 
 
 STAGES: Final[tuple[tuple[Sequence[str], Callable[[Run, Path], None]], ...]] = (

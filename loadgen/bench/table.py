@@ -49,16 +49,31 @@ WEED: Final = {
     "weed-read-many": ("weed benchmark -c 128: reads", "pages/s"),
 }
 HTTP_DWS: Final = {
+    "put-unleased": ("4 KiB writes one at a time, 16 clients, no visitors", "pages/s"),
+    "put-leased": ("the same while a gateway has a visitor, and so a lease", "pages/s"),
     "http-gateway": ("dws gateway: redirect with lookup, wrk -t1 -c32", "requests/s"),
     "http-endpoint": ("dws endpoint: 4 KiB page, by its version", "requests/s"),
+    "http-site": ("dws endpoint: 4 KiB page, by its name", "requests/s"),
+    "http-site-256": ("dws endpoint: 4 KiB page, -c256", "requests/s"),
+    "http-site-idle": ("dws endpoint: 4 KiB page, -c1: p50", "µs"),
     "http-endpoint-large": ("dws endpoint: 256 MiB page, by its version, -c4", "bytes/s"),
-    "http-proxy": ("dws proxy gateway: 4 KiB page, visible version asked for", "requests/s"),
+    "http-proxy": ("dws proxy gateway: 4 KiB page, by its name", "requests/s"),
+    "http-proxy-256": ("dws proxy gateway: 4 KiB page, -c256", "requests/s"),
+    "http-proxy-idle": ("dws proxy gateway: 4 KiB page, -c1: p50", "µs"),
     "http-proxy-large": ("dws proxy gateway: 256 MiB page, -c4", "bytes/s"),
     "http-put": ("dws proxy gateway: 4 KiB uploads, -c16, two fsynced copies", "requests/s"),
+    "http-workers-1": ("dws proxy gateway, one worker: 4 KiB page, -c64", "requests/s"),
+    "http-workers-2": ("dws proxy gateway, two workers: 4 KiB page, -c64", "requests/s"),
+    "https-proxy": ("dws proxy gateway: 4 KiB page by HTTPS", "requests/s"),
+    "http-disk": ("dws endpoint: 20,000 pages of 4 KiB in turn, from its store", "requests/s"),
 }
 HTTP_WEED: Final = {"http-weed": ("SeaweedFS volume server: 4 KiB file", "requests/s")}
 HTTP_NGINX: Final = {
     "http-nginx": ("nginx, one worker: 4 KiB file", "requests/s"),
+    "http-nginx-256": ("nginx, one worker: 4 KiB file, -c256", "requests/s"),
+    "http-nginx-idle": ("nginx, one worker: 4 KiB file, -c1: p50", "µs"),
+    "https-nginx": ("nginx, one worker: 4 KiB file by HTTPS", "requests/s"),
+    "http-nginx-disk": ("nginx, one worker: 20,000 files of 4 KiB in turn", "requests/s"),
     "http-nginx-large": ("nginx, one worker: 256 MiB file, -c4", "bytes/s"),
 }
 APPS_DWS: Final = {
@@ -86,6 +101,20 @@ GROWTH: Final = {
 ROUNDS: Final = {**BARE, **CLUSTER, **WEED, **HTTP_DWS, **HTTP_WEED, **HTTP_NGINX, **APPS_DWS, **APPS_PEER}
 ALL: Final = {**ROUNDS, **KEYED, **GROWTH}
 
+_VISITS: Final = (
+    Goal("http-proxy", "http-nginx", 0.8, "4 KiB from a proxy gateway against nginx"),
+    Goal("http-proxy-256", "http-nginx-256", 0.8, "4 KiB from a proxy gateway, 256 connections"),
+    Goal("http-proxy-idle", "http-nginx-idle", 1.5, "p50 of a proxy gateway, one connection", at_most=True),
+    Goal("http-site", "http-nginx", 0.8, "4 KiB from a web server against nginx"),
+    Goal("http-site-256", "http-nginx-256", 0.8, "4 KiB from a web server, 256 connections"),
+    Goal("http-site-idle", "http-nginx-idle", 1.5, "p50 of a web server, one connection", at_most=True),
+    Goal("http-disk", "http-nginx-disk", 0.7, "4 KiB pages that are not in memory against nginx"),
+    Goal("http-endpoint-large", "http-nginx-large", 0.8, "256 MiB by HTTP against nginx, bytes a second"),
+    Goal("http-gateway", "weed-lookup", 1.5, "HTTP redirects against SeaweedFS's lookups"),
+    Goal("http-workers-2", "http-workers-1", 1.5, "two workers against one"),
+    Goal("put-leased", "put-unleased", 0.9, "puts with a gateway that holds a lease against without"),
+    Goal("https-proxy", "https-nginx", 0.7, "4 KiB by HTTPS against nginx"),
+)
 GOALS: Final = (
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name a request, against SeaweedFS's"),
     Goal("lookup-10", "weed-lookup", 10, "lookups, ten names a request, names against SeaweedFS's"),
@@ -105,12 +134,10 @@ GOALS: Final = (
     Goal("lookup-1", "echo", None, "lookups, one name a request, against the bare echo"),
     Goal("read-1", "echo", None, "4 KiB reads, one page a request, against the bare echo"),
     Goal("put-100", "lmdb", None, "4 KiB writes, batches of 100, against LMDB's commits, one copy"),
-    Goal("http-gateway", "weed-lookup", 1.0, "HTTP redirects against SeaweedFS's lookups"),
+    *_VISITS,
     Goal("http-endpoint", "http-weed", 1.8, "4 KiB by HTTP against SeaweedFS"),
     Goal("http-endpoint", "http-nginx", 0.8, "4 KiB by HTTP against nginx"),
-    Goal("http-endpoint-large", "http-nginx-large", 0.5, "256 MiB by HTTP against nginx, bytes a second"),
     Goal("http-proxy", "http-weed", 1.0, "4 KiB from a proxy gateway against SeaweedFS's volume server"),
-    Goal("http-proxy", "http-nginx", 0.5, "4 KiB from a proxy gateway against nginx"),
     Goal("http-proxy-large", "http-nginx-large", 0.5, "256 MiB from a proxy gateway against nginx"),
     Goal("app", "app-peer", 0.5, "a hello-world app against Granian behind nginx"),
     Goal("app-p99", "app-peer-p99", 2, "… p99, each at half of its capacity", at_most=True),
@@ -134,6 +161,7 @@ GROUPS: Final = {
     "cluster": tuple(CLUSTER),
     "weed": tuple(WEED),
     "http": (*HTTP_DWS, *HTTP_WEED, *HTTP_NGINX),
+    "visits": tuple(key for goal in _VISITS for key in (goal.subject, goal.peer)),
     "apps": (*APPS_DWS, *APPS_PEER),
     "lookups": ("echo", "echo-idle", "lookup-idle", "lookup-1", "lookup-10", "weed-lookup"),
     "reads": (
