@@ -246,6 +246,8 @@ def serve(settings: GatewaySettings) -> int:
         if settings.data is not None:
             announce(settings.data, ROLE, settings.name, url)
 
+    # Tried before the gateway says that it is up, which it does before its workers read them.
+    keyring_of(settings.keys)
     listeners = listeners_for(settings.workers, settings.bind, settings.port)
     try:
         if settings.workers == 1:
