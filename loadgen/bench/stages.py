@@ -73,6 +73,8 @@ _OPEN_THREADS: Final = 8
 _SMALL_CONNECTIONS: Final = 32
 #: What a key ends with → connections.
 _CROWDS: Final = {"": _SMALL_CONNECTIONS, "-256": 256, "-idle": 1}
+_WARM_UP_REQUESTS: Final = 8 * _HTTP_PAGES
+_WARM_UP_MAX_S: Final = 10
 _VISIT_EVERY_S: Final = 0.05
 _LARGE_CONNECTIONS: Final = 4
 _LARGE: Final = "/large.bin"
@@ -340,13 +342,22 @@ def _asked(
     _note(run, key, asked, _cpu(nodes, before, "wrk", client_s, asked.requests))
 
 
+def _warm_up(wrk: Wrk, url: str, paths: Path) -> None:
+    """Until each worker has the pages in memory: by count, since a busy machine takes longer."""
+    requests = 0
+    for _ in range(_WARM_UP_MAX_S):
+        requests += wrk.ask(url, paths, 1, _WINDOW).requests
+        if requests >= _WARM_UP_REQUESTS:
+            return
+
+
 def _asked_warm(
     run: Run, key: str, wrk: Wrk, url: str, paths: Path, nodes: Sequence[tuple[str, int]]
 ) -> None:
-    """By each crowd that is wanted, after a second in which the pages come into memory."""
+    """By each crowd that is wanted, once the pages are in memory."""
     wanted = {key + end: connections for end, connections in _CROWDS.items() if run.wants(key + end)}
     if wanted:
-        wrk.ask(url, paths, 1, _SMALL_CONNECTIONS)
+        _warm_up(wrk, url, paths)
     for each, connections in wanted.items():
         _asked(run, each, wrk, url, paths, nodes, connections)
 
@@ -450,8 +461,7 @@ class _HttpCluster:
     def _of_other_proxy(self, key: str, connections: int, *flags: str) -> None:
         if self._run.wants(key):
             with _proxy(self._balancer, self._place, *flags) as proxy:
-                # Not counted, and longer than elsewhere: workers start after their port listens.
-                self._wrk.ask(proxy.endpoint, self._paths, 2, connections)
+                _warm_up(self._wrk, proxy.endpoint, self._paths)
                 nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
                 _asked(self._run, key, self._wrk, proxy.endpoint, self._paths, nodes, connections)
 
