@@ -98,7 +98,7 @@ class Delivery:
         broken_off: Callable[[], None],
     ) -> None:
         self.fetching = Fetching(loop, calls, balancer, lookups.directory)
-        self.memory = Memory()
+        self.memory = Memory(has_store=local is not None)
         self._loop = loop
         self._lookups = lookups
         self._local = local
@@ -110,19 +110,26 @@ class Delivery:
 
     def at_once(self, scope: Any, proto: Any, name: str, version: int) -> int:
         """Send a page whole that somebody has asked for in the same way; its bytes, or -1 if it cannot."""
-        held = self.memory.get(name, version)
-        if held is None or scope.method != "GET":
-            return -1
         fields = scope.headers
-        answer = held.answers.get((scope.path, fields.get("accept-encoding")))
+        if scope.method != "GET" or not CONDITIONS.isdisjoint(fields):
+            return -1
+        way = scope.path, fields.get("accept-encoding")
+        held = self.memory.get(name, version)
+        answer = held.answers.get(way) if held is not None else self._from_store(name, version, way)
         if answer is None:
             return -1
-        for field in CONDITIONS:
-            if field in fields:
-                return -1
         headers, body = answer
         proto.response_bytes(200, headers, body)
         return len(body)
+
+    def _from_store(
+        self, name: str, version: int, way: tuple[str, str | None]
+    ) -> tuple[Headers, bytes] | None:
+        stored = self.memory.stored(name, version)
+        if stored is None or self._local is None or (head := stored.heads.get(way)) is None:
+            return None
+        body = self._local.read(stored.record)
+        return None if body is None else (head, body)
 
     async def send(self, request: Request, page: Page) -> Sent:
         """Raises Unavailable, with nothing sent, if it was replaced meanwhile or no holder delivers it."""
@@ -189,6 +196,10 @@ class Delivery:
     async def _held(self, page: Page, record: Record) -> tuple[HeldPage, bool]:
         """The page in memory; whether it was fetched for this request."""
         if held := self.memory.get(page.name, page.version):
+            return held, False
+        if self._local is not None and record.size <= PAGE_MAX and (body := self._local.read(record)):
+            # Nothing is waited for, so it takes no task.
+            self.memory.keep(held := HeldPage(record, body))
             return held, False
         key = (page.name, page.version)
         loading = self._loading.get(key)

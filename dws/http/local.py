@@ -76,9 +76,9 @@ class LocalPages:
     async def body(self, record: Record) -> bytes | None:
         """A whole page, of at most GET_MAX_BYTES; None if it is not to be had here as it should be."""
         if record.size <= CHUNK_BYTES:
-            body = self._read(record)
+            body = self.read(record)
         else:
-            body = await self._loop.run_in_executor(self._threads, self._read, record)
+            body = await self._loop.run_in_executor(self._threads, self.read, record)
         if body is None:
             self._tell_damaged(record)
         return body
@@ -97,7 +97,8 @@ class LocalPages:
             self._threads, read, record.name, record.version, 0, _HEAD_BYTES
         )
 
-    def _read(self, record: Record) -> bytes | None:
+    def read(self, record: Record) -> bytes | None:
+        """As `body`, in the caller's thread; damage is left for that to report."""
         try:
             body = self._reader.get(record.name, record.version)
         except (OSError, lmdb.Error) as error:

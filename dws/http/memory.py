@@ -1,13 +1,17 @@
 """Small pages in memory, by version, ready to be sent.
 
 What lives here: what is held of a page, in which encodings, and the bound of it all. What
-must not: which version is visible: the caller has been told so by the balancer, a
-moment ago.
+must not: which version is visible: the caller has been told so by the balancer, or
+by its lease.
+
+Beside a store, a page that has to go leaves its heads behind: to make one costs more than to read the page.
 """
 
 import asyncio
 from collections import OrderedDict
 from typing import Final
+
+from msgspec import Struct
 
 from dws.http.encodings import is_compressible, wanted
 from dws.http.pages import Headers
@@ -23,6 +27,9 @@ TEXT_MAX: Final = 8 * MIB
 _OVERHEAD_BYTES: Final = 2 * KIB
 #: Ways in which one page is asked for: paths and Accept-Encoding fields.
 _ANSWERS_MAX: Final = 32
+_HEADS_BYTES_MAX: Final = 64 * MIB
+#: After so many reads from the store a page is worth its memory again.
+_READS_MAX: Final = 100
 
 
 def is_small(record: Record) -> bool:
@@ -63,10 +70,22 @@ class HeldPage:
         self.answers[path, accept] = headers, body
 
 
+class StoredPage(Struct, gc=False):
+    """What is left of a HeldPage. heads: of those of its answers that have the bytes as they are stored."""
+
+    record: Record
+    heads: dict[tuple[str, str | None], Headers]
+    size_bytes: int
+    reads: int = 0
+
+
 class Memory:
     """Pages by name, the newest version that was asked for; the one least recently sent goes first."""
 
-    def __init__(self, most_bytes: int = _HELD_BYTES_MAX) -> None:
+    def __init__(self, most_bytes: int = _HELD_BYTES_MAX, *, has_store: bool = False) -> None:
+        self._has_store = has_store
+        self._stored: OrderedDict[str, StoredPage] = OrderedDict()
+        self._stored_bytes = 0
         self._most_bytes = most_bytes
         self._pages: OrderedDict[str, HeldPage] = OrderedDict()
         self._bytes = 0
@@ -78,6 +97,14 @@ class Memory:
         self._pages.move_to_end(name)
         return page
 
+    def stored(self, name: str, version: int) -> StoredPage | None:
+        """For one more read from the store."""
+        page = self._stored.get(name)
+        if page is None or page.record.version != version or page.reads >= _READS_MAX:
+            return None
+        page.reads += 1
+        return page
+
     def keep(self, page: HeldPage) -> None:
         """Also one that has become larger, by an encoding."""
         self._drop(page.record.name)
@@ -86,10 +113,25 @@ class Memory:
         page.size_bytes = _OVERHEAD_BYTES + sum(map(len, bodies))
         self._bytes += page.size_bytes
         while self._bytes > self._most_bytes and len(self._pages) > 1:
-            self._drop(next(iter(self._pages)))
+            oldest = next(iter(self._pages.values()))
+            self._drop(oldest.record.name)
+            if self._has_store and oldest.record.size <= PAGE_MAX:
+                self._keep_heads(oldest)
+
+    def _keep_heads(self, page: HeldPage) -> None:
+        heads = {way: head for way, (head, body) in page.answers.items() if body is page.bodies[""]}
+        if not heads:
+            return
+        size_bytes = sum(_OVERHEAD_BYTES + len(path) + len(accept or "") for path, accept in heads)
+        self._stored[page.record.name] = StoredPage(page.record, heads, size_bytes)
+        self._stored_bytes += size_bytes
+        while self._stored_bytes > _HEADS_BYTES_MAX:
+            self._drop(next(iter(self._stored)))
 
     def forget_answers(self) -> None:
         """What the site says of its headers has changed."""
+        self._stored.clear()
+        self._stored_bytes = 0
         for page in self._pages.values():
             page.answers.clear()
             page.siblings = None
@@ -98,3 +140,5 @@ class Memory:
         page = self._pages.pop(name, None)
         if page is not None:
             self._bytes -= page.size_bytes
+        if (stored := self._stored.pop(name, None)) is not None:
+            self._stored_bytes -= stored.size_bytes

@@ -23,7 +23,9 @@ from dws.nodes.content_types import UNKNOWN_TYPE, content_type, is_text
 Headers = list[tuple[str, str]]
 
 #: Header fields whose absence means: the whole page, unconditionally.
-CONDITIONS: Final = ("range", "if-none-match", "if-modified-since", "if-match", "if-unmodified-since")
+CONDITIONS: Final = frozenset(
+    {"range", "if-none-match", "if-modified-since", "if-match", "if-unmodified-since"}
+)
 
 #: Fields of a client that has a version of the page already, besides If-None-Match.
 _OF_A_VERSION: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")
