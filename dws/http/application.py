@@ -110,6 +110,7 @@ class Application:
 
     def ending(self) -> None:
         """Before the server waits for all answers to end."""
+        self.site.holding.release()
         self.apps.ending()
         if self._uploads is not None:
             self._uploads.ending()

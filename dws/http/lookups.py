@@ -3,8 +3,8 @@
 What lives here: one Locate for all names that wait, the table of the servers
 that its answers keep up to date, and a Status that is asked for at
 most once a second. What must not: HTTP. Each lookup is the balancer's own choice,
-counted there as an assignment; where an operator allows pages to be old, the
-answer may be used again (`remembered`).
+counted there as an assignment. Its answer is used again under a lease (holding.py),
+or where an operator allows pages to be old (`remembered`).
 """
 
 import asyncio
@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from dws.client.locations import Asked, Found
 from dws.errors import DwsError, Unreachable
+from dws.http.holding import Holding
 from dws.http.leading import LeaderCalls
 from dws.http.passwords import DEPTH_MAX
 from dws.limits import LOCATE_MAX_NAMES
@@ -47,12 +48,18 @@ class Lookups:
     """balancer: its clients' endpoint. Belongs to the loop's thread."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, answered: Answered
+        self,
+        loop: asyncio.AbstractEventLoop,
+        calls: LeaderCalls,
+        balancer: str,
+        holding: Holding,
+        answered: Answered,
     ) -> None:
         self.directory = calls.directory
         self._loop = loop
         self._calls = calls
         self._balancer = balancer
+        self._holding = holding
         self._answered = answered
         self.private: tuple[str, ...] | None = None
         """Prefixes below which pages are private; None: nobody has said it yet."""
@@ -90,7 +97,9 @@ class Lookups:
         return found[0] if found is not None else None
 
     async def locate_together(self, names: list[str]) -> Located:
-        """A Locate of its own, for names that must be answered together."""
+        """A Locate of its own, for names that must be answered together; none if the lease has them all."""
+        if names and (pages := self._holding.find(names)) is not None:
+            return Located(self.directory.epoch, self.directory.table, None, pages)
         request, asked = self._request(names), self._begin()
         located = await self._calls.ask(self._balancer, request, self._calls.patience_s)
         self._check(located, names, asked)
@@ -186,6 +195,7 @@ class Lookups:
         if not isinstance(located, Located) or len(located.pages) != len(names):
             raise Unreachable("the balancer answered a lookup with something else")
         self.directory.learn(located)
+        self._holding.learn(names, located)
         locations = self.directory.locations
         if located.servers is not None:
             private = tuple(located.private)

@@ -1,8 +1,8 @@
 """The one server of pages: GET and HEAD of a site's URLs, in gateways and beside web servers alike.
 
-A URL belongs to the site: no value of a query means anything here. Each request asks the balancer
-which version of the page is visible now, and gets that one or none; unless pages may be old here, and
-the request leaves it at that (serving.py::may_be_old).
+A URL belongs to the site: no value of a query means anything here. Each request gets the version of
+the page that is visible now, or none: the lease knows which (holding.py), or else the balancer is asked.
+Unless pages may be old here, and the request leaves it at that (serving.py::may_be_old).
 
 What lives here: what a path leads to, by the conventions that sites bring along (index.html,
 404.html, _redirects, passwords). What must not: where a page's bytes come from and how they are sent
@@ -11,6 +11,7 @@ What lives here: what a path leads to, by the conventions that sites bring along
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from time import monotonic
@@ -24,10 +25,12 @@ from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
 from dws.http import pages
 from dws.http.access import is_private
 from dws.http.delivery import Delivery, Request
+from dws.http.holding import Holding
 from dws.http.leading import LeaderCalls
 from dws.http.listing import Folder, folder_of, shown
 from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
+from dws.http.memory import PAGE_MAX
 from dws.http.outlet import ClientGone
 from dws.http.pages import ANY_ORIGIN, NO_STORE, PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS, Headers
 from dws.http.passwords import Guard, files_above, lock_of
@@ -106,7 +109,11 @@ class Site:
         url: str = "",
         permission: Permission | None = None,
     ) -> None:
-        self.lookups = Lookups(loop, calls, balancer, self._located)
+        self._open: dict[str, dict[str, tuple[str, int, int]]] = defaultdict(dict)
+        """Root → path → name, version and holder of what has passed all checks since the lease was renewed.
+        The lease remembers each of these pages, which bounds them."""
+        self.holding = Holding(calls, balancer, self._open.clear)
+        self.lookups = Lookups(loop, calls, balancer, self.holding, self._located)
         self._loop = loop
         self._books = books
         self._local = local
@@ -131,24 +138,40 @@ class Site:
     def begin(self, scope: Any, proto: Any) -> bool:
         # The server has percent-decoded the path, once.
         path: str = scope.path
-        method = scope.method
-        if (
-            (method == "GET" or method == "HEAD")  # noqa: PLR1714, faster than a tuple
-            and len(path) <= NAME_MAX_BYTES
-            and (asked := plain(path)) is not None
-        ):
-            root = self.root_of(scope) if self._sites else ""
-            name = root + asked.name
-            files = files_above(name)
-            asker = (root, name, asked, scope, proto, monotonic(), files)
-            found = self.lookups.remembered(name)
-            will_do = found is not None and may_be_old(scope.headers, found[2])
-            if not will_do or not self._simply_there(found, *asker):
-                self.lookups.locate(name, asker, files)
+        root, began = self.root_of(scope) if self._sites else "", monotonic()
+        if (known := self._open[root].get(path)) is not None and self.holding.runs():
+            name, version, holder = known
+            if (size_bytes := self._delivery.at_once(scope, proto, name, version)) >= 0:
+                self._books.served(holder, name, size_bytes, monotonic() - began)
+                return True
+        if scope.method in ("GET", "HEAD") and len(path) <= NAME_MAX_BYTES and (asked := plain(path)):
+            self._begin_plain(root, asked, scope, proto, began)
             return True
         # With keys it may have become private, and here the balancer is not asked.
         can_be_private = self._permission.has_keys
         return path.startswith(VERSIONS) and not can_be_private and self._exact_at_once(path, scope, proto)
+
+    def _begin_plain(self, root: str, asked: Plain, scope: Any, proto: Any, began: float) -> None:
+        name = root + asked.name
+        files = files_above(name)
+        asker = (root, name, asked, scope, proto, began, files)
+        leased = self.holding.find((name, *files))
+        if leased is None:
+            found = self.lookups.remembered(name)
+            will_do = found is not None and may_be_old(scope.headers, found[2])
+            if not will_do or not self._simply_there(found, *asker):
+                self.lookups.locate(name, asker, files)
+            return
+        found = leased[0]
+        if self._leads is not None and found is not None and found[1] > PAGE_MAX:
+            # A long download is worth the balancer's choice, which knows the servers' loads.
+            self.lookups.locate(name, asker, files)
+            return
+        self._passwords.learn(files, leased[1:])
+        if found is None or not self._simply_there(found, *asker):
+            self._begin_task(self.answer(scope, proto))
+        elif self._leads is None:
+            self._open[root][scope.path] = name, found[0], found[4][0]
 
     def _exact_at_once(self, path: str, scope: Any, proto: Any) -> bool:
         """Nobody has to be asked what a version is that was sent before."""
@@ -355,7 +378,11 @@ class Site:
         # Also where a rule led to it, from a path that is open.
         if self._admit(request.scope, page.name, request.guard):
             request = msgspec.structs.replace(request, is_private=True)
-        sent = await self._delivery.send(request, page)
+        try:
+            sent = await self._delivery.send(request, page)
+        except Unavailable:
+            self.holding.forget(page.name)
+            raise
         took_s = monotonic() - request.began
         if sent.is_fetched:
             self._books.fetched(took_s)
