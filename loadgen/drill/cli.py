@@ -62,7 +62,7 @@ Exit codes:
 @click.option(
     "--rounds",
     type=click.IntRange(1, _ROUNDS_MOST),
-    help="[default: 1, of `line` 6, of `region` 4; with --minutes any number]",
+    help="[default: 1, of `line` 6, of `region` 4, of `gateways` 3; with --minutes any number]",
 )
 @click.option("--minutes", type=click.FloatRange(0, 1440), help="No round begins after so long.")
 @click.option("--seed", type=int, help="Repeats the choice of victims and pages.  [default: a random one]")

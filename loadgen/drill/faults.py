@@ -21,6 +21,7 @@ from loadgen.drill.bodies import body
 from loadgen.drill.cluster import BALANCER, WEBSERVER, DrillCluster
 from loadgen.drill.disks import StalledDisk, damage
 from loadgen.drill.fault import Fault
+from loadgen.drill.gateway_faults import GatewayFails
 from loadgen.drill.host_faults import HostOff
 from loadgen.drill.leader_faults import LeaderGone, LeadersHostGone, LeaderSplit
 from loadgen.drill.line_faults import Line
@@ -521,4 +522,5 @@ FAULTS: Final[dict[str, type[Fault]]] = {
     "line": Line,
     "pair": PairCut,
     "region": RegionLost,
+    "gateways": GatewayFails,
 }

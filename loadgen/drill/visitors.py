@@ -70,16 +70,20 @@ class SentAway(DwsError):
 
 
 class Visitor:
-    """One thread's. urls: of the gateways to which visitors are sent now."""
+    """One thread's. urls: of the gateways to which visitors are sent now. stays_at: the one that it asks
+    whether or not it is among them."""
 
-    def __init__(self, load: Workload, urls: Urls) -> None:
+    def __init__(self, load: Workload, urls: Urls, stays_at: str = "") -> None:
+        self.stays_at = stays_at
+        self.pages = 0
+        """How many it has got."""
         self._load = load
         self._urls = urls
         self._links = Links(_PATIENCE_S)
 
     def visit(self, _: dws.Client, rng: random.Random, thread: int) -> None:
         """A job of the load."""
-        load, url = self._load, rng.choice(self._urls())
+        load, url = self._load, self.stays_at or rng.choice(self._urls())
         name = rng.choice(rng.choice(load.families))
         load.see(VISIT, name, lambda: self._fetch(url, name), f"c{thread}", SentAway)
 
@@ -92,7 +96,11 @@ class Visitor:
             raise NotFound(name)
         if status != 200:
             raise _failure(url, self._urls, f"{status} {_reason(data)}")
+        self.pages += 1
         return data
+
+    def close(self) -> None:
+        self._links.close()
 
 
 class Browser:

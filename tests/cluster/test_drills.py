@@ -33,6 +33,7 @@ GROUPS = {
     "any process of several balancers' cluster dies": ["random --rounds 8 --balancers 3"],
     "a host is switched off": ["hosts --rounds 3"],
     "two hosts cannot talk": ["pair"],
+    "a gateway fails": ["gateways"],
 }
 
 

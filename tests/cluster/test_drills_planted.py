@@ -53,6 +53,13 @@ LEASE = Planted(
     old="            if now < self._answers_until:\n",
     new="            if self._answers_until:\n",
 )
+STALE = Planted(
+    name="confirm a change, and keep the page",
+    breaks="what a gateway answers from memory is visible",
+    module="dws/http/holding.py",
+    old="        self._renewed()\n",
+    new="",
+)
 
 PLANTER = """
 import sys
@@ -76,7 +83,7 @@ def plant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plant:
     return plant
 
 
-@pytest.mark.parametrize("bug", [ACKNOWLEDGE, DROP, LEASE], ids=lambda bug: bug.name)
+@pytest.mark.parametrize("bug", [ACKNOWLEDGE, DROP, LEASE, STALE], ids=lambda bug: bug.name)
 def test_its_line_is_still_there(bug: Planted) -> None:
     compile(broken(bug), bug.module, "exec")
 
@@ -135,6 +142,20 @@ def test_a_leader_that_is_cut_off_and_answers_on_is_found_out(
     report = tmp_path / "report.json"
     flags = ["--pages", "20", "--large", "1MiB", "--threads", "2", "--webservers", "3", "--json", str(report)]
     assert cli.main(["drill", "--fault", "split", *flags]) == 1
+    problems = json.loads(report.read_text("utf-8"))["problems"]
+    assert any("/drill/" in problem for problem in problems)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_gateway_that_shows_a_replaced_page_is_found_out(
+    plant: Plant, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plant(STALE)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    report = tmp_path / "report.json"
+    flags = ["--pages", "20", "--large", "1MiB", "--threads", "2", "--webservers", "3", "--json", str(report)]
+    assert cli.main(["drill", "--fault", "gateways", "--rounds", "1", *flags]) == 1
     problems = json.loads(report.read_text("utf-8"))["problems"]
     assert any("/drill/" in problem for problem in problems)
 
