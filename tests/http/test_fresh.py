@@ -1,0 +1,60 @@
+"""A gateway and web servers that hold leases: they ask nobody, and show each change at once all the same."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from loadgen.http_scenario import Links
+from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+
+pytest.importorskip("werkzeug")
+pytestmark = pytest.mark.slow
+
+#: Status, and where it leads or else its body.
+Answer = tuple[int, str]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    with RealCluster(tmp_path_factory.mktemp("fresh") / "data", webservers=2, site=None) as running:
+        yield running
+
+
+def get(url: str) -> Answer:
+    with closing(Links(WITHIN_S)) as links:
+        status, answer, body = links.ask("GET", url)
+    return status, answer.getheader("location") or body.decode()
+
+
+def unasked(cluster: RealCluster, url: str) -> set[Answer]:
+    """Of some requests in a row during which the balancer has looked nothing up."""
+
+    def answers() -> set[Answer]:
+        before = cluster.status().counters.get("lookups")
+        got = {get(url) for _ in range(4)}
+        return got if cluster.status().counters["lookups"] == before else set()
+
+    return set(eventually(answers, "answers without a lookup"))
+
+
+def test_each_change_shows_at_the_next_request(cluster: RealCluster) -> None:
+    url = cluster.http_endpoints()["web-1"] + "/folder/page"
+    with cluster.client() as client:
+        for change, expected in [
+            (lambda: client.put({"/folder/page": b"one"}), (200, "one")),
+            (lambda: client.put({"/folder/page": b"two"}), (200, "two")),
+            (lambda: client.put({"/folder/_headers": b"/*\n  Basic-Auth: ann:secret\n"}), (401,)),
+            (lambda: client.remove(["/folder/_headers"]), (200, "two")),
+            (lambda: client.remove(["/folder/page"]), (404,)),
+        ]:
+            assert len(unasked(cluster, url)) == 1
+            change()
+            assert get(url)[: len(expected)] == expected
+
+
+def test_redirects_take_turns(cluster: RealCluster) -> None:
+    with cluster.client() as client:
+        client.put({"/page": b"page"})
+    holders = {(302, f"{url}/page") for url in cluster.http_endpoints().values()}
+    eventually(lambda: unasked(cluster, f"{cluster.gateway}/page") == holders, "redirects to both holders")
