@@ -32,7 +32,7 @@ _REST_S: Final = 0.005
 class GatewaysCluster(DrillCluster):
     """Its gateways serve pages themselves, and reach the balancers through proxies."""
 
-    gateways = (f"{GATEWAY}-1", f"{GATEWAY}-2")
+    gateways = (f"{GATEWAY}-1", f"{GATEWAY}-2", f"{GATEWAY}-3")
 
     def _start_all(self) -> None:
         super()._start_all()
@@ -70,10 +70,12 @@ class GatewayFails(Fault):
             visitor.close()
 
     def play(self, stage: Stage) -> None:
-        name = stage.rng.choice(self._cluster.gateways)
+        """Each gateway has a fault of its own, since one that has failed gets no lease for a while."""
+        turn = (stage.round.number - 1) % len(self._cluster.gateways)
+        name = self._cluster.gateways[turn]
         self._await_visits(stage, name)
         self._victim = name
-        (self._stop, self._cut, self._kill)[(stage.round.number - 1) % 3](stage, name)
+        (self._stop, self._cut, self._kill)[turn](stage, name)
         self._await_visits(stage, name)
         self._victim = ""
 
