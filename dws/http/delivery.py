@@ -18,6 +18,7 @@ from dws.http.access import is_private
 from dws.http.calls import LoopCalls
 from dws.http.encodings import compress, is_compressible, wanted
 from dws.http.fetching import Fetching
+from dws.http.heads import Head
 from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
 from dws.http.memory import PAGE_MAX, HeldPage, Memory, is_small
@@ -118,13 +119,11 @@ class Delivery:
         answer = held.answers.get(way) if held is not None else self._from_store(name, version, way)
         if answer is None:
             return -1
-        headers, body = answer
-        proto.response_bytes(200, headers, body)
+        head, body = answer
+        proto.response_prepared(head, body)
         return len(body)
 
-    def _from_store(
-        self, name: str, version: int, way: tuple[str, str | None]
-    ) -> tuple[Headers, bytes] | None:
+    def _from_store(self, name: str, version: int, way: tuple[str, str | None]) -> tuple[Head, bytes] | None:
         stored = self.memory.stored(name, version)
         if stored is None or self._local is None or (head := stored.heads.get(way)) is None:
             return None

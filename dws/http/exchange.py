@@ -134,6 +134,12 @@ class Exchange:
         if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
             self.is_answered = True
 
+    def response_prepared(self, head: Head, body: bytes) -> None:
+        """A 200 whose head was made for this body before."""
+        if not self.is_answered:
+            self._write(200, head, body)
+            self.is_answered = True
+
     def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:
         """Raises OSError, with nothing sent, if the file cannot be opened."""
         file = FileRange(path, start, end)
@@ -171,6 +177,10 @@ class Exchange:
             _log.error("%s %s: %s", self.method, ascii(self.path[:200]), error)
             self.fail()
             return None
+        self._write(status, head, body)
+        return head
+
+    def _write(self, status: int, head: Head, body: bytes) -> None:
         connection = self.connection
         service = connection.service
         lines, length = head
@@ -193,7 +203,6 @@ class Exchange:
                 connection.write(body)
         if service.access_log is not None:
             service.access_log.note(self, connection.host, status, size_bytes)
-        return head
 
 
 class Stream:

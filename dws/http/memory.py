@@ -9,11 +9,13 @@ Beside a store, a page that has to go leaves its heads behind: to make one costs
 
 import asyncio
 from collections import OrderedDict
+from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct
 
 from dws.http.encodings import is_compressible, wanted
+from dws.http.heads import Head, answer_head
 from dws.http.pages import Headers
 from dws.http.serving import is_utf8, page_type
 from dws.limits import CHUNK_BYTES, KIB, MIB
@@ -28,6 +30,7 @@ _OVERHEAD_BYTES: Final = 2 * KIB
 #: Ways in which one page is asked for: paths and Accept-Encoding fields.
 _ANSWERS_MAX: Final = 32
 _HEADS_BYTES_MAX: Final = 64 * MIB
+_HEAD_OVERHEAD_BYTES: Final = KIB
 #: After so many reads from the store a page is worth its memory again.
 _READS_MAX: Final = 100
 
@@ -42,7 +45,7 @@ def is_small(record: Record) -> bool:
 class HeldPage:
     """One version of a page, its bytes checked.
 
-    answers: (path, Accept-Encoding) → headers and body of a plain 200, for the same request again.
+    answers: (path, Accept-Encoding) → head and body of a plain 200, for the same request again.
     bodies: by encoding, "" for none; empty where it was no shorter.
     siblings: by encoding, as the site has compressed it; None: they were not looked for yet.
     """
@@ -54,7 +57,7 @@ class HeldPage:
         self.bodies = {"": body}
         self.siblings: dict[str, bytes] | None = None
         self.is_utf8 = is_utf8(body[:CHUNK_BYTES], len(body) <= CHUNK_BYTES, page_type(record))
-        self.answers: dict[tuple[str, str | None], tuple[Headers, bytes]] = {}
+        self.answers: dict[tuple[str, str | None], tuple[Head, bytes]] = {}
         self.encoding = asyncio.Lock()
         """Held while an encoding is made: other requests for it wait."""
         self.size_bytes = 0
@@ -67,14 +70,16 @@ class HeldPage:
     def keep_answer(self, path: str, accept: str | None, headers: Headers, body: bytes) -> None:
         if len(self.answers) >= _ANSWERS_MAX:
             self.answers.clear()
-        self.answers[path, accept] = headers, body
+        # A head that HTTP cannot carry was reported when it was to be sent.
+        with suppress(ValueError):
+            self.answers[path, accept] = answer_head(200, tuple(headers), len(body)), body
 
 
 class StoredPage(Struct, gc=False):
     """What is left of a HeldPage. heads: of those of its answers that have the bytes as they are stored."""
 
     record: Record
-    heads: dict[tuple[str, str | None], Headers]
+    heads: dict[tuple[str, str | None], Head]
     size_bytes: int
     reads: int = 0
 
@@ -122,7 +127,10 @@ class Memory:
         heads = {way: head for way, (head, body) in page.answers.items() if body is page.bodies[""]}
         if not heads:
             return
-        size_bytes = sum(_OVERHEAD_BYTES + len(path) + len(accept or "") for path, accept in heads)
+        size_bytes = sum(
+            _HEAD_OVERHEAD_BYTES + 2 * len(path) + len(accept or "") + len(head.lines)
+            for (path, accept), head in heads.items()
+        )
         self._stored[page.record.name] = StoredPage(page.record, heads, size_bytes)
         self._stored_bytes += size_bytes
         while self._stored_bytes > _HEADS_BYTES_MAX:

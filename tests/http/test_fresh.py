@@ -53,6 +53,18 @@ def test_each_change_shows_at_the_next_request(cluster: RealCluster) -> None:
             assert get(url)[: len(expected)] == expected
 
 
+def test_pages_that_have_no_room_in_memory_come_from_the_store(cluster: RealCluster) -> None:
+    url = cluster.http_endpoints()["web-1"]
+    pages = {f"/many/{number}": b"%04d" % number * 64_000 for number in range(280)}
+    with cluster.client() as client:
+        for half in (0, 1):
+            client.put(dict(list(pages.items())[half::2]))
+        for name in [*pages, "/many/0", "/many/1"]:
+            assert get(url + name) == (200, pages[name].decode())
+        client.put({"/many/0": b"new"})
+    assert get(f"{url}/many/0") == (200, "new")
+
+
 def test_redirects_take_turns(cluster: RealCluster) -> None:
     with cluster.client() as client:
         client.put({"/page": b"page"})

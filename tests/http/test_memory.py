@@ -13,7 +13,7 @@ HEAD = [("etag", '"a"')]
 def crowded_out(*, has_store: bool = True) -> Memory:
     memory = Memory(1, has_store=has_store)
     for name in ("/first", "/second"):
-        page = HeldPage(Record(name, 1, bytes(16), 4, bytes(32), b"", "text/plain", 0.0), b"page")
+        page = HeldPage(Record(name, 1, bytes(16), 4, bytes(32), b"", "text/plain", 0.0, 1), b"page")
         page.keep_answer(name, None, HEAD, page.bodies[""])
         page.keep_answer(name, "gzip", HEAD, b"encoded")
         memory.keep(page)
