@@ -11,19 +11,20 @@ from typing import Final
 
 import msgspec
 
+from dws.limits import LEASE_MAX_S
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.hosts_cluster import GATEWAY
 from loadgen.drill.report import Goal
 from loadgen.drill.stage import WITHIN_S, Stage
 from loadgen.drill.visitors import SentAway, Visitor
-from loadgen.drill.workload import VISIT, WRITE, Shape, Workload
+from loadgen.drill.workload import VISIT, Shape, Workload
 
 #: A lease, and the put itself.
-_WRITE_AGAIN_S: Final = 1.25
+_DELAYED_WRITE_S: Final = 1.25
 _LATER_WRITE_S: Final = 0.5
-#: After so long a lease is over.
-_AWAY_S: Final = 1.5
+#: Long enough for writes to wait a second time, if they would.
+_AWAY_S: Final = 2.5 * LEASE_MAX_S
 #: Enough for a gateway to take a lease, and to remember every page.
 _VISITS: Final = 100
 _REST_S: Final = 0.005
@@ -126,12 +127,16 @@ class GatewayFails(Fault):
 
 def _await_writes(stage: Stage) -> None:
     """They wait for the gateway's lease to end, once."""
-    stage.struck()
-    stage.await_served(WRITE, _WRITE_AGAIN_S)
     load = stage.workload
-    since_s = load.now()
+    struck_s = load.now()
     stage.await_time(_AWAY_S)
     stage.await_requests("without that gateway")
-    later = [each for each in load.history if each.writes and each.invoked_s >= since_s]
-    slowest_s = max((each.returned_s - each.invoked_s for each in later if each.returned_s), default=0.0)
-    stage.round.goals.append(Goal("the slowest write after it", slowest_s, _LATER_WRITE_S))
+    stage.round.goals += [
+        Goal("the slowest write", _slowest_write_s(load, struck_s), _DELAYED_WRITE_S),
+        Goal("the slowest after the lease", _slowest_write_s(load, struck_s + LEASE_MAX_S), _LATER_WRITE_S),
+    ]
+
+
+def _slowest_write_s(load: Workload, since_s: float) -> float:
+    writes = [each for each in load.history if each.writes and each.invoked_s >= since_s]
+    return max((each.returned_s - each.invoked_s for each in writes if each.returned_s), default=0.0)
