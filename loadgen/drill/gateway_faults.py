@@ -116,8 +116,8 @@ class GatewayFails(Fault):
         self._cluster.start(name)
         self._visitors[name].stays_at = self._cluster.nodes[name].endpoint
 
-    def _sound_urls(self) -> tuple[str, ...]:
-        return tuple(visitor.stays_at for name, visitor in self._visitors.items() if name != self._victim)
+    def _sound_urls(self) -> dict[str, float]:
+        return {visitor.stays_at: 0.0 for name, visitor in self._visitors.items() if name != self._victim}
 
     def _await_visits(self, stage: Stage, name: str) -> None:
         visitor = self._visitors[name]

@@ -43,7 +43,7 @@ class HostOff(Fault):
         """Clients that read by HTTP come with the load."""
         cluster = self._cluster
 
-        def urls() -> tuple[str, ...]:
+        def urls() -> dict[str, float]:
             return cluster.urls
 
         workload.jobs += [Visitor(workload, urls).visit for _ in range(_VISITORS)]

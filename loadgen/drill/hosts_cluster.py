@@ -5,6 +5,7 @@ What lives here: what runs on which host, and switching one off and on. What mus
 """
 
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -35,8 +36,8 @@ class HostsCluster(DrillCluster):
             for number, balancer in enumerate(self.balancers, 1)
         }
         self.webservers = [f"web-{number}" for number in self.hosts]
-        self.urls: tuple[str, ...] = ()
-        """Of the gateways to which visitors are sent."""
+        self.urls: dict[str, float] = {}
+        """Of the gateways to which visitors are sent, and since when. Other threads read it."""
         self._lan: Lan | None = None
 
     def _make_lan(self) -> Lan:
@@ -95,7 +96,7 @@ class HostsCluster(DrillCluster):
     def switch_off(self, *numbers: int) -> None:
         """All that runs there ends at once, and nobody is told. Visitors are sent elsewhere just before."""
         assert self._lan is not None
-        self.urls = tuple(url for url in self.urls if url not in map(url_of, numbers))
+        self.urls = {url: since for url, since in self.urls.items() if url not in map(url_of, numbers)}
         interrupts.sleep(_LEAVE_S)
         for number in numbers:
             self._lan.unplug(number)
@@ -135,7 +136,7 @@ class HostsCluster(DrillCluster):
 
     def open(self, *numbers: int) -> None:
         gateways = [name for name in self._nodes_on(*numbers) if name.startswith(GATEWAY)]
-        self.urls = (*self.urls, *(url_of(self.host_of(name)) for name in gateways))
+        self.urls = self.urls | {url_of(self.host_of(name)): time.monotonic() for name in gateways}
 
 
 def url_of(number: int) -> str:

@@ -46,9 +46,10 @@ class RegionsCluster(HostsCluster):
         """Of a balancer, web server or gateway."""
         return _REGION_OF[self.host_of(name)]
 
-    def urls_for(self, region: str) -> tuple[str, ...]:
+    def urls_for(self, region: str) -> dict[str, float]:
         """Where its visitors are sent: to its own gateway, unless that is switched off."""
-        return tuple(url for url in map(url_of, HOSTS[region]) if url in self.urls) or self.urls
+        urls = self.urls
+        return {url: urls[url] for url in map(url_of, HOSTS[region]) if url in urls} or urls
 
     def cut_off(self, region: str) -> None:
         """From both other places. All goes on running there, and nobody is told."""

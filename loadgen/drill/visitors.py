@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from http.client import HTTPConnection, HTTPException
+from math import inf
 from pathlib import Path
 from typing import Any, Final
 
@@ -54,7 +55,8 @@ _FLAGS: Final = (
     *("--disable-default-apps", "--disable-extensions", "--no-proxy-server"),
 )
 
-Urls = Callable[[], tuple[str, ...]]
+#: The gateways to which visitors are sent → since when, by the monotonic clock.
+Urls = Callable[[], dict[str, float]]
 
 
 class NotServed(DwsError):
@@ -83,19 +85,20 @@ class Visitor:
 
     def visit(self, _: dws.Client, rng: random.Random, thread: int) -> None:
         """A job of the load."""
-        load, url = self._load, self.stays_at or rng.choice(self._urls())
+        load, url = self._load, self.stays_at or rng.choice([*self._urls()])
         name = rng.choice(rng.choice(load.families))
         load.see(VISIT, name, lambda: self._fetch(url, name), f"c{thread}", SentAway)
 
     def _fetch(self, url: str, name: str) -> bytes:
+        began = time.monotonic()
         try:
             status, _, data = self._links.ask("GET", url + name)
         except (OSError, HTTPException) as error:
-            raise _failure(url, self._urls, repr(error)) from None
+            raise _failure(url, self._urls, began, repr(error)) from None
         if status == 404:
             raise NotFound(name)
         if status != 200:
-            raise _failure(url, self._urls, f"{status} {_reason(data)}")
+            raise _failure(url, self._urls, began, f"{status} {_reason(data)}")
         self.pages += 1
         return data
 
@@ -139,7 +142,7 @@ class Browser:
         urls = self._urls()
         is_new = self._url not in urls
         if is_new:
-            self._url = rng.choice(urls)
+            self._url = rng.choice([*urls])
         self._load.look(RELOAD, lambda: self._show(is_new), SentAway)
         time.sleep(_RELOAD_EVERY_S)
 
@@ -157,6 +160,7 @@ class Browser:
                 time.sleep(_LOOK_EVERY_S)
 
     def _show(self, is_new: bool) -> None:
+        began = time.monotonic()
         try:
             if is_new:
                 self._ask("POST", f"{self._session}/url", url=self._url + BROWSER_PAGE)
@@ -164,9 +168,9 @@ class Browser:
                 self._ask("POST", f"{self._session}/refresh")
             title = self._ask("GET", f"{self._session}/title")
         except NotServed as error:
-            raise _failure(self._url, self._urls, str(error)) from None
+            raise _failure(self._url, self._urls, began, str(error)) from None
         if title != _TITLE:
-            raise _failure(self._url, self._urls, f"the browser shows {title!r}")
+            raise _failure(self._url, self._urls, began, f"the browser shows {title!r}")
 
     def _ask(self, method: str, path: str, **more: Any) -> Any:
         link = HTTPConnection("127.0.0.1", _DRIVER_PORT, timeout=_DRIVER_UP_WITHIN_S)
@@ -197,5 +201,6 @@ def _reason(page: bytes) -> str:
     return (html.unescape(paragraph[1]) if paragraph else text)[:200]
 
 
-def _failure(url: str, urls: Urls, text: str) -> DwsError:
-    return (NotServed if url in urls() else SentAway)(f"{url}: {text}")
+def _failure(url: str, urls: Urls, began: float, text: str) -> DwsError:
+    """A request may wait for a host that is switched off until that is back."""
+    return (NotServed if urls().get(url, inf) <= began else SentAway)(f"{url}: {text}")
