@@ -22,7 +22,7 @@ PYTHON = "/usr/bin/python3"
 SUITS = "import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """What `make wheel` makes, and all that it and apps need, for the Python of this machine's Debian."""
     directory = tmp_path_factory.mktemp("wheels")
