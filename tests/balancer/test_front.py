@@ -12,6 +12,7 @@ from dws.messages import (
     Drain,
     Error,
     Hello,
+    Hold,
     Locate,
     Relay,
     Relayed,
@@ -93,3 +94,20 @@ def test_a_new_leader_knows_the_apps_and_a_web_server_of_the_same_name_comes_fir
     assert fate(front, Drain("shop")) == "Maintained"
     desk.join("shop")
     assert fate(front, Drain("shop")) == "ClientAsked"
+
+
+def test_after_a_restart_lookups_wait_until_the_old_leases_are_over() -> None:
+    first = Desk()
+    assert front_of(first.balancer).client_asked(b"peer", FRAME, encode(LOCATE), "", 0.1)
+    front = front_of(Desk(store=first.store).balancer)
+    assert front.client_asked(b"peer", FRAME, encode(Status()), "", 0.1)
+    assert front.client_asked(b"peer", FRAME, encode(LOCATE), "", 0.1) is None
+    assert [len(front.poll(now)) for now in (0.9, 1.0, 1.1)] == [0, 1, 0]
+
+
+def test_a_lease_that_another_balancer_passed_on_is_shortened_too() -> None:
+    front = front_of(Desk().balancer)
+    front.grant = lambda lease_s: 0.25
+    relayed = Relayed(encode(Hold(b"h" * 16, 1, None, 1.0)), "")
+    event: Any = front.server_asked(b"peer", FRAME, encode(relayed), 5.0)
+    assert event.message.lease_s == 0.25

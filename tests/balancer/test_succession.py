@@ -218,6 +218,14 @@ def test_one_that_ends_on_purpose_is_not_waited_for() -> None:
     assert lab.run(9.0, lambda: lab["b"].leads) < 0.5
 
 
+def test_a_lease_is_over_before_another_one_leads_though_its_leader_resigned() -> None:
+    lab = Lab("a", "b").led_by("a")
+    lease_s = lab["a"].machine.grant(60.0, lab.now)
+    lab["a"].perform(lab["a"].machine.resign(lab.now))
+    lab["a"].is_up = False
+    assert 1.0 < lease_s < lab.run(9.0, lambda: lab["b"].leads) < 2.0
+
+
 def test_a_decision_whose_answer_is_lost_is_made_once() -> None:
     lab = Lab("a", "b").led_by("a")
     lost: list[Transaction] = []
