@@ -24,7 +24,7 @@ from dws.balancer.front import Front, Machine, PassOn, Reply
 from dws.balancer.rebuild import Rebuild
 from dws.effects import Answer, Log
 from dws.errors import Full
-from dws.messages import encode
+from dws.messages import Located, Outcome, encode
 from dws.sim.nodes import (
     BALANCER_HOST,
     BEATS_PORT,
@@ -152,9 +152,16 @@ class BalancerNode(Node):
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by
-        for effect in self.machine.handle(event, self.now):
+        shown = self._shown()
+        effects = self.machine.handle(event, self.now)
+        if self._shown() != shown and self.leads:
+            self.world.knows(self._shown())
+        for effect in effects:
             perform[type(effect)](effect)
         self.world.touched(self.machine)
+
+    def _shown(self) -> int:
+        return self.machine.decisions.durable if isinstance(self.machine, Balancer) else 0
 
     def check(self) -> None:
         """All that its machines can check of themselves. No simulated node sends what cannot be read."""
@@ -191,7 +198,6 @@ class BalancerNode(Node):
             self.handle(self.front.answered(tag, body))
 
     def _persisted(self, decision: Decision, result: None) -> None:
-        self.world.knows(decision)
         self.handle(Persisted(decision.number))
 
     def _linked(self, server: int, came_up: bool) -> None:
@@ -201,6 +207,8 @@ class BalancerNode(Node):
     # -- effects out ------------------------------------------------------------------------------
 
     def _do_reply(self, effect: Reply) -> None:
+        if isinstance(effect.message, Located | Outcome):
+            self.world.reveals()
         self.world.observer.told(f"peer {effect.peer}", effect.message)
         self.services[effect.port].send(effect.peer, effect.frame, effect.data)
 

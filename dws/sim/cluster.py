@@ -21,6 +21,7 @@ from dws.sim.app_node import AppNode
 from dws.sim.balancer_node import BalancerNode
 from dws.sim.client_node import ClientNode
 from dws.sim.disks import BIG_BYTES, CatalogDisk, PageDisk
+from dws.sim.holder_node import HolderNode
 from dws.sim.nodes import Node
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import Options
@@ -80,9 +81,12 @@ class Cluster:
         self.remembers = True
         """Whether `truths` keeps every state; one of a large catalog keeps the last alone."""
         self.known = 0
-        """The last of `truths` that the balancer knows to be durable."""
+        """The last of `truths` that the balancer shows."""
         self._knew: list[tuple[float, int]] = [(0.0, 0)]
         """The same, with the time from which on it was."""
+        self.revealed = 0
+        """The same when a client was last told of pages. A balancer that starts again knows more than
+        holders of leases do, and keeps that to itself for a while."""
         self._number_of_first = 0
         self.shared: SharedStoreInMemory | None = None
         self.balancers: list[BalancerNode] = (
@@ -102,6 +106,7 @@ class Cluster:
             # The first one reads everything at the end, as it is then.
             self.clients[-1].max_stale_s = options.max_stale_s
         self.apps = [AppNode(self, number) for number in range(1, options.apps + 1)]
+        self.holders = [HolderNode(self, f"holder-{number}") for number in range(1, options.holders + 1)]
         self._draw_lines()
         self._failing: set[Node] = set()
         self._check_all_at = CHECK_ALL_EVENTS
@@ -134,7 +139,7 @@ class Cluster:
 
     @property
     def nodes(self) -> list[Node]:
-        return [*self.balancers, *self.servers, *self.clients, *self.apps]
+        return [*self.balancers, *self.servers, *self.clients, *self.apps, *self.holders]
 
     @property
     def server_names(self) -> list[str]:
@@ -263,9 +268,13 @@ class Cluster:
         self._know(len(self.truths) - 1)
         self._number_of_first = self.catalog.decision - self.known
 
-    def knows(self, decision: Decision) -> None:
-        """The balancer has heard that a decision is durable."""
-        self._know(decision.number - self._number_of_first)
+    def knows(self, number: int) -> None:
+        """The balancer shows the decisions up to this one."""
+        self._know(number - self._number_of_first)
+
+    def reveals(self) -> None:
+        """A client is told of pages."""
+        self.revealed = self.known
 
     def _know(self, index: int) -> None:
         self.known = index

@@ -9,6 +9,7 @@ costs copies is kept to one server: only one disk rots, only one is lost.
 """
 
 from collections.abc import Callable
+from random import Random
 from typing import Any, Final
 
 from dws.sim.balancer_node import BalancerNode
@@ -44,6 +45,8 @@ _AWAY_S: Final = (0.01, 0.3, 1.5, 4.0)
 _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
 _CUT_S: Final = (0.2, 1.0, 4.0, 10.0)
 _SHORTAGE_S: Final = (0.5, 2.0, 5.0)
+#: Mean time between two troubles of holders of leases, beside the faults that all nodes meet.
+_HOLDER_TROUBLE_S: Final = 3.0
 _SLOW_FACTOR: Final = 50.0
 _OLD_CATALOG_S: Final = 4.0
 #: A backup is taken about so often; an older one is what is put back.
@@ -55,6 +58,7 @@ class Faults:
         self._workload = workload
         self._world = world
         self._rng = world.rng_faults
+        self._rng_holders = Random(f"troubles of holders {world.seed}")
         self.active = False
         self.counts: dict[str, int] = {}
         self.lost_disks = 0
@@ -83,6 +87,8 @@ class Faults:
     def begin(self) -> None:
         self._activate(True)
         self._next()
+        if self._world.holders and self._world.options.faults:
+            self._next_trouble()
         if OLD_CATALOG in self._world.options.faults:
             self._back_up()
 
@@ -135,7 +141,8 @@ class Faults:
     def _node(self) -> Node:
         """Servers are hit most: there are most of them."""
         world = self._world
-        return self._rng.choice([*world.balancers, *world.servers * 2, *world.clients[:1], *world.apps])
+        others = [*world.clients[:1], *world.apps, *world.holders]
+        return self._rng.choice([*world.balancers, *world.servers * 2, *others])
 
     def _crash(self) -> bool:
         node = self._node()
@@ -173,6 +180,28 @@ class Faults:
         """Its connections end, too; another one begins in its place."""
         if self.active:
             self._world.kill(client, self._rng.choice(_AWAY_S))
+
+    # -- holders of leases -----------------------------------------------------------------
+
+    def _next_trouble(self) -> None:
+        self._later(self._rng_holders.expovariate(1 / _HOLDER_TROUBLE_S), self._trouble_holder)
+
+    def _trouble_holder(self) -> None:
+        """For less than a lease, which makes it slow, or for more."""
+        if not self.active:
+            return
+        world, rng = self._world, self._rng_holders
+        holder, for_s = rng.choice(world.holders), rng.choice(_AWAY_S)
+        if rng.random() < 0.5:
+            source, target = rng.sample([holder.name, world.balancer.name], 2)
+            self._note(f"nothing comes through from {source} to {target} for {for_s:g} s")
+            world.network.cut(source, target)
+            self._later(for_s, world.network.heal, source, target)
+        elif holder.up and not holder.host.paused:
+            self._note(f"{holder.name} is paused for {for_s:g} s")
+            holder.host.pause()
+            self._later(for_s, holder.host.resume)
+        self._next_trouble()
 
     # -- the network -----------------------------------------------------------------------
 
@@ -350,7 +379,7 @@ class Faults:
             return False
         self._note("the balancer is started on an old copy of its catalog")
         world.balancer.crash()
-        for client in world.clients:
+        for client in [*world.clients, *world.holders]:
             world.kill(client, _OLD_CATALOG_S + 1)
         self._right_catalog = world.catalog
         self._put(self._rng.choice(old))

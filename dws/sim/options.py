@@ -14,7 +14,7 @@ from msgspec.structs import asdict, fields, replace
 from dws.balancer.policy import POLICIES
 from dws.config import Config
 from dws.errors import ConfigError
-from dws.limits import BALANCERS_MAX, SERVERS_MAX
+from dws.limits import BALANCERS_MAX, LEASE_MAX_S, SERVERS_MAX
 
 CRASH, PAUSE, ABANDON = "crash", "pause", "abandon"
 BREAK, CUT, CUT_ONE_WAY = "break", "cut", "cut-one-way"
@@ -53,6 +53,7 @@ _LINES_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
 _PAIR_SHARE: Final = 0.15
 _HOT_SHARE: Final = 0.25
 _APPS_SHARE: Final = 0.1
+_HOLDERS_SHARE: Final = 0.2
 
 NONE, HOSTS, REGIONS, ROOMS = "none", "hosts", "regions", "rooms"
 #: Each server on a host of its own; two on each host; in regions; in rooms of regions.
@@ -115,6 +116,8 @@ class Options(Struct, frozen=True, kw_only=True):
     """Whether a few visits make a page hot, for a few seconds."""
     apps: int = 0
     """Processes of apps, which are drained, killed and cut off like web servers."""
+    holders: int = 0
+    """Processes that hold a lease, and read from memory; without any, leases are turned off."""
 
     def __post_init__(self) -> None:
         unknown = [fault for fault in self.faults if fault not in FAULTS]
@@ -127,6 +130,7 @@ class Options(Struct, frozen=True, kw_only=True):
             ),
             (1 <= self.clients <= 100, f"clients: {self.clients} is not within 1 and 100"),
             (0 <= self.apps <= 100, f"apps: {self.apps} is not within 0 and 100"),
+            (0 <= self.holders <= 100, f"holders: {self.holders} is not within 0 and 100"),
             (1 <= self.copies <= 16, f"copies: {self.copies} is not within 1 and 16"),
             (
                 self.copies <= self.servers,
@@ -166,7 +170,8 @@ class Options(Struct, frozen=True, kw_only=True):
 
     @property
     def config(self) -> Config:
-        config = replace(HASTY, policy=self.policy, copies=self.copies)
+        lease_s = LEASE_MAX_S if self.holders else 0.0
+        config = replace(HASTY, policy=self.policy, copies=self.copies, lease_s=lease_s)
         return replace(config, hot_visits=2, hot_keep_s=4.0) if self.hot else config
 
     def text(self) -> str:
@@ -230,6 +235,7 @@ def drawn(seed: int, **said: Any) -> Options:
         "places_change": where.random() < 0.5,
         "hot": Random(f"hot {seed}").random() < _HOT_SHARE,
         "apps": 3 if Random(f"apps {seed}").random() < _APPS_SHARE else 0,
+        "holders": 2 if Random(f"holders {seed}").random() < _HOLDERS_SHARE else 0,
     }
     if "regions" in said and values["places"] != ROOMS:
         values["places"] = REGIONS

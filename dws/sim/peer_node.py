@@ -108,8 +108,6 @@ class PeerNode(BalancerNode):
             self.disk.coming(effect.steps)
             for step in effect.steps:
                 for decision in step.entry.decisions:
-                    if self.leads:
-                        self.world.knows(decision)
                     self.handle(Persisted(decision.number))
 
     def _write_steps(self, jobs: list[list[Step]]) -> None:

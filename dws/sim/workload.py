@@ -6,6 +6,7 @@ whether what they were told is right (oracle.py).
 
 from collections.abc import Callable
 from functools import partial
+from random import Random
 from typing import Final
 
 from blake3 import blake3
@@ -21,6 +22,7 @@ from dws.limits import KIB, MIB
 from dws.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Stat, Status
 from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
+from dws.sim.holder_node import HolderNode, Visit
 from dws.sim.observer import (
     ASK,
     CONFLICT,
@@ -45,6 +47,9 @@ _SIZE_WEIGHTS: Final = (4, 8, 1)
 _LARGE_SIZES: Final = (MIB, MIB + 1, 3 * MIB - 1)
 _STAT_NAMES: Final = 100
 _ASK_S: Final = 5.0
+#: The longest time between two visitors of a holder.
+_VISIT_S: Final = 0.15
+_VISITOR_WAITS_S: Final = 0.9
 #: Few contents, so that pages are put again with the bytes that they have.
 _CONTENTS: Final = 3
 
@@ -67,6 +72,7 @@ class Workload:
     def __init__(self, world: Cluster) -> None:
         self._world = world
         self._rng = world.rng_work
+        self._rng_visits = Random(f"visits {world.seed}")
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
         self.calls: dict[bytes, Call] = {}
         """Batch id → the put or removal that used it."""
@@ -80,7 +86,7 @@ class Workload:
 
     def begin(self) -> None:
         self._working = True
-        for client in self._world.clients:
+        for client in [*self._world.clients, *self._world.holders]:
             self.go_on(client)
 
     def stop(self) -> None:
@@ -88,7 +94,11 @@ class Workload:
         self._working = False
 
     def go_on(self, client: ClientNode) -> None:
-        if self._working and client.up:
+        if not self._working or not client.up:
+            return
+        if isinstance(client, HolderNode):
+            client.host.after(self._rng_visits.random() * _VISIT_S, self._visit, client)
+        else:
             wait_s = self._rng.random() * 2 * self._world.options.think_s
             client.host.after(wait_s, self._begin, client)
 
@@ -105,6 +115,13 @@ class Workload:
             call = self._new(client, kind, [])
             operation = self._make[kind](client, call)
             self._run(client, call, operation, self.go_on)
+
+    def _visit(self, holder: HolderNode) -> None:
+        """Visitors do not wait for each other: a holder that is cut off goes on answering from memory."""
+        rng, world = self._rng_visits, self._world
+        call = Call(holder.name, GET, rng.sample(self.names, rng.randint(1, 2)), world.now, world.revealed)
+        self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _rest)
+        self.go_on(holder)
 
     def _run(
         self, client: ClientNode, call: Call, operation: Operation, then: Callable[[ClientNode], None]
@@ -137,6 +154,9 @@ class Workload:
     def _note_result(self, call: Call, operation: Operation) -> None:
         if call.kind == PUT:
             call.versions = dict.fromkeys(call.names, operation.result.version)
+        elif isinstance(operation, Visit):
+            pages = zip(call.names, operation.result, strict=True)
+            call.versions = {name: page[0] if page else 0 for name, page in pages}
         elif call.kind == GET:
             small, large = operation.result
             call.got = dict(small)

@@ -43,7 +43,7 @@ class Planted(Struct, kw_only=True):
 
 
 #: What a hunt does not leave to the seed, so that one bug is not found in many ways.
-PLAIN = {"balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False, "apps": 0}
+PLAIN = {"balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False, "apps": 0, "holders": 0}
 
 #: Clients that die in the middle of a put or removal, at a cluster where that takes long.
 DYING = {"faults": ("abandon",), "fault_s": 0.4, "fsync_s": 0.5, "think_s": 0.1}
@@ -54,6 +54,8 @@ SEVERAL = {"balancers": 3, "faults": ("crash", "pause", "etcd", "etcd"), "fault_
 #: Servers that come back in another region.
 MOVING = {"places": "regions", "places_change": True, "servers": 4, "faults": ("crash",), "fault_s": 0.4}
 HOT = {"hot": True, "faults": (), "think_s": 0.1}
+#: Holders of leases, while pages change often.
+LEASED = {"holders": 2, "think_s": 0.1, "late_s": 0.0, "fsync_s": 0.02, "hwm": 1000, "large": 0.0}
 
 PLANTED = [
     Planted(
@@ -670,6 +672,52 @@ PLANTED = [
         new="if count > 1 and",
         found_by={"surplus"},
         said=HOT,
+    ),
+    Planted(
+        name="lease-that-nobody-waits-for",
+        breaks="a decision is shown when holders have confirmed it",
+        module="dws/balancer/leases.py",
+        old="if any(now < first.awaited[holder] for holder in silent):",
+        new="if False:",
+        found_by={"linearizable", "batch-whole", "history"},
+        said=LEASED,
+    ),
+    Planted(
+        name="lease-outlives-its-leader",
+        breaks="a lease is over before another balancer leads",
+        module="dws/balancer/succession.py",
+        old="lease_s = min(lease_s, self._answers_until - now)",
+        new="pass",
+        found_by={"linearizable", "batch-whole", "history"},
+        said=LEASED,
+        scenario="deposed",
+    ),
+    Planted(
+        name="lease-outlives-a-restart",
+        breaks="a balancer that starts again waits for the leases of its last life",
+        module="dws/balancer/front.py",
+        old="self._old_leases_until = now + LEASE_MAX_S",
+        new="self._old_leases_until = now",
+        found_by={"linearizable", "batch-whole", "history"},
+        said={**LEASED, "faults": ("crash",), "fault_s": 0.4},
+    ),
+    Planted(
+        name="change-heard-after-the-answer",
+        breaks="a holder confirms only what it has heard",
+        module="dws/balancer/leases.py",
+        old="max(holder.confirmed, hold.heard.decision)",
+        new="self._told().decision",
+        found_by={"linearizable", "batch-whole", "history"},
+        said=LEASED,
+    ),
+    Planted(
+        name="overtaken-lookup-is-remembered",
+        breaks="a holder remembers no page of which it was told that it changes",
+        module="dws/client/lease.py",
+        old="if shown.decision < self._changed.get(name, self._others_changed):",
+        new="if False:",
+        found_by={"linearizable", "batch-whole", "history"},
+        said=LEASED,
     ),
     Planted(
         name="dead-apps-get-requests",

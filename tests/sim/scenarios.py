@@ -6,6 +6,7 @@ Each does no harm to the code as it is: tests/sim/test_planted_bugs.py runs them
 from collections.abc import Callable
 from copy import copy
 from functools import partial
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -24,6 +25,7 @@ from dws.sim.nodes import CLIENTS_ENDPOINT, SERVERS_ENDPOINT
 from dws.sim.observer import DONE, FAILED, PUT, REMOVE, Call
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
+from dws.sim.shared_store import HOST
 from dws.sim.world import World
 from dws.stores.interface import DropRecords, OpResult, PageStoreOp
 
@@ -428,6 +430,19 @@ def late_etcd(world: World) -> None:
     world.shared.answers_s = 0.25
 
 
+def deposed(world: World) -> None:
+    """The leader loses etcd, and holders of leases reach no other balancer: another one leads unseen."""
+
+    def depose() -> None:
+        leader = world.balancer
+        world.network.cut(leader.name, HOST)
+        for holder, other in product(world.holders, world.balancers):
+            if other is not leader:
+                world.network.cut(holder.name, other.name)
+
+    world.at(3.0, depose)
+
+
 SCENARIOS = {
     "": Scenario(),
     "late": Scenario(prepare=late),
@@ -446,6 +461,7 @@ SCENARIOS = {
     "straggling": Scenario({"faults": ("abandon",), "fault_s": 0.2, "fsync_s": 0.5, "think_s": 0.1,
                             "pages": 4, "clients": 6, "late_s": 0.0}, straggling),
     "late-etcd": Scenario({"balancers": 3, "faults": (), "seconds": 4.0}, late_etcd),
+    "deposed": Scenario({"balancers": 3, "holders": 3, "clients": 6, "faults": (), "seconds": 5.0}, deposed),
     "torn": Scenario({"servers": 4, "copies": 2, "faults": (), "seconds": 40.0, "large": 0.2, "pages": 20,
                       "think_s": 0.2, "fsync_s": 0.02, "late_s": 0.0, "hwm": 1000, "rebalance": False}, torn),
     "large": Scenario({"large": 1.0, "seconds": 4.0, "faults": ("break",), "fault_s": 10.0}, large),

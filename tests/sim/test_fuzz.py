@@ -221,7 +221,7 @@ def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
 
 def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
     """In this run a client gave up a removal, whose request was so late that it came during the last read."""
-    found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf, apps=0))
+    found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf, apps=0, holders=0))
     assert found.kind == OK, found.text
     assert any("/page-5 removed" in line for line in found.log[:-1]) and "at rest" in found.log[-1]
 
@@ -235,6 +235,12 @@ def test_the_last_read_is_not_blamed_for_a_short_queue_or_a_slow_line(options: O
     world.start()
     settle(world)
     assert world.workload.ended == 7
+
+
+def test_holders_of_leases_answer_from_memory() -> None:
+    worlds: list[World] = []
+    played(1, Options(holders=1, seconds=3.0, faults=()), prepare=worlds.append)
+    assert worlds[0].holders[0].counters["visits from memory"] > 10
 
 
 def test_each_verdict_has_an_exit_code_of_its_own() -> None:

@@ -177,8 +177,8 @@ def test_every_node_of_a_cluster_under_faults_replays_to_the_last_effect(
     assert sum(verdict.effects for verdict in verdicts) == recorded.effects > 0
 
 
-def test_a_status_that_names_apps_replays_without_them(recorded: Recorded) -> None:
-    recordings = play(recorded, 1, apps=2, seconds=3.0, think_s=0.05, faults=(), large=0.0)
+def test_leases_replay_and_a_status_that_names_apps_does_without_them(recorded: Recorded) -> None:
+    recordings = play(recorded, 1, apps=2, holders=1, seconds=3.0, think_s=0.05, faults=(), large=0.0)
     assert {replayed(data).fault for data in recordings} == {""}
 
 

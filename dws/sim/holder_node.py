@@ -1,0 +1,68 @@
+"""A process that holds a lease, in virtual time: a gateway without its HTTP.
+
+What lives here: the production Lease on a client's loop. What must not: when visitors come (workload.py), and
+whether what they see is right (oracle.py).
+"""
+
+from random import Random
+from typing import Any
+
+from dws.client.lease import HOLD_TIMEOUT_S, Lease
+from dws.client.operation import Call, Directory, Operation, Send
+from dws.messages import Hold, Locate, Located
+from dws.sim.client_node import ClientNode
+
+
+class HolderNode(ClientNode):
+    def begin(self) -> None:
+        super().begin()
+        self.lease = self.directory.lease = Lease(Random(f"{self.name} {self.host.life}").randbytes(16))
+
+    def renew(self) -> None:
+        if hold := self.lease.poll(self.now):
+            self.run(_Renewal(self.directory, self.now, hold), self._renewed)
+
+    def _renewed(self, renewal: Operation) -> None:
+        self.lease.answered(renewal.result, self.now)
+        self.renew()
+
+
+class _Renewal(Call):
+    """Any answer is its result, also an error."""
+
+    def __init__(self, directory: Directory, now: float, hold: Hold) -> None:
+        super().__init__(directory, now + HOLD_TIMEOUT_S, hold)
+
+    def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
+        self.finish(message)
+        return []
+
+    def unanswered(self, tag: Any, now: float) -> list[Send]:
+        self.finish(None)
+        return []
+
+
+class Visit(Call):
+    """Its result is as Located.pages: from memory if the lease allows it."""
+
+    def __init__(self, holder: HolderNode, deadline: float, names: list[str]) -> None:
+        super().__init__(holder.directory, deadline, Locate(names, holder.directory.table))
+        self._holder = holder
+        self._names = names
+
+    def start(self, now: float) -> list[Send]:
+        pages = self._holder.lease.find(self._names, now)
+        if pages is None:
+            self._holder.renew()
+            return super().start(now)
+        self._holder.counters["visits from memory"] += 1
+        self.finish(pages)
+        return []
+
+    def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
+        if not isinstance(message, Located):
+            return super().answered(tag, message, data, now)
+        self.directory.learn(message)
+        self._holder.lease.learn(self._names, message, now)
+        self.finish(message.pages)
+        return []
