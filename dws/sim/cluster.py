@@ -106,7 +106,7 @@ class Cluster:
             # The first one reads everything at the end, as it is then.
             self.clients[-1].max_stale_s = options.max_stale_s
         self.apps = [AppNode(self, number) for number in range(1, options.apps + 1)]
-        self.holders = [HolderNode(self, f"holder-{number}") for number in range(1, options.holders + 1)]
+        self.gateways = [HolderNode(self, f"holder-{number}") for number in range(1, options.holders + 1)]
         self._draw_lines()
         self._failing: set[Node] = set()
         self._check_all_at = CHECK_ALL_EVENTS
@@ -139,7 +139,7 @@ class Cluster:
 
     @property
     def nodes(self) -> list[Node]:
-        return [*self.balancers, *self.servers, *self.clients, *self.apps, *self.holders]
+        return [*self.balancers, *self.servers, *self.clients, *self.apps, *self.gateways]
 
     @property
     def server_names(self) -> list[str]:

@@ -87,7 +87,7 @@ class Faults:
     def begin(self) -> None:
         self._activate(True)
         self._next()
-        if self._world.holders and self._world.options.faults:
+        if self._world.gateways and self._world.options.faults:
             self._next_trouble()
         if OLD_CATALOG in self._world.options.faults:
             self._back_up()
@@ -141,7 +141,7 @@ class Faults:
     def _node(self) -> Node:
         """Servers are hit most: there are most of them."""
         world = self._world
-        others = [*world.clients[:1], *world.apps, *world.holders]
+        others = [*world.clients[:1], *world.apps, *world.gateways]
         return self._rng.choice([*world.balancers, *world.servers * 2, *others])
 
     def _crash(self) -> bool:
@@ -191,7 +191,7 @@ class Faults:
         if not self.active:
             return
         world, rng = self._world, self._rng_holders
-        holder, for_s = rng.choice(world.holders), rng.choice(_AWAY_S)
+        holder, for_s = rng.choice(world.gateways), rng.choice(_AWAY_S)
         if rng.random() < 0.5:
             source, target = rng.sample([holder.name, world.balancer.name], 2)
             self._note(f"nothing comes through from {source} to {target} for {for_s:g} s")
@@ -379,7 +379,7 @@ class Faults:
             return False
         self._note("the balancer is started on an old copy of its catalog")
         world.balancer.crash()
-        for client in [*world.clients, *world.holders]:
+        for client in [*world.clients, *world.gateways]:
             world.kill(client, _OLD_CATALOG_S + 1)
         self._right_catalog = world.catalog
         self._put(self._rng.choice(old))

@@ -86,7 +86,7 @@ class Workload:
 
     def begin(self) -> None:
         self._working = True
-        for client in [*self._world.clients, *self._world.holders]:
+        for client in [*self._world.clients, *self._world.gateways]:
             self.go_on(client)
 
     def stop(self) -> None:

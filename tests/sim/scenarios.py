@@ -436,7 +436,7 @@ def deposed(world: World) -> None:
     def depose() -> None:
         leader = world.balancer
         world.network.cut(leader.name, HOST)
-        for holder, other in product(world.holders, world.balancers):
+        for holder, other in product(world.gateways, world.balancers):
             if other is not leader:
                 world.network.cut(holder.name, other.name)
 

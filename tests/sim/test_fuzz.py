@@ -240,7 +240,7 @@ def test_the_last_read_is_not_blamed_for_a_short_queue_or_a_slow_line(options: O
 def test_holders_of_leases_answer_from_memory() -> None:
     worlds: list[World] = []
     played(1, Options(holders=1, seconds=3.0, faults=()), prepare=worlds.append)
-    assert worlds[0].holders[0].counters["visits from memory"] > 10
+    assert worlds[0].gateways[0].counters["visits from memory"] > 10
 
 
 def test_each_verdict_has_an_exit_code_of_its_own() -> None:
