@@ -97,6 +97,7 @@ def test_everything_killed_at_once_serves_what_was_acknowledged(cluster: Make) -
             until(lambda: len(acknowledged) > 50 or ended, "some puts")
             running.kill(*running.nodes)
             running.start("balancer")
+            assert not running.holders("/in-a-hurry")  # answered when the leases of its last life are over
             # Not that there are too few servers: those that are known have yet to come.
             with running.client() as client, pytest.raises(TimedOut):
                 client.put({"/in-a-hurry": b"x"}, timeout_s=1.0)
