@@ -272,7 +272,7 @@ class Decided(Operation):
             return []
         self._giving_up = error
         self._pause_until = None
-        self.deadline = max(self.deadline, now + _LAST_WORD_S)
+        self.deadline = max(self.ends_at, now + _LAST_WORD_S)
         self._moved_at = now
         return self.abort()
 

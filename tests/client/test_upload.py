@@ -286,6 +286,17 @@ def test_bytes_that_a_stream_took_long_to_bring_are_no_silence() -> None:
     assert hand.operation.finished
 
 
+def test_the_last_word_is_not_awaited_for_a_second_time_out() -> None:
+    hand = put()
+    hand.operation._patience_s = 5.0
+    hand.place()
+    hand.wait(0.1)  # to have read its bytes is progress
+    hand.wait(5.1)
+    assert "Abort" in hand.kinds()
+    hand.wait(2.1)
+    assert hand.error is errors.OutcomeUnknown
+
+
 def test_never_in_the_same_epoch_is_final_and_in_another_is_put_again_under_a_new_id() -> None:
     hand = put()
     hand.place()
