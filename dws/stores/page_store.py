@@ -291,7 +291,9 @@ class LmdbPageStore(PageReader):
         try:
             write_all_down(self._environment, self._tables, known, end)
         except Exception as error:
-            if not _is_no_room(error):
+            # LMDB reports a write that a full disk cut short as an I/O error. The segments have all of it.
+            is_cut_short = os.strerror(errno.EIO) in str(error) and self._disk_free() <= 0
+            if not (_is_no_room(error) or is_cut_short):
                 raise
             if not self._lacks:
                 _log.error("%s: the index cannot grow: %s", self.path, error)

@@ -4,6 +4,7 @@ import errno
 import os
 from types import SimpleNamespace
 
+import lmdb
 import pytest
 
 from dws.errors import Refused
@@ -191,3 +192,22 @@ def test_a_file_system_that_became_read_only_is_read_on(
         put(store, "/b", 1, 9)
     assert store.rest() is None
     assert store.get("/a", 1) == content("/a", 1, 9) and store.get("/b", 1) is None
+
+
+def test_an_io_error_of_the_index_ends_the_store_unless_the_disk_is_full(
+    opener: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def cut_short(*_: object) -> None:
+        raise lmdb.Error("mdb_txn_commit: Input/output error")
+
+    now, free = 0.0, 0
+    store = opener(clock=lambda: now)
+    assert codes(store.commit([storing(store, blob("/a", 1, INLINE))])) == [""]
+    monkeypatch.setattr(page_store, "write_all_down", cut_short)
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=free, f_frsize=1))
+    now = 60.0
+    store.rest()
+    assert store.get("/a", 1) == content("/a", 1, INLINE)
+    free = page_store.DISK_RESERVE_BYTES + MIB
+    with pytest.raises(lmdb.Error):
+        store.rest()
