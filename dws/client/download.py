@@ -235,6 +235,8 @@ class ReadPages(LocatePages):
         group = [pages.popleft()]
         size_bytes = group[0].size
         while pages and size_bytes + pages[0].size <= piece_bytes and len(group) < _FETCH_PAGES:
+            if pages[0].name in self._readings:
+                break  # begun in pieces, which only pieces end
             size_bytes += pages[0].size
             group.append(pages.popleft())
         self._serial += 1

@@ -1,9 +1,12 @@
 """Reading: lookups, and small pages many at once."""
 
 from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from dws import errors
 from dws.client.download import LocatePages, ReadPages
@@ -267,3 +270,17 @@ def test_a_reply_with_other_sizes_is_not_believed(sizes: list[int]) -> None:
     hand.keep(hand.operation.answered(hand.open.pop().tag, Fetched(sizes), memoryview(b"one"), hand.now))
     assert [send.server for send in hand.open] == [2]
     assert hand.run().operation.result[0] == {"/a": b"one"}
+
+
+@given(st.integers())
+@example(0)
+def test_one_good_holder_is_enough_whatever_the_others_do_while_lines_are_learned(seed: int) -> None:
+    """A page that was begun in pieces is small enough to be fetched whole a moment later."""
+    rng = Random(seed)
+    bodies = {f"p{number}": rng.randbytes(rng.choice([1, 16, 16, 40]) * KIB) for number in range(20)}
+    library = Library(**{name: (body, rng.sample([1, 2, 3], 3)) for name, body in bodies.items()})
+    library.lying.add(1)
+    rng.choice([library.lying, library.silent, library.empty, set()]).add(2)
+    hand = Hand(lambda directory, now: ReadPages(directory, now + 30, [*library.pages]), library, Directory())
+    hand.order = lambda sends: sends.pop(rng.randrange(len(sends)))
+    assert hand.run().operation.result == ({f"/{name}": body for name, body in bodies.items()}, [])
