@@ -363,9 +363,9 @@ def _silence(cause: Exception, connect_s: float, answer_s: float) -> _Silent:
     while inner := [each for each in (*chain[-1].args, chain[-1].__cause__) if isinstance(each, Exception)]:
         chain.append(inner[0])
     text = getattr(chain[-1], "strerror", None) or str(chain[-1])
-    if isinstance(chain[-1], ssl.SSLEOFError):
-        # What etcd says before it closes the connection may be lost.
-        text = "it ended the handshake of TLS: it may want a certificate, or another one"
+    if isinstance(chain[-1], ssl.SSLEOFError | ConnectionResetError | BrokenPipeError):
+        # Which of them a closed connection raises is a race, and what etcd said before may be lost.
+        text = "it closed the connection: it has stopped, or wants TLS, or another certificate"
     return _Silent(text, was_sent=not any(isinstance(each, NewConnectionError) for each in chain))
 
 

@@ -228,7 +228,7 @@ def test_with_tls_and_certificates(tmp_path: Path) -> None:
         for wrong, named in (
             (f"etcds://{place}?cert={cert}&key={key}", "certificate"),
             (f"etcds://{place}?ca={ca}", "certificate"),
-            (f"etcd://{place}", "closed connection"),
+            (f"etcd://{place}", "wants TLS"),
         ):
             with pytest.raises(Unreachable, match=named):
                 store(wrong).transact(READ, PATIENT_S)
