@@ -1,6 +1,6 @@
 """One client process: its threads, each with a dws client of its own, and what they measured.
 
-What lives here: the team of threads, and `main`, which the runner executes as
+What lives here: the team of threads, finding its scenario, and `main`, which the runner executes as
 `python -m loadgen worker`. What must not: choosing what to do (plan), a request
 (scenarios), the measured loop (threads), merging and judging (report), printing for
 people: what was standard output is the runner's pipe, and talk.py says what goes over it.
@@ -16,6 +16,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from types import ModuleType
 from typing import Final
 
 import msgspec
@@ -25,7 +29,6 @@ from loadgen.counting import one_line
 from loadgen.histogram import Histogram, merged
 from loadgen.http_scenario import open_http
 from loadgen.measured import ClientResult, Tally, merge_failures
-from loadgen.own_scenarios import find
 from loadgen.plan import Kind
 from loadgen.scenarios import Scenario, Turns, open_pages
 from loadgen.shared import NAP_S, Shared
@@ -192,7 +195,7 @@ def _scenario_of(work: Work, context: "zmq.Context[zmq.Socket[bytes]]") -> Calla
     def opened(work: Work, thread: int) -> Scenario:
         with lock:  # a file is loaded once
             if not found:
-                found.append(find(work.scenario))
+                found.append(find_scenario(work.scenario))
         return found[0](work, thread, context)
 
     return opened
@@ -234,3 +237,46 @@ def _obey(commands: Lines, say: Callable[[Said], None], team: Team) -> None:
         if time.monotonic() >= progress_s:
             say(team.progress())
             progress_s += PROGRESS_EVERY_S
+
+
+def find_scenario(named: str) -> Callable[..., Scenario]:
+    """What makes the scenario that `my.py`, `my.py:Name` or `package.module:Name` names. ImportError if it is
+    not there, and whatever the file itself raises."""
+    if named.endswith(".py"):
+        return _only_scenario(_import_file(Path(named)), named)
+    module, _, name = named.rpartition(":")
+    if module.endswith(".py"):
+        found = _import_file(Path(module))
+    else:
+        # Last: nothing that lies there may shadow a module that others import.
+        sys.path.append(os.getcwd())
+        found = import_module(module)
+    try:
+        made: Callable[..., Scenario] = getattr(found, name)
+    except AttributeError:
+        raise ImportError(f"there is no {name} in {module}") from None
+    return made
+
+
+def _only_scenario(module: ModuleType, path: str) -> Callable[..., Scenario]:
+    found = [
+        one
+        for one in vars(module).values()
+        if isinstance(one, type) and issubclass(one, Scenario) and one.__module__ == module.__name__
+    ]
+    if len(found) != 1:
+        names = ", ".join(one.__name__ for one in found) or "none"
+        raise ImportError(f"{path} is to have one class of Scenario and has {names}; {path}:NAME says which")
+    return found[0]
+
+
+def _import_file(path: Path) -> ModuleType:
+    # Not its stem alone: a file may be called random.py.
+    name = f"scenario_{path.stem}"
+    spec = spec_from_file_location(name, path)
+    if spec is None or spec.loader is None:
+        raise ImportError(f"{path} is no Python module")
+    sys.path.append(str(path.resolve().parent))  # for what lies beside it; last, as above
+    module = sys.modules[name] = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

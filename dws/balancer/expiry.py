@@ -1,7 +1,7 @@
 """Pages that go by themselves: each is removed after its end, by a decision like any other.
 
 What lives here: the wall clock, as ticks tell it, and when pages are removed. What must not: which end a put
-gives a page (batches.py), and the order of ends (ends.py).
+gives a page (batches.py), and the order of ends (catalog.py).
 
 A page stays while a decision on it is being written: that may be a new version or a new end. Nothing expires
 while the catalog may be an old copy, nor for a while after the clock has jumped ahead.

@@ -15,12 +15,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from msgspec import Struct
+
 from dws import messages
 from dws.balancer.apps import AppRegistry
 from dws.balancer.balancer import Balancer
 from dws.balancer.events import Answered, Beaten, ClientAsked, ServerAsked, Unanswered
 from dws.balancer.rebuild import Rebuild
-from dws.balancer.relays import Passed, Relays
 from dws.balancer.standby import Standby
 from dws.effects import Answer, Effect
 from dws.errors import BadRequest, Refused, TryAgain
@@ -67,6 +68,54 @@ _TEXT_MAX: Final = 500
 _ONLY_ONE: Final = Error(Refused.code, "this balancer shares its catalog with no other")
 
 Machine = Balancer | Rebuild | Standby
+
+#: Requests that are passed on at once, with what each takes beside its bytes.
+RELAYED_BYTES: Final = 16 << 20
+_HEAD_BYTES: Final = 500
+#: How long an answer is awaited at most, whatever the client says. No request of this release waits as long.
+RELAYED_S: Final = 10.0
+
+
+class Passed(Struct, frozen=True):
+    """A request that is on its way to the balancer that leads. leader: its clients' endpoint."""
+
+    leader: str
+    size_bytes: int
+    within_s: float
+
+
+class Relays:
+    """Bounds the requests that a balancer which does not lead passes on for clients.
+
+    The leader passes nothing on, so nothing goes in a circle. Each client gets one answer: that of the
+    leader, or an Error with an empty `leader` if none came in time.
+    """
+
+    def __init__(self) -> None:
+        self._on_the_way_bytes = 0
+
+    def begin(self, relay: Relay, leader: str) -> Passed | Error:
+        """Either it is to be passed on, and `end` to be called in the time that is told; or its client gets
+        the error."""
+        size_bytes = len(relay.request) + _HEAD_BYTES
+        if self._on_the_way_bytes + size_bytes > RELAYED_BYTES:
+            text = f"this balancer passes on too much already: over {RELAYED_BYTES >> 20} MiB"
+            return Error(TryAgain.code, text, 0.1)
+        self._on_the_way_bytes += size_bytes
+        return Passed(leader, size_bytes, min(relay.within_s, RELAYED_S))
+
+    def end(self, passed: Passed, body: Any) -> bytes:
+        """What the client gets. body: the leader's reply; None: there came none."""
+        self._on_the_way_bytes -= passed.size_bytes
+        try:
+            answer = None if body is None else messages.decode_server_reply(body)
+        except messages.MalformedMessage:
+            answer = None
+        if type(answer) is RelayReply:
+            return answer.reply
+        # Or it is of the release before, and takes no such requests.
+        text = f"{passed.leader}, which leads, gives this balancer no answer either"
+        return encode(Error(TryAgain.code, text, 0.1, leader=""))
 
 
 class Reply(Effect):

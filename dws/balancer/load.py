@@ -13,7 +13,6 @@ served in the time that it takes: what is kept of a server is when its work ends
 
 from math import inf
 
-from dws.balancer.congestion import Congestion
 from dws.config import Config
 from dws.messages import Beat
 
@@ -33,6 +32,11 @@ _SERVICE_FAR = 3.0
 #: outweigh a hundred pages that wait, or the bytes stored.
 _RTT_NEAR_S = 10e-3
 
+#: A line that was found full counts for so long: longer than a crowd takes from one server to the next.
+_FULL_S = 10.0
+#: In the pace of full lines, what earlier beats weigh after one more.
+_KEPT = 0.9
+
 
 class ServerLoad:
     __slots__ = (
@@ -50,6 +54,39 @@ class ServerLoad:
         self.reserved_before = 0  # placed here before it, and not in its bytes_stored
         self.beat: Beat | None = None
         self.beat_at = 0.0
+
+
+class Congestion:
+    """What a page takes while the servers' lines are full.
+
+    A full line shows in none of a server's own figures, but probes wait behind its pages. If a lookup were
+    still charged microseconds, all readers would go to whichever server was probed quickest, until the next
+    probe, and the other lines would be idle. One server alone that answers late sets no pace: it is rightly
+    avoided.
+    """
+
+    def __init__(self) -> None:
+        self._last = 0, -inf  # the server that was found full last, and when
+        self._until = -inf
+        self._took_s = self._served = 0.0
+
+    def heard(self, number: int, served: int, took_s: float, queue_s: float, now: float) -> None:
+        """A server served so many pages in took_s, and its probes wait for queue_s. Its line is full if that
+        is longer than from one page to the next."""
+        if served <= 0 or queue_s <= took_s / served:
+            return
+        last, last_at = self._last
+        if now > last_at + _FULL_S:
+            self._took_s = self._served = 0.0
+        elif number != last:
+            self._until = last_at + _FULL_S
+        self._last = number, now
+        self._took_s = _KEPT * self._took_s + took_s
+        self._served = _KEPT * self._served + served
+
+    def per_page_s(self, now: float) -> float:
+        """0 unless two lines were full lately."""
+        return self._took_s / self._served if now < self._until else 0.0
 
 
 class Loads:

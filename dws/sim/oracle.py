@@ -12,10 +12,25 @@ rests on what is durable on the simulated disks, never on what a machine believe
 from math import inf
 from typing import Any, Final
 
+import msgspec
 from blake3 import blake3
 
 from dws.balancer.balancer import Balancer
-from dws.messages import Applied, Copy, Drop, Hello, Located, Outcome, Record, Reserved, Welcome, decode_job
+from dws.messages import (
+    Applied,
+    Copy,
+    Drop,
+    Fetch,
+    Hello,
+    Located,
+    Outcome,
+    Read,
+    Record,
+    Reserved,
+    Welcome,
+    decode_job,
+    decode_page_request,
+)
 from dws.names import epoch_of
 from dws.sim.balancer_node import BalancerNode
 from dws.sim.belief import Belief
@@ -36,13 +51,13 @@ from dws.sim.observer import (
     Observer,
 )
 from dws.sim.operations import Operation
-from dws.sim.repeats import Repeats
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
 from dws.sim.witness import seen
 from dws.sim.world import World
 from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, StoreBatch
 from patterns.jobs import HEADER, HEADER_BYTES
+from patterns.sim.network import Way
 
 _SHOWN: Final = 5
 #: A call's deadline is at most 10 s; then the outcome may be asked for as long again, by a client that may
@@ -51,6 +66,8 @@ _CALL_MAX_S: Final = 60.0
 #: The walk over all pages is left to the end where there are more.
 _WALKED_PAGES: Final = 5_000
 _HISTORY_CALLS: Final = 5_000
+#: Requests that are remembered, to find those that are repeated.
+_ASKED_MAX: Final = 10_000
 
 
 class Oracle(Observer):
@@ -456,3 +473,50 @@ class Oracle(Observer):
             if operation is not None:
                 operations.append(operation)
         return operations
+
+
+class Repeats:
+    """To ask again for what is on its way wastes a slow line.
+
+    A holder that has brought something all the time since it was asked gives no reason to ask it again: the
+    answer is behind that. One that was silent for a while may be asked, and two operations of one client may
+    read the same page; so may a copy that the balancer had begin anew, by naming another source in between.
+    Judged where lines are slow.
+    """
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._asked: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
+        """(Node, operation, endpoint, what is asked) → the last request, and when."""
+        self._answers: dict[int, tuple[Way, int]] = {}
+        """Request → the way by which its answer comes, and its number among the messages on that way."""
+
+    def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
+        """Raises BrokenInvariant."""
+        if not isinstance(_decoded(body), Read | Fetch):
+            return
+        key = node, asker, endpoint, body
+        before, asked_at = self._asked.get(key, (0, 0.0))
+        if before in self._answers:
+            way, number = self._answers[before]
+            is_late = way.delivered < number and way.is_steady(asked_at)
+            later_s = self._world.now - asked_at
+            text = f"{node} asks {endpoint} again, {later_s:.3f} s later, for what is on its way"
+            require(not is_late, "asked-again", text)
+        self._asked[key] = request_id, self._world.now
+        if len(self._asked) > _ASKED_MAX:
+            oldest, _ = self._asked.pop(next(iter(self._asked)))
+            self._answers.pop(oldest, None)
+
+    def reply(self, endpoint: str, peer: int, request_id: int) -> None:
+        """Is about to be sent."""
+        way = self._world.network.bound[endpoint].way_to(peer)
+        if way is not None and not way.is_full:
+            self._answers[request_id] = way, way.delivered + way.unread + 1
+
+
+def _decoded(body: bytes) -> object:
+    try:
+        return decode_page_request(body)
+    except msgspec.MsgspecError:
+        return None  # it is for a balancer

@@ -27,7 +27,6 @@ from dws.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
 from dws.messages import Change, Dropped, Record, decode_change, decode_record
 from dws.stores.disk_reads import DiskProbe, DiskReads, Doubts
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
-from dws.stores.page_checks import PageChecks, has_digest
 from dws.stores.page_files import PageFiles
 from dws.stores.page_index import Layer, Newer
 from dws.stores.page_tables import Tables, change_key, find_tables, inline_key, record_key
@@ -45,6 +44,59 @@ _LAST: Final = b"\xff" * 32
 _OUR_LACK: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 #: It is told so often at the most: every read may fail then.
 _TELL_LACK_S: Final = 10.0
+
+_DIGEST_BYTES: Final = 32
+
+
+def _has_digest(data: bytes | memoryview, record: Record) -> bool:
+    """Of a page that is read as a whole."""
+    return len(data) == record.size and blake3(data).digest() == record.digest
+
+
+class PageChecks:
+    """Whether the bytes of a page are right: on the disk, and for doubted pages also where readers get them.
+
+    Both methods raise OSError for what cannot be read.
+    """
+
+    def __init__(self, files: PageFiles, segments: SegmentReader, disk: DiskReads) -> None:
+        self._files = files
+        self._segments = segments
+        self._disk = disk
+
+    def small(self, record: Record, extent: bytes, part: Part) -> bool:
+        """A page that lies in a segment."""
+        segment, offset, size = unpack_extent(extent)
+        data = self._disk.read(self._segments.path(segment), offset, size)
+        if not _has_digest(data, record):
+            return False
+        if part.doubted and self._segments.read(segment, offset, size) != data:
+            self._segments.forget(segment)
+            return self._segments.read(segment, offset, size) == data
+        return True
+
+    def large(self, key: bytes, record: Record, digests: bytes, part: Part) -> bool:
+        """Chunks of a page that has a file. digests: the page's list of them, empty for one chunk."""
+        if digests and blake3(digests).digest() != record.list_digest:
+            return False
+        if self._files.size(key) != record.size:
+            return False
+        expected = digests or record.digest
+        last = min(part.chunk + part.chunks, -(-record.size // CHUNK_BYTES))
+        return all(
+            self._chunk(key, chunk, expected[_DIGEST_BYTES * chunk :][:_DIGEST_BYTES], part.doubted)
+            for chunk in range(part.chunk, last)
+        )
+
+    def _chunk(self, key: bytes, chunk: int, digest: bytes, doubted: bool) -> bool:
+        start = chunk * CHUNK_BYTES
+        data = self._disk.read(self._files.path(key), start, CHUNK_BYTES)
+        if blake3(data).digest() != digest:
+            return False
+        if doubted and self._files.read(key, start, len(data)) != data:
+            self._files.forget(key)
+            return self._files.read(key, start, len(data)) == data
+        return True
 
 
 class PageReader:
@@ -273,7 +325,7 @@ class PageReader:
             elif extent is not None:
                 is_right = checks.small(record, extent, part)
             else:
-                is_right = has_digest(data or b"", record)
+                is_right = _has_digest(data or b"", record)
         except FileNotFoundError:
             if extent is not None and self._extent(key) not in (None, extent):
                 return self._check_part(part, checks)  # it was moved

@@ -26,12 +26,16 @@ from dws.errors import Refused
 from dws.limits import GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.messages import decode_record
 from dws.stores.cleaning import Cleaner
-from dws.stores.commit_groups import Group, Recorded, bytes_of
 from dws.stores.interface import (
     DiscardStaged,
+    DropRecords,
     Identity,
+    KeepCursor,
     OpResult,
     PageStoreOp,
+    Remember,
+    SetAside,
+    StoreBatch,
     WriteStaged,
 )
 from dws.stores.page_files import Gap, PageFiles, StagedFiles
@@ -75,6 +79,45 @@ _MOVED_FOR_ROOM_BYTES: Final = 16 * MIB
 _ROOM_AGAIN_BYTES: Final = 4 * MIB
 
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+
+#: Operations on records.
+Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
+
+
+class Group:
+    """Operations on records that wait to share a transaction, with their indexes among all operations."""
+
+    def __init__(self) -> None:
+        self.ops: list[Recorded] = []
+        self.indexes: list[int] = []
+        self._handles: set[int] = set()  # of the staged files that they store
+        self._drops = False
+
+    def add(self, index: int, op: Recorded) -> None:
+        self.ops.append(op)
+        self.indexes.append(index)
+        self._handles |= _staged_handles(op)
+        self._drops = self._drops or isinstance(op, DropRecords | SetAside)
+
+    def must_go_before(self, op: PageStoreOp) -> bool:
+        """Whether `op` would find something else if the group were settled after it."""
+        if isinstance(op, WriteStaged):
+            return op.handle in self._handles
+        if isinstance(op, DiscardStaged):
+            return not self._handles.isdisjoint(op.handles)
+        # The files of dropped pages are deleted after the transaction, which must not hit one stored again.
+        return self._drops and bool(_staged_handles(op))
+
+
+def _staged_handles(op: Recorded) -> set[int]:
+    if isinstance(op, StoreBatch):
+        return {blob.staged for blob in op.blobs if blob.data is None}
+    return set()
+
+
+def _bytes_of(op: Recorded) -> int:
+    """Of the pages that it stores."""
+    return sum(blob.record.size for blob in op.blobs) if isinstance(op, StoreBatch) else 0
 
 
 class LmdbPageStore(PageReader):
@@ -306,7 +349,7 @@ class LmdbPageStore(PageReader):
                 self._appended.remove(segment)
 
     def _refuse(self, op: Recorded, reason: str) -> OpResult:
-        return full(bytes_of(op), self._room().disk, f"on the disk: {reason}")
+        return full(_bytes_of(op), self._room().disk, f"on the disk: {reason}")
 
     def _stage(self, op: WriteStaged | DiscardStaged) -> OpResult:
         if isinstance(op, DiscardStaged):
@@ -340,7 +383,7 @@ class LmdbPageStore(PageReader):
         left_bytes = _MOVED_FOR_ROOM_BYTES
         # What they bring is added up only where the disk has less to give than the waste.
         while (room := self._room()).disk < (waste := self._parts.cleaner.waste()) and left_bytes > 0:
-            wanted = sum(map(bytes_of, ops))
+            wanted = sum(map(_bytes_of, ops))
             if not wanted or not room.disk < wanted < waste or not self._can_move(room.disk):
                 break
             step_bytes = min(left_bytes, SEGMENT_BYTES)

@@ -15,7 +15,7 @@ from typing import Any, assert_never
 from dws.config import Config
 from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import NotHeld, OverBound, Stale
-from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES
+from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, REACH_S
 from dws.messages import (
     NO_ROOM,
     NOT_HELD,
@@ -39,8 +39,10 @@ from dws.messages import (
     Ping,
     Pong,
     Reach,
+    Reached,
     Read,
     ReadData,
+    ServerRef,
     Stage,
     Sums,
     SumsAre,
@@ -51,7 +53,6 @@ from dws.messages import (
 )
 from dws.names import sums_digest
 from dws.stores.interface import DropRecords, OpResult, PageStore
-from dws.webserver import reaching
 from dws.webserver.copying import ChunkWrite, Question
 from dws.webserver.effects import AnswerData, AskPeer, FilesDiscard, Publish, Report, Write
 from dws.webserver.events import (
@@ -82,7 +83,6 @@ from dws.webserver.following import (
 from dws.webserver.integrity import Integrity, SmallWrite
 from dws.webserver.jobs import CopyCommit, CopyJobs, FailureReport
 from dws.webserver.loadbook import LoadBook
-from dws.webserver.reaching import Greeted
 from dws.webserver.staging import BatchCommit, PartWrite, Uploads
 from dws.webserver.suspects import PageSetAside
 from patterns.jobs import Gate
@@ -90,6 +90,16 @@ from patterns.jobs import Gate
 
 class PagesDrop(Purpose, frozen=True):
     """Copies that the balancer has no use for are deleted."""
+
+
+class Greeted(Purpose, frozen=True):
+    """What a Ping to another web server is for. token: of the request; heard: how many answers to copies
+    had come from that server before."""
+
+    token: int
+    server: int
+    incarnation: int
+    heard: int
 
 
 class WebServer:
@@ -232,7 +242,7 @@ class WebServer:
             case Verify():
                 return self._integrity.verify(token, message)
             case Reach():
-                return reaching.ask(token, message.server, self._copies.heard)
+                return self._greet(token, message.server)
         raise AssertionError(f"no handler for {type(message).__name__}")
 
     def _pong(self, token: int) -> Answer:
@@ -274,14 +284,23 @@ class WebServer:
         assert isinstance(job, Copy)
         return self._copies.add(job, now)
 
+    def _greet(self, token: int, server: ServerRef) -> Effects:
+        """Whether another web server answers this one: the balancer asks, to find pairs that cannot talk."""
+        tag = Greeted(token, server.number, server.incarnation, self._copies.heard.get(server.number, 0))
+        return [AskPeer(server.endpoint, Ping(), tag, REACH_S)]
+
     def _peer_answered(self, event: PeerAnswered, now: float) -> Effects:
         if isinstance(event.tag, Greeted):
-            return reaching.answered(event.tag, event.message)
+            # Another server at that address, or another life of it, is not the one that was meant.
+            is_meant = isinstance(event.message, Pong) and event.message.incarnation == event.tag.incarnation
+            return [Answer(event.tag.token, Reached(is_meant))]
         return self._copies.answered(event.tag, event.message, event.data, now)
 
     def _peer_unanswered(self, event: PeerUnanswered, now: float) -> Effects:
         if isinstance(event.tag, Greeted):
-            return reaching.unanswered(event.tag, self._copies.heard)
+            # A line that is full of pages may keep the answer waiting, so a part of a copy counts as one.
+            has_sent = self._copies.heard.get(event.tag.server, 0) > event.tag.heard
+            return [Answer(event.tag.token, Reached(has_sent))]
         return self._copies.unanswered(event.tag, now)
 
     def hoped_until(self, asked: Report | AskPeer) -> float:

@@ -7,6 +7,7 @@ as failed and nowhere else.
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from math import floor, log10
 from statistics import fmean
 from typing import Final
 
@@ -20,6 +21,9 @@ from loadgen.reports.record import Limit, RunRecord
 from loadgen.timeline import Outage, outages, timeline
 
 PERCENTILES: Final = (50.0, 90.0, 95.0, 99.0, 99.9, 99.99)
+
+#: An estimate of what stalls hide that is so many times the measured p99 is told.
+TOLD_TIMES: Final = 2.0
 
 
 class Rates(Struct):
@@ -240,3 +244,36 @@ def use_of(samples: Sequence[NodeSample]) -> Use | None:
         sent_per_s=rate(first.sent_bytes, last.sent_bytes),
         received_per_s=rate(first.received_bytes, last.received_bytes),
     )
+
+
+class Hidden(Struct):
+    """`at_once`: requests under way at once, which are all that a stall counts for. `rate`: of an open load
+    that leaves the service room. If all of them waited for `stall_s`, p99 of such a load is about `p99_s`."""
+
+    at_once: int
+    rate: float
+    stall_s: float = 0.0
+    p99_s: float = 0.0
+
+
+def hidden(report: RunRecord) -> Hidden | None:
+    """What closed load hides: while a service stalls nothing is asked of it, so few requests show the stall.
+
+    None for open load, and where nothing was answered.
+    """
+    times = response_times(report.clients)
+    elapsed_s = max((client.elapsed_s for client in report.clients), default=0.0)
+    if report.plan.is_open or not times.count or not elapsed_s:
+        return None
+    at_once = report.plan.threads * report.plan.window * len(report.clients)
+    half = times.count / elapsed_s / 2
+    digit = 10 ** floor(log10(half))
+    found = Hidden(at_once, max(1.0, floor(half / digit) * digit))
+    if times.count > at_once:
+        # In a stall all under way take about as long as the stall: it is as long as the least of them.
+        stall_s = times.percentile(100 * (times.count - at_once + 1) / times.count)
+        # A request during the stall waits for the rest of it, and 1 % of the time is the last percent's.
+        p99_s = stall_s - elapsed_s / 100
+        if p99_s > TOLD_TIMES * times.percentile(99):
+            found.stall_s, found.p99_s = stall_s, p99_s
+    return found

@@ -8,11 +8,10 @@ from textwrap import wrap
 from typing import Final
 
 from loadgen.measured import BookEntry, Failure
-from loadgen.reports.analysis import Availability, NodeFigures, Rates, Summary, Use
+from loadgen.reports.analysis import Availability, Hidden, NodeFigures, Rates, Summary, Use, hidden
 from loadgen.reports.doubt import waiters_of
 from loadgen.reports.record import Limit, Target
 from loadgen.reports.report import Baseline, Check, Report, summarise
-from loadgen.reports.stalls import Hidden, hidden
 
 _BAR_WIDTH: Final = 30
 _HOT_WIDTH: Final = 60

@@ -3,7 +3,7 @@
 import pytest
 
 from dws import messages
-from dws.balancer.relays import RELAYED_BYTES, RELAYED_S, Passed, Relays
+from dws.balancer.front import RELAYED_BYTES, RELAYED_S, Passed, Relays
 from dws.errors import TryAgain
 from dws.messages import Error, Ping, Pong, Relay, RelayReply, encode
 

@@ -17,7 +17,7 @@ from dws import errors
 from dws.cli import doctor as command
 from dws.cli.program import program
 from dws.cli.session import Session
-from dws.client import host_findings
+from dws.client import diagnosis
 from dws.messages import ClusterStatus, NodeStatsAre
 from tests.app_processes import app
 from tests.client.test_diagnosis import server, status
@@ -161,7 +161,7 @@ def test_the_rules_of_sites_are_checked_if_they_can_be(silent: str, said: str) -
 def test_https_is_asked_by_https(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, warn_days: int, codes: list[str]
 ) -> None:
-    monkeypatch.setattr(host_findings, "CERTIFICATE_DAYS", warn_days)
+    monkeypatch.setattr(diagnosis, "CERTIFICATE_DAYS", warn_days)
     monkeypatch.setattr(command, "_HTTP_S", 60.0)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(made(tmp_path) / f"{name}.pem", tmp_path / "one.key")

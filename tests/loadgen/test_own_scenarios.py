@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from loadgen.clients import environment
-from loadgen.own_scenarios import find
+from loadgen.worker import find_scenario
 
 SCENARIO = """
 from beside import ANSWER
@@ -35,12 +35,12 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("named", ["json.py", "json.py:Own"])
 def test_a_file_is_a_scenario_whatever_it_is_called(directory: Path, named: str) -> None:
-    assert find(named)(None, 0, None).perform("download").bytes == 3
+    assert find_scenario(named)(None, 0, None).perform("download").bytes == 3
 
 
 def test_a_module_may_lie_in_the_current_directory(directory: Path) -> None:
     (directory / "own_module.py").write_text(SCENARIO)
-    assert find("own_module:Own").__name__ == "Own"
+    assert find_scenario("own_module:Own").__name__ == "Own"
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_a_module_may_lie_in_the_current_directory(directory: Path) -> None:
 def test_which_one_is_meant_must_be_clear(directory: Path, named: str, said: str) -> None:
     (directory / "two.py").write_text(f"{SCENARIO}\nclass More(Own):\n    pass\n")
     with pytest.raises(ImportError, match=said):
-        find(named)
+        find_scenario(named)
 
 
 def test_a_run_imports_nothing_else_from_the_current_directory(directory: Path) -> None:

@@ -2,8 +2,8 @@
 
 from loadgen.histogram import Histogram
 from loadgen.plan import Plan
+from loadgen.reports.analysis import hidden
 from loadgen.reports.report import ClientResult, Report, Tally
-from loadgen.reports.stalls import hidden
 from loadgen.reports.text import to_text
 
 
