@@ -11,7 +11,6 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
-PROTOCOL_VERSION: Final = 1
 RECORD_FORMAT: Final = 1
 
 NAME_MAX_BYTES: Final = 1024

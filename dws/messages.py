@@ -1247,7 +1247,6 @@ decode_page_request = msgspec.msgpack.Decoder(PageRequest).decode
 decode_page_reply = msgspec.msgpack.Decoder(PageReply).decode
 decode_reply = msgspec.msgpack.Decoder(BalancerReply | PageReply).decode
 decode_job = msgspec.msgpack.Decoder(Job).decode
-decode_beat = msgspec.msgpack.Decoder(Beat).decode
 decode_any_beat = msgspec.msgpack.Decoder(Beat | AppBeat).decode
 decode_talk = msgspec.msgpack.Decoder(AppTalk).decode
 decode_app_reply = msgspec.msgpack.Decoder(AppReply).decode

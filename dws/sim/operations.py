@@ -1,14 +1,12 @@
-"""Operations as clients saw them, and their recorded form: a line of JSON each.
+"""Operations as clients saw them.
 
 What lives here: what dws/sim/history.py judges. What must not: the judging, files,
 clocks, and anything of a cluster's inside: the simulator, a drill with real
 processes and a test by hand record alike.
 """
 
-from collections.abc import Iterable, Iterator
 from typing import Final, Literal
 
-import msgspec
 from msgspec import Struct
 
 from dws.errors import DwsError
@@ -19,7 +17,7 @@ UNKNOWN: Final = "unknown"
 
 
 class BadHistory(DwsError):
-    """A recorded history that cannot be read or cannot be; the text says which line and why."""
+    """A history that cannot be; the text says which operation and why."""
 
     code = "bad-history"
 
@@ -56,29 +54,6 @@ class Operation(Struct, array_like=True, frozen=True):
         if self.died_s is not None:
             parts.append(f"died {self.died_s:.4f}")
         return "; ".join(parts)
-
-
-# -- the recorded form ---------------------------------------------------------------------
-
-_encoder = msgspec.json.Encoder()
-_decoder = msgspec.json.Decoder(Operation)
-
-
-def encode(operation: Operation) -> bytes:
-    """One line, with its end."""
-    return _encoder.encode(operation) + b"\n"
-
-
-def decode_lines(lines: Iterable[bytes]) -> Iterator[Operation]:
-    """Raises BadHistory that names the line. Empty lines are passed over."""
-    for number, line in enumerate(lines, 1):
-        if line.strip():
-            try:
-                operation = _decoder.decode(line)
-            except msgspec.MsgspecError as error:
-                raise BadHistory(f"line {number}: {error}") from error
-            examine(operation, f"line {number}")
-            yield operation
 
 
 def examine(operation: Operation, where: str) -> None:

@@ -19,7 +19,7 @@ from dws.sim.history import (
     Verdict,
     check,
 )
-from dws.sim.operations import BadHistory, Operation, decode_lines, encode
+from dws.sim.operations import BadHistory, Operation
 
 
 def get(a: float, b: float, **pages: int) -> Operation:
@@ -194,35 +194,17 @@ def test_a_page_that_is_too_much_work_even_alone_is_told_as_undecided() -> None:
     assert not verdict.violations
 
 
-# -- the recorded form ---------------------------------------------------------------------
-
-
-def test_what_is_recorded_is_read_back() -> None:
-    operations = [*GOOD["several unknown removals"], *BAD["told of a conflict, and seen"][1]]
-    lines = [encode(operation) for operation in operations]
-    assert all(line.count(b"\n") == 1 and line.endswith(b"\n") for line in lines)
-    assert list(decode_lines([*lines, b"\n"])) == operations
-
-
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("operation", "told"),
     [
-        (b"{", "line 2"),
-        (b'["get","c",1,2,"ok",{"/a":"b"}]', "line 2: Expected `int`"),
-        (b'["get","c",1,2,"perhaps"]', "line 2: Invalid enum value 'perhaps'"),
-        (b'["get","c",1,null,"ok"]', "line 2: an operation with an outcome returned"),
-        (b'["get","c",1,2,"ok",{"/a":-5}]', "line 2: a version is a number from 0 up"),
-        (b'["get","c",2,1,"ok"]', "line 2: it returned before it was invoked"),
+        (Operation("get", "c", 1, None, "ok"), "an operation with an outcome returned"),
+        (get(1, 2, x=-5), "a version is a number from 0 up"),
+        (get(2, 1, x=0), "it returned before it was invoked"),
     ],
 )
-def test_a_line_that_is_none_is_named(line: bytes, told: str) -> None:
+def test_a_history_that_cannot_be_is_refused(operation: Operation, told: str) -> None:
     with pytest.raises(BadHistory, match=told):
-        list(decode_lines([encode(get(0, 1)), line]))
-
-
-def test_a_history_that_cannot_be_is_refused() -> None:
-    with pytest.raises(BadHistory, match="before it was invoked"):
-        check([get(2, 1, x=0)])
+        check([operation])
 
 
 # -- against trying every order ---------------------------------------------------------------
