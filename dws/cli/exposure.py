@@ -12,12 +12,12 @@ import errno
 import os
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 import click
 
-from dws.cli import output
+from dws.cli import output, site_checks
 from dws.limits import KIB
 from dws.nodes.trees import PlannedFile
 
@@ -35,8 +35,13 @@ _KEY_WITHIN_BYTES: Final = 64 * KIB
 _NAMED_MAX: Final = 10
 
 
-def review(plan: Sequence[PlannedFile], to: str, *, may_ask: bool) -> bool:
-    """Warn of what is hidden or secret, and ask about secrets if somebody is there. Whether to go on."""
+def review(plan: Sequence[PlannedFile], to: str, sites: Mapping[str, str], *, may_ask: bool) -> bool:
+    """Warn of faulty rules and of what is hidden or secret; ask about secrets if somebody is there.
+
+    Returns whether to go on. sites: the setting, host → prefix.
+    """
+    for finding in site_checks.check_files(plan, sites):
+        output.warn(site_checks.as_line(finding))
     if hidden := _hidden((page.name for page in plan), to):
         output.warn(f"hidden files are put too: {_listed(hidden)}; dws put --no-hidden leaves them out")
     secrets = [str(page.path) for page in plan if _is_secret(page)]

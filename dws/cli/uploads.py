@@ -108,9 +108,8 @@ def put(
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version is for one page, and these are {len(plan):,}")
-    for finding in site_checks.check_files(plan, session.settings.get("sites")):
-        output.warn(site_checks.as_line(finding))
-    if not exposure.review(plan, to, may_ask=not (yes or dry_run or session.json)):
+    may_ask = not (yes or dry_run or session.json)
+    if not exposure.review(plan, to, session.settings.get("sites"), may_ask=may_ask):
         return exits.FAILED
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if change is not None and no_hidden:

@@ -6,7 +6,6 @@ not: which processes there are, and their lives (dws/nodes/supervisor.py).
 
 import shlex
 import sys
-from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -178,7 +177,10 @@ def run(
         ),
         say=lambda line: print(line, flush=True),
     )
-    supervisor.review_site = partial(_review, settings.get("sites"))
+    if site is not None:
+        from dws.cli import exposure  # only now: it loads the rules of sites and of the doctor
+
+        supervisor.review_site = partial(exposure.review, to="/", sites=settings.get("sites"), may_ask=False)
     with interrupts.noted():
         try:
             supervisor.start()
@@ -192,17 +194,6 @@ def run(
             return exits.OK if supervisor.stop() else exits.FAILED
         finally:
             supervisor.stop()
-
-
-def _review(sites: Mapping[str, str], site: Path) -> None:
-    """Warn as `dws put` does."""
-    from dws.cli import exposure, output, site_checks
-    from dws.nodes.trees import scan_tree
-
-    plan = scan_tree(site)
-    for finding in site_checks.check_files(plan, sites):
-        output.warn(site_checks.as_line(finding))
-    exposure.review(plan, "/", may_ask=False)
 
 
 def _port(flag: str, text: str) -> int:

@@ -55,6 +55,7 @@ from dws.nodes.cluster_options import (
 )
 from dws.nodes.keys import ClusterKeys, admin_key
 from dws.nodes.processes import STANDARD_OUTPUT, Backoff, NodeProcess, again_text, tls_flags
+from dws.nodes.trees import PlannedFile, scan_tree
 from dws.stores.etcd import NO_PEERS
 from dws.stores.whole_files import write_whole
 from patterns.zeromq import interrupts
@@ -96,8 +97,8 @@ class Supervisor:
 
     def __init__(self, options: ClusterOptions, say: Callable[[str], None] | None = None) -> None:
         self.options = options
-        self.review_site: Callable[[Path], None] = lambda site: None
-        """Called before the first site is uploaded."""
+        self.review_site: Callable[[Sequence[PlannedFile]], object] = lambda files: None
+        """Called with the files of the first site, before they are uploaded."""
         self.endpoint = ""
         """The balancer's; of several, all, with commas between them."""
         self.url = ""
@@ -406,9 +407,10 @@ class Supervisor:
         if str(site.resolve()) in done:
             self._say(f"{site} was uploaded at an earlier start; `dws put {site}` uploads what has changed")
             return
-        self.review_site(site)
+        files = scan_tree(site)
+        self.review_site(files)
         with self.client() as client:
-            result = client.upload(site, on_progress=lambda _: interrupts.check())
+            result = client.upload_files(files, on_progress=lambda _: interrupts.check())
         write_whole(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
         self._say(
             f"uploaded {site}: {result.pages:,} pages, {result.bytes:,} bytes, copies {result.copies}, "
