@@ -44,7 +44,7 @@ def serve_echo() -> int:
             send(peer, zmq.SNDMORE)
             send(frame)
 
-    return _serve(serve)
+    return run_router(serve)
 
 
 def serve_chunks(secure: Secure | None = None) -> int:
@@ -60,7 +60,7 @@ def serve_chunks(secure: Secure | None = None) -> int:
             send(peer, zmq.SNDMORE)
             send(next(chunks), copy=False)
 
-    return _serve(serve, secure)
+    return run_router(serve, secure)
 
 
 def serve_keyed_chunks() -> int:
@@ -74,8 +74,8 @@ def serve_keyed_chunks() -> int:
     return serve_chunks(secure)
 
 
-def _serve(serve: Callable[["zmq.Socket[bytes]"], None], secure: Secure | None = None) -> int:
-    """Says first where."""
+def run_router(serve: Callable[["zmq.Socket[bytes]"], None], secure: Secure | None = None) -> int:
+    """Print the endpoint of a new ROUTER, and have it served until standard input ends."""
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         if secure is not None:
             secure(router)
