@@ -224,7 +224,7 @@ class ReadPages(LocatePages):
                     sends += self._ask_in_pieces(server, source, now)
                 else:
                     sends.append(self._ask_for_whole(server, source, now))
-        if not sends and not self._fetching and not self._readings:
+        if not (self._fetching or self._readings or any(each.pages for each in self._sources.values())):
             self.finish((self._got, self._large))
         return sends
 
@@ -311,14 +311,14 @@ class ReadPages(LocatePages):
         _, _, server, share, asked_at, read = tag
         share.came(read.length, asked_at, now)
         if read.name not in self._readings:
-            return []
+            return self._go_on(now)  # it has made room on its line
         page, reading = self._readings[read.name]
         is_asked = page.holders[0] == server
         if not isinstance(message, ReadData):
             if is_asked and self._is_remembered:
                 return self.outdated(now)
             why = f"not held by {self.directory.name(server)}"
-            return self._elsewhere(server, [page], now, why) if is_asked else []
+            return self._elsewhere(server, [page], now, why) if is_asked else self._go_on(now)
         try:
             reading.came(read, data, server)
         except WrongBytes as wrong:

@@ -284,3 +284,16 @@ def test_one_good_holder_is_enough_whatever_the_others_do_while_lines_are_learne
     hand = Hand(lambda directory, now: ReadPages(directory, now + 30, [*library.pages]), library, Directory())
     hand.order = lambda sends: sends.pop(rng.randrange(len(sends)))
     assert hand.run().operation.result == ({f"/{name}": body for name, body in bodies.items()}, [])
+
+
+def test_pages_are_asked_for_once_the_refused_pieces_before_them_have_left_the_line() -> None:
+    library = Library(a=(LARGE[: 64 * KIB], [1, 2]), b=(b"b", [1]))
+    hand = Hand(lambda directory, now: ReadPages(directory, now + 10, ["/a", "/b"]), library, Directory())
+    hand.step()
+    refused, hand.open = hand.open, []
+    hand.directory.line(1).ask(64 * KIB)  # another read fills the line
+    for send in refused:
+        hand.keep(hand.operation.answered(send.tag, Error("not-held", ""), b"", hand.now))
+        while hand.open:
+            hand.step()
+    assert hand.run().operation.result == ({"/a": LARGE[: 64 * KIB], "/b": b"b"}, [])
