@@ -55,6 +55,8 @@ class StreamPage(LocatePages):
         self._since_round = 0  # what was asked for before it is of another version
         self._liars: set[int] = set()
         """Holders that sent wrong bytes: what else comes from them is passed over."""
+        self._doubted: set[int] = set()
+        """The same, also if they are asked again: what they bring is no progress until it is checked."""
 
     @property
     def is_asked(self) -> bool:
@@ -134,7 +136,8 @@ class StreamPage(LocatePages):
             if share is not self.share:
                 return []
             return self.outdated(now) if self._is_remembered else self._leave(holder, now, "not held")
-        self.deadline = now + self._patience_s
+        if holder not in self._doubted:
+            self.deadline = now + self._patience_s
         doubts: list[Send] = []
         ready = len(reading.ready)
         try:
@@ -147,9 +150,11 @@ class StreamPage(LocatePages):
         except WrongBytes as wrong:
             doubts = doubt(wrong.source, [page] if wrong.source else [])
             self._liars.add(wrong.source)
-            if share is self.share and wrong.source == holder:
-                return doubts + self._leave(holder, now, str(wrong))
+            self._doubted.add(wrong.source)
+            if self.share is not None and wrong.source == page.holders[0]:
+                return doubts + self._leave(wrong.source, now, str(wrong))
         if len(reading.ready) > ready:
+            self.deadline = now + self._patience_s
             self.sources[holder] = self.sources.get(holder, 0) + len(reading.ready) - ready
         # Where no holder was left, the next lookup is awaited.
         return doubts + (self._read_on(reading, self.share, now) if self.share is not None else [])

@@ -164,3 +164,26 @@ def test_a_part_is_of_the_version_that_was_named_or_of_none() -> None:
     library.pages["/a"] = (2, b"new", [1])
     hand.run()
     assert isinstance(hand.operation.error, errors.Unavailable) and "replaced" in text(hand)
+
+
+def test_wrong_bytes_that_come_again_and_again_do_not_put_off_the_deadline() -> None:
+    library = Library(a=(b"page", [1, 2]))
+    library.lying |= {1, 2}
+    hand = stream(library).run()
+    assert isinstance(hand.operation.error, errors.IntegrityError)
+    assert hand.now - 100 < 11
+
+
+def test_a_holder_is_left_also_where_a_late_answer_shows_that_its_bytes_are_wrong() -> None:
+    data = LARGE[: CHUNK_BYTES + 1]
+    library = Library(a=(data, [1, 2]))
+    library.silent |= {1, 2}
+    hand = stream(library)
+    while len(hand.kinds(Digests)) < 3:
+        hand.step()
+    library.silent.clear()
+    late = next(send for send in hand.kinds(Read) if send.server == 1)
+    hand.step()
+    wrong = memoryview(bytes(CHUNK_BYTES))
+    hand.keep(hand.operation.answered(late.tag, ReadData(0, CHUNK_BYTES), wrong, hand.now))
+    assert chunks_of(hand.run()) == data
