@@ -122,7 +122,8 @@ class Outbox:
             left = CHUNK_BYTES - offset % CHUNK_BYTES
             if size >= 0:
                 left = min(left, size - offset)
-            if parts and (offset or left > room):
+            # The rest of a page may come too early, and the answer tells of a message's last page alone.
+            if parts and (parts[-1].offset or offset or left > room):
                 break
             data, is_last = self._read(index, offset, min(left, room))
             if is_last:

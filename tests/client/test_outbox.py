@@ -91,3 +91,18 @@ def test_small_pages_share_messages_of_a_megabyte() -> None:
     messages = outbox.next_messages(quick())
     assert all(len(data) <= MIB for _, _, data in messages) and len(messages) == 3
     assert [part.page for _, parts, _ in messages for part in parts] == [n for n in range(25) if n != 3]
+
+
+def test_the_end_of_a_page_is_not_taken_for_staged_because_the_next_page_is() -> None:
+    """A primary passes over parts that come too early, and answers about the last page of a message."""
+    outbox = Outbox([item("/a", bytes(PIECE_MIN_BYTES + 1)), item("/b", b"b")], set(), VERSION, 1)
+    refused, *sent = outbox.next_messages(Share(Line()))
+    outbox.failed(refused[0])
+    have = [0, 0]
+    while sent:
+        for serial, parts, _ in sent:
+            for part in parts:
+                have[part.page] += part.length if part.offset == have[part.page] else 0
+            outbox.acknowledged(serial, have[parts[-1].page])
+        sent = outbox.next_messages(quick())
+    assert outbox.all_acknowledged and have == [PIECE_MIN_BYTES + 1, 1]
