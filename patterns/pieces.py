@@ -73,7 +73,9 @@ class Pieces:
 
     def came(self, offset: int, data: Chunk, source: int = 0) -> tuple[int, Chunk, set[int]] | None:
         """A piece is here. If its chunk is whole now: where that begins, its bytes, and whose they are."""
-        self._asked.pop(offset, None)
+        # One that comes late may be shorter than what has been asked for there since.
+        if len(data) >= self._asked.get(offset, 0):
+            self._asked.pop(offset, None)
         chunk = self._chunk_of(offset)
         partial = self._partials.get(chunk)
         if partial is None:

@@ -76,3 +76,13 @@ def test_every_chunk_comes_once_and_whole(rng: Random, steps: list[str]) -> None
             break
     assert transfer.done and pieces.is_asked
     assert b"".join(chunks[offset] for offset in sorted(chunks)) == DATA
+
+
+def test_a_short_piece_that_comes_late_does_not_stand_for_a_longer_one_that_is_lost() -> None:
+    size = 2 * PIECE_MIN_BYTES
+    pieces, quick = Pieces(Transfer(size, size, size)), Line()
+    quick.window_bytes = 8 * size
+    assert pieces.ask(Share(quick)) == [(0, size)]
+    pieces.came(0, bytes(PIECE_MIN_BYTES))
+    pieces.lost()
+    assert pieces.ask(Share(Line())) == [(PIECE_MIN_BYTES, PIECE_MIN_BYTES)]
