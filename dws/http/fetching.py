@@ -43,19 +43,19 @@ _Key = tuple[str, int, int]
 
 
 class _Known(Struct):
-    """Of a page that is read: its holders as of the last chunk, its chunks' digests, and how far readers want
-    it."""
+    """Of a page that is read: its holders as of the last chunk, and its chunks' digests."""
 
     page: Page
     digests: bytes = b""
-    wanted_until: int = 0
 
 
 class _Coming(Struct):
-    """A chunk on its way. is_asked: all of it is, so that the next one may be asked for behind it."""
+    """A chunk on its way. is_asked: all of it is, so that the next one may be asked for behind it.
+    wanted_until: how far the readers that need this chunk want the page."""
 
     task: "asyncio.Task[Chunk]"
     is_asked: bool = False
+    wanted_until: int = 0
 
 
 class Fetching:
@@ -114,28 +114,20 @@ class Fetching:
     def want(self, page: Page, offset: int, until: int) -> None:
         """Have chunks from `offset` on come, one behind the other, so that the line is never idle between
         them."""
-        known = self._known.get((page.name, page.version))
-        if known is not None:
-            known.wanted_until = max(known.wanted_until, until)
-        self._go_on(page, offset, until)
-
-    def _go_on(self, page: Page, offset: int, until: int) -> None:
         for each in range(offset, until, CHUNK_BYTES):
-            coming = self._coming.get((page.name, page.version, each))
-            if coming is None and not self.is_kept(page, each):
+            if not self.is_kept(page, each):
                 self.begin(page, each)
-                return
+            coming = self._coming.get((page.name, page.version, each))
             if coming is not None and not coming.is_asked:
+                coming.wanted_until = max(coming.wanted_until, until)
                 return
 
     def _asked(self, page: Page, offset: int) -> None:
         """All of this chunk is under way."""
         coming = self._coming.get((page.name, page.version, offset))
-        known = self._known.get((page.name, page.version))
         if coming is not None and not coming.is_asked:
             coming.is_asked = True
-            if known is not None:
-                self._go_on(page, offset + CHUNK_BYTES, known.wanted_until)
+            self.want(page, offset + CHUNK_BYTES, coming.wanted_until)
 
     def ahead(self, page: Page) -> int:
         """How many chunks of it should be on the way to a reader."""

@@ -124,3 +124,17 @@ def test_a_page_that_nobody_has_is_an_error_to_all_who_wait(monkeypatch: pytest.
         assert [isinstance(each, DwsError) for each in found] == [True, True]
 
     asyncio.run(play())
+
+
+@pytest.mark.usefixtures("every_answer_comes_at_once")
+def test_what_lies_between_two_readers_is_not_fetched() -> None:
+    async def play() -> None:
+        made, calls, page = fetching(Library(a=(bytes(8 * CHUNK_BYTES), [1, 2])))
+        ahead, behind = made.open(page, 7 * CHUNK_BYTES, page.size), made.open(page, 0, page.size)
+        await ahead.next()
+        await behind.next()
+        for _ in range(50):
+            await asyncio.sleep(0)
+        assert [offset // CHUNK_BYTES for offset in calls.reads()] == [7, 0, 1]
+
+    asyncio.run(play())
