@@ -383,6 +383,10 @@ class Site:
         except Unavailable:
             self.holding.forget(page.name)
             raise
+        # Rules that changed while the page came have not voided the answer that was kept just now.
+        is_outdated = not (request.is_exact or self._rules.are_current(request.root, request.rules))
+        if is_outdated and (held := self._delivery.memory.get(page.name, page.version)):
+            held.answers.clear()
         took_s = monotonic() - request.began
         if sent.is_fetched:
             self._books.fetched(took_s)

@@ -67,6 +67,10 @@ class SiteRules:
             self._begin_task(self._look(root))
         return known.rules if age_s <= _AGE_MAX_S else None
 
+    def are_current(self, root: str, rules: Rules) -> bool:
+        known = self._known.get(root)
+        return known is not None and known.rules is rules
+
     async def _look(self, root: str) -> None:
         try:
             names = self.names(root)
