@@ -18,7 +18,8 @@ from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.client.apps import App, apps_of
 from dws.client.balancer_findings import relay_text
 from dws.client.diagnosis import is_emptied
-from dws.errors import DwsError
+from dws.errors import DwsError, NotFound
+from dws.http.urls import candidates
 from dws.messages import (
     AWAY,
     DEAD,
@@ -409,7 +410,13 @@ def why(session: Session, /, name: str) -> None:
     """
     check_name(name)
     with session.client() as client:
-        told = client.why(name)
+        try:
+            told = client.why(name)
+        except NotFound as error:
+            page = next(filter(None, client.stat(candidates(name) + candidates(f"{name}/"))), None)
+            if page is None:
+                raise
+            raise NotFound(f"{error}, but there is {page.record.name}") from None
     if session.json:
         asked = {"name": name, "version": format_version(told.version), "place": session.place}
         output.emit_json(to_plain(told) | asked)

@@ -74,3 +74,11 @@ def test_why(run: Run, client: FakeClient) -> None:
     assert told["chosen"] == "web-1"
     assert told["choices"][0]["upload_load"] is None
     assert run("why", "/gone").exit_code == 3
+
+
+@pytest.mark.parametrize("page", ["/about.html", "/about/index.html"])
+def test_why_names_the_page_of_a_clean_url(run: Run, client: FakeClient, page: str) -> None:
+    client.add(page)
+    result = run("why", "/about")
+    assert result.exit_code == 3
+    assert f"but there is {page}" in result.stderr
