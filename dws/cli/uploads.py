@@ -91,6 +91,8 @@ def put(
     --no-hidden matches stay, and so does the page PREFIX itself. With --dry-run it lists what would be
     stored, left and removed.
     """
+    if "/" in paths[1:]:
+        raise click.UsageError("/ would be all files of this machine; to say where pages go, write --to /")
     condition = _condition(if_absent, if_version)
     if delete:
         mirror.check_usage(paths, to, condition, asks=not (yes or dry_run))

@@ -150,3 +150,12 @@ def test_wrong_usage_is_2_and_sends_nothing(
 def test_usage_errors_of_a_context_name_the_help() -> None:
     error = click.UsageError("no such option: --x", click.Context(program, info_name="dws"))
     assert exits.line_of(error) == "no such option: --x; see `dws --help`"
+
+
+def test_put_does_not_take_a_destination_for_the_whole_disk(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dws.cli.uploads.scan", lambda *_, **__: pytest.fail("it looks for files"))
+    result = run("put", "site", "/")
+    assert result.exit_code == 2
+    assert "--to /" in result.stderr
