@@ -20,7 +20,7 @@ import pytest
 from blake3 import blake3
 
 from dws.errors import DwsError, NeverStored, OutcomeUnknown, TimedOut, Unreachable
-from dws.limits import MIB
+from dws.limits import DEADLINE_MAX_S, MIB
 from dws.messages import (
     ABSENT,
     ANY,
@@ -147,7 +147,8 @@ class Kills:
 
     def run_out(self) -> None:
         """The put's deadline has come, however fast or slow it was."""
-        self._ahead_s = 2 * PUT_S
+        # Past the batch's own: a put's time-out begins anew with a server's answer that is on its way.
+        self._ahead_s = DEADLINE_MAX_S
 
     def hold(self, *names: str) -> None:
         for name in names:
