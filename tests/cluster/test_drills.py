@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -107,16 +108,23 @@ def test_a_region_is_lost_and_comes_back(seed: int) -> None:
     assert [each["near_reads"] > each["far_reads"] for each in report["rounds"]] == [True, True]
 
 
+@pytest.fixture
+def temporary() -> Iterator[Path]:
+    """A TMPDIR that no other drill uses. `tmp_path` is too long for Chromium's socket."""
+    with tempfile.TemporaryDirectory() as directory:
+        yield Path(directory)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("fault", ["busy --seconds 3000", "hosts --minutes 60"])
-def test_a_drill_that_is_interrupted_leaves_nothing(fault: str) -> None:
+def test_a_drill_that_is_interrupted_leaves_nothing(fault: str, temporary: Path) -> None:
     """At other moments, and by other signals: test_interrupts.py."""
     skip_unless_possible(fault)
-    before = set(Path(tempfile.gettempdir()).glob("dws-drill-*"))
     running = subprocess.Popen(
         [*DRILL, "--pages", "40", "--large", "1MiB", "--fault", *fault.split()],
         cwd=ROOT,
+        env=os.environ | {"TMPDIR": str(temporary)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -130,4 +138,4 @@ def test_a_drill_that_is_interrupted_leaves_nothing(fault: str) -> None:
     assert running.returncode == 130
     assert "interrupted after 0 rounds; nothing was read back or judged; everything is stopped" in out
     assert "read back: 0 pages" not in out
-    assert not set(Path(tempfile.gettempdir()).glob("dws-drill-*")) - before
+    assert not list(temporary.glob("dws-drill-*"))

@@ -2,10 +2,10 @@
 
 import itertools
 import os
+import random
 import re
 import shlex
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dws.nodes.cluster_options import fault_of_port
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -24,6 +25,8 @@ LINES_MAX = 30
 #: Programs whose figures are others each time.
 VARYING = ("send.py", "ticker.py")
 RUN_WITHIN_S = 120.0
+#: Below those that Linux and other tests' nodes choose from: nobody takes one while its server is down.
+PORTS = range(10_000, 20_000)
 
 
 class Reader:
@@ -38,7 +41,7 @@ class Reader:
         """changes: what stands there, and what is to stand there."""
         text = PROGRAMS[name]
         for port in sorted(set(re.findall(r"127\.0\.0\.1:(\d+)", text))):
-            text = text.replace(port, str(free_port()))
+            text = re.sub(rf"\b{port}\b", str(free_port()), text)
         for before, after in changes:
             assert before in text
             text = text.replace(before, after)
@@ -79,9 +82,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def free_port() -> int:
-    with socket.socket() as any_free:
-        any_free.bind(("127.0.0.1", 0))
-        return int(any_free.getsockname()[1])
+    return next(port for port in random.sample(PORTS, 100) if not fault_of_port("127.0.0.1", port))
 
 
 @pytest.mark.slow
@@ -202,8 +203,10 @@ def test_a_file_arrives_whole_whoever_dies(reader: Reader) -> None:
             large.write(number.to_bytes(4, "big") * (1 << 18))
 
     def has_more_than(size_bytes: int) -> bool:
-        here = [*reader.place.glob("copy*")]
-        return any(path.stat().st_size > size_bytes for path in here if path.exists())
+        try:
+            return any(path.stat().st_size > size_bytes for path in reader.place.glob("copy*"))
+        except FileNotFoundError:
+            return False  # renamed just now: the next look finds it
 
     server = reader.start("python send.py share")
     fetching = reader.start("python send.py large copy")

@@ -28,7 +28,8 @@ def test_both_packages_are_of_one_version_and_want_the_same() -> None:
 @pytest.mark.slow
 def test_a_demo_runs_from_the_wheel_in_an_empty_environment(tmp_path: Path) -> None:
     # A copy: setuptools builds beside the sources, where another test may build dws.
-    shutil.copytree(ROOT / "patterns", tmp_path / "patterns", ignore=shutil.ignore_patterns("build"))
+    changing = shutil.ignore_patterns("build", "__pycache__")
+    shutil.copytree(ROOT / "patterns", tmp_path / "patterns", ignore=changing)
     pip = [sys.executable, "-m", "pip", "-q", "--disable-pip-version-check"]
     subprocess.run([*pip, "wheel", "--no-deps", "-w", tmp_path, tmp_path / "patterns"], check=True)
     [wheel] = tmp_path.glob("*.whl")
