@@ -53,10 +53,15 @@ def pids(cluster: RealCluster) -> set[int]:
     return {int(ask(cluster.gateway, "/shop/x")[1].split()[0]) for _ in range(20)}
 
 
+def answering(cluster: RealCluster, count: int) -> set[int]:
+    """The processes, once so many answer. The next look may miss one that is busy."""
+    return set(eventually(lambda: len(seen := pids(cluster)) == count and seen, f"{count} processes answer"))
+
+
 def test_an_app_is_a_part_of_the_site(cluster: RealCluster, tmp_path: Path) -> None:
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop", "--workers", "2"):
         answered(cluster, "/shop/x")
-        eventually(lambda: len(pids(cluster)) == 2, "both processes answer")
+        answering(cluster, 2)
         assert ask(cluster.gateway, "/") == (200, b"the site")
         _, told = ask(cluster.gateway, "/shop/hidden.html?a=1", "DELETE")
         assert told.split()[1:] == [b"DELETE", b"/shop", b"/hidden.html"]
@@ -88,9 +93,9 @@ def test_bodies_and_answers_stream(cluster: RealCluster, tmp_path: Path) -> None
         assert status == 200 and sha256(large).digest() == digest.digest()
         with pytest.raises(http.client.IncompleteRead):
             ask(cluster.gateway, "/shop/breaks")
-        assert "in the midst of an answer" in app.output
+        eventually(lambda: "in the midst of an answer" in app.output, "the break is logged")
         assert ask(cluster.gateway, "/shop/fails")[0] == 500
-        assert "as it was told to" in app.output
+        eventually(lambda: "as it was told to" in app.output, "the failure is logged")
 
 
 class Visitors:
@@ -129,9 +134,8 @@ def test_no_get_fails_where_a_process_dies_or_hangs(
 ) -> None:
     with ServedApp(cluster, tmp_path / "log", "tried:app", "/shop", "--workers", "3"):
         answered(cluster, "/shop/x")
-        eventually(lambda: len(pids(cluster)) == 3, "all processes answer")
+        lost = answering(cluster, 3)
         with Visitors(cluster.gateway, "/shop/sleeps/0.01") as visitors:
-            lost = pids(cluster)
             for _ in range(2):
                 pid = lost.pop()
                 os.kill(pid, signal_number)
@@ -151,8 +155,7 @@ def test_a_rollout_fails_no_request(cluster: RealCluster, tmp_path: Path) -> Non
     with old:
         answered(cluster, "/shop/x")
         with Visitors(cluster.gateway, "/shop/sleeps/0.01") as visitors, new:
-            eventually(lambda: len(pids(cluster)) == 2, "both answer")
-            before = pids(cluster)
+            before = answering(cluster, 2)
             with cluster.client() as client:
                 client.drain("shop-1")
             eventually(lambda: len(pids(cluster)) == 1, "the new one alone answers")

@@ -65,6 +65,7 @@ def test_a_drained_server_can_be_stopped_and_forgotten(cluster: Make) -> None:
         running.kill("balancer")
         running.start("balancer")
         until(lambda: running.servers()["web-3"].state == "draining", "web-3 to be drained still")
+        running.wait_alive("web-1", "web-2")
         with pytest.raises(Refused, match="stop it first"):
             client.forget("web-3")
         running.kill("web-3")

@@ -8,7 +8,7 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -82,7 +82,7 @@ def test_a_pair_that_cannot_talk_is_named_and_gone_round_until_it_can(lan: Lan, 
             run(number, f"web-{number}", "--name", f"web-{number}", "--balancer", BALANCER)
         client = stack.enter_context(dws.connect(BALANCER, timeout_s=60))
 
-        def put(names: Iterator[str]) -> list[float]:
+        def put(names: Iterable[str]) -> list[float]:
             """How long each took."""
             took = []
             for name in names:
@@ -94,9 +94,15 @@ def test_a_pair_that_cannot_talk_is_named_and_gone_round_until_it_can(lan: Lan, 
         until(lambda: [each.state for each in client.status().servers] == ["alive"] * 4, "all are there")
         put(f"/before/{number}" for number in range(20))
         drop(lan)
-        took = put(f"/met/{number}" for number in range(40))
+        took: list[float] = []
+
+        def is_found() -> bool:
+            """By a put that meets it; which servers a put gets depends on their load."""
+            took.extend(put([f"/met/{len(took)}"]))
+            return bool(client.status().pairs)
+
+        until(is_found, "the pair is found")
         print(f"puts while the pair was cut: {sorted(took)[-3:]} s at the most")
-        until(lambda: client.status().pairs, "the pair is found")
         took = put(f"/after/{number}" for number in range(40))
         print(f"puts after it was found: {sorted(took)[-3:]} s at the most")
         for number in range(40):

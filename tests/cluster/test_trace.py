@@ -110,7 +110,7 @@ def test_a_get_and_a_put_show_every_message(cluster: Make, tmp_path: Path) -> No
 
     # And without a balancer.
     running.kill("balancer")
-    code, out = trace(running, "get", "/a.txt", "--timeout", "4.5")
+    code, out = trace(running, "get", "/a.txt", "--timeout", "5")
     assert code == exits.UNREACHABLE
     assert out.count("✗ ROUTER balancer") == 2
     assert out.count("! again: the balancer did not answer in 2 s") == 2

@@ -103,9 +103,15 @@ class RealCluster:
 
     def http_endpoints(self) -> dict[str, str]:
         """Web server → its URL, of those that are alive and have one."""
+
+        def settled() -> ClusterStatus | None:
+            """A crowded machine makes a server suspect for a moment."""
+            status = self.status()
+            return None if any(server.state == "suspect" for server in status.servers) else status
+
         return {
             server.name: server.http_endpoint
-            for server in self.status().servers
+            for server in eventually(settled, "no server is suspect").servers
             if server.state == "alive" and server.http_endpoint
         }
 

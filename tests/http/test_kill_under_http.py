@@ -6,12 +6,11 @@ with everything that it is made of, and comes back. Every body is compared.
 """
 
 import http.client
-import os
 import random
-import signal
 import threading
 import urllib.parse
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -87,8 +86,10 @@ def kill(pid: int) -> None:
     process = psutil.Process(pid)
     family = [process, *process.children(recursive=True)]
     assert len(family) > 1, "it has an endpoint's process"
-    for each in family:
-        os.kill(each.pid, signal.SIGKILL)
+    process.kill()
+    for child in family[1:]:
+        with suppress(psutil.NoSuchProcess):  # it has ended with its parent
+            child.kill()
     psutil.wait_procs(family[1:], timeout=10)
 
 
@@ -129,9 +130,9 @@ def kill_and_await(cluster: RealCluster, name: str, readers: list[Reader]) -> No
     kill(pid)
     read_more(readers)
     eventually(lambda: cluster.node(name)["pid"] not in (pid, None), f"{name} is started again")
-    eventually(lambda: name in cluster.http_endpoints(), f"{name} is back with its endpoint")
+    url = eventually(lambda: cluster.http_endpoints().get(name), f"{name} is back with its endpoint")
     # Its last life's endpoint may be the one that is still known: this one must answer.
-    endpoint = urllib.parse.urlsplit(cluster.http_endpoints()[name])
+    endpoint = urllib.parse.urlsplit(url)
     eventually(lambda: answers(endpoint.netloc), f"{name} answers at {endpoint.netloc}")
 
 

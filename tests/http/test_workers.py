@@ -82,6 +82,12 @@ def visit(url: str) -> None:
     assert len({get(f"{url}/index.html") for _ in range(VISITS)}) == 1
 
 
+def wait_counted(url: str, visits: int) -> None:
+    """A worker counts a visit after it has answered."""
+    counted = f'dws_gateway_redirect_seconds_count{{gateway="gateway"}} {visits}.0'
+    until(lambda: counted in get(f"{url}/_dws/metrics"), counted)
+
+
 def has_ended(process: psutil.Process) -> bool:
     try:
         return process.status() == psutil.STATUS_ZOMBIE
@@ -93,13 +99,13 @@ def has_ended(process: psutil.Process) -> bool:
 def test_a_gateway_outlives_a_worker_and_no_worker_outlives_it(cluster: RealCluster, tmp_path: Path) -> None:
     with serving(cluster, tmp_path, "gateway", "--mode", "proxy") as (gateway, url):
         visit(url)
+        wait_counted(url, VISITS)
         killed, _ = gateway.children()
         killed.kill()
         until(lambda: has_ended(killed), "the worker's end")
         visit(url)
-        counted = f'dws_gateway_redirect_seconds_count{{gateway="gateway"}} {2 * VISITS}.0'
-        metrics = get(f"{url}/_dws/metrics")
-        assert counted in metrics and "Processor time of all processes" in metrics
+        wait_counted(url, 2 * VISITS)
+        assert "Processor time of all processes" in get(f"{url}/_dws/metrics")
         one, other = gateway.children()
         one.suspend()
         gateway.kill()
