@@ -3,6 +3,8 @@
 With HAVE_DISKS each finds what it had when it is switched on again.
 """
 
+import fcntl
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -26,8 +28,12 @@ SUITS = "import ensurepip, sys, venv; sys.exit(sys.version_info < (3, 11))"
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """What `make wheel` makes, and all that it and apps need, for the Python of this machine's Debian."""
     directory = tmp_path_factory.mktemp("wheels")
-    subprocess.run(["make", "wheel"], cwd=ROOT, check=True)
-    [wheel] = (ROOT / "dist").glob(f"dws_cluster-{dws.__version__}-*.whl")
+    # Each process of pytest has a session of its own, and all build in the checkout's build/ and dist/.
+    with (ROOT / "Makefile").open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        subprocess.run(["make", "wheel"], cwd=ROOT, check=True)
+        [built] = (ROOT / "dist").glob(f"dws_cluster-{dws.__version__}-*.whl")
+        wheel = shutil.copy(built, tmp_path_factory.mktemp("built"))
     pip = [sys.executable, "-m", "pip", "--python", PYTHON]
     subprocess.run(
         [*pip, "wheel", "-q", "-w", directory, f"{wheel}[http,etcd]", "flask", "django"], check=True

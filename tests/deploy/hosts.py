@@ -102,7 +102,9 @@ class Host:
                 (disk / place).mkdir(parents=True)
         self._command = [
             "nsenter", f"--net=/proc/{net}/ns/net", "systemd-nspawn", "--quiet", "--directory=/",
-            "--volatile=yes", "--boot", "--register=no", "--keep-unit", f"--machine={name}",
+            "--volatile=yes", "--boot", "--register=no", "--keep-unit",
+            # It keeps files in /run by the machine's name, and other tests have hosts that are called alike.
+            f"--machine={name}-{os.getpid()}", f"--hostname={name}",
             f"--network-bridge={BRIDGE}", "--resolv-conf=off", "--timezone=off", "--link-journal=no",
             "--console=pipe", *own,
             *(f"--bind-ro={ours}:{theirs}" for theirs, ours in binds.items()),

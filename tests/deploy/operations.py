@@ -86,8 +86,7 @@ def lose_a_disk(host: Host) -> None:
     [documented] = PAGE.commands("A web server's disk is lost")
     forget = re.compile(re.sub(r"web-1|\d+$", r"\\S+", documented.strip()))
     until(lambda: has_live(host, 2), "it has joined as a new server")
-    told = forget.search(host.attempt("dws doctor").stdout)
-    assert told, host.attempt("dws doctor").stdout
+    told = until(lambda: forget.search(host.attempt("dws doctor").stdout), "advice to forget the dead one")
     host.run(told[0])
     until(lambda: is_healthy(host), "every page has its copies again")
 

@@ -91,7 +91,8 @@ def lose_etcds_data(hosts: Hosts) -> None:
 
 
 def have_one_and_several_again(hosts: Hosts) -> None:
-    leads = next(hosts[name] for name, state in balancers(hosts["web-1"]).items() if state == "leading")
+    states = until(lambda: balancers(hosts["web-1"]), "a balancer leads")
+    leads = next(hosts[name] for name, state in states.items() if state == "leading")
     for host in hosts.values():
         if host is not leads:
             host.run(PAGE.commands("Back to one balancer")[0])
