@@ -9,11 +9,11 @@ BIN    := $(VENV)/bin
 STAMPS := $(VENV)/.stamps
 PIP     = $(BIN)/python -m pip install -q --disable-pip-version-check
 # With bytecode, even where the environment says not to write any: the tests start hundreds of processes, and each
-# would compile the whole program.
-PYTEST  = env PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
-# More processes than two cores have work for, since the tests wait. Each begins with a third of them, and takes over
+# would compile the whole program. anyio's plugin comes with a dependency, and no test uses it.
+PYTEST  = env PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -p no:anyio
+# More processes than two cores have work for, since the tests wait. Each begins with its share of them, and takes over
 # from the others: what shares a fixture stays together.
-SPREAD  = -n 3 --dist worksteal
+SPREAD  = --dist worksteal -n
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -52,17 +52,17 @@ wheels: wheel ## that, and dist/dws_patterns-….whl: patterns/ for programs tha
 bench: $(STAMPS)/bench ## speed beside SeaweedFS, nginx and the bare limits; a quarter of an hour; BENCH='--growth' for half an hour
 	@$(BIN)/python -m loadgen bench --json bench.json --html bench.html $(BENCH)
 
-test: $(STAMPS)/test ## the fast tests, on three processes
-	@$(PYTEST) $(SPREAD) -m 'not slow'
+test: $(STAMPS)/collected ## the fast tests, on four processes
+	@$(PYTEST) $(SPREAD) 4 -m 'not slow'
 
 # Status 5 is pytest's "no tests collected".
-test-slow: $(STAMPS)/test ## the slow tests, on three processes; they need chromium, chromium-driver, curl and wget
-	@$(PYTEST) $(SPREAD) -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
+test-slow: $(STAMPS)/collected ## the slow tests, on three processes; they need chromium, chromium-driver, curl and wget
+	@$(PYTEST) $(SPREAD) 3 -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
 
 test-all: test test-slow ## test, then test-slow
 
-slow-machine: $(STAMPS)/test ## the fast tests beside busy loops on all cores; TESTS='-m slow tests/sim' runs others
-	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')
+slow-machine: $(STAMPS)/collected ## the fast tests beside busy loops on all cores; TESTS='-m slow tests/sim' runs others
+	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) 4 $(or $(TESTS),-m 'not slow')
 
 check: $(STAMPS)/check ## ruff on everything; mypy --strict on patterns/ and dws/
 	@$(BIN)/ruff check .
@@ -102,6 +102,13 @@ $(STAMPS)/test: $(STAMPS)/venv pyproject.toml
 	@echo 'installing the project and what its tests need into $(VENV)'
 	@$(PIP) -e '.[test]'
 	@touch $@ $(STAMPS)/run
+
+# One process compiles the tests, or each of the first run's would. Status 2 is a module that cannot be imported, which
+# that run reports.
+$(STAMPS)/collected: $(STAMPS)/test
+	@echo 'compiling the tests'
+	@$(PYTEST) --collect-only -qq >/dev/null || [ $$? -eq 2 ]
+	@touch $@
 
 $(STAMPS)/bench: $(STAMPS)/venv pyproject.toml
 	@echo 'installing the project and what it is compared with into $(VENV)'
