@@ -16,6 +16,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
 from time import monotonic
 from typing import Any
 
@@ -79,10 +80,7 @@ def leaked_threads(before: set[threading.Thread], timeout_s: float) -> list[thre
     return leaked
 
 
-@pytest.fixture(autouse=True)
-def no_leaked_threads() -> Iterator[None]:
-    before = set(threading.enumerate())
-    yield
+def check_threads(before: set[threading.Thread]) -> None:
     leaked = leaked_threads(before, THREADS_END_WITHIN_S)
     if leaked:
         pytest.fail("threads left running: " + ", ".join(thread.name for thread in leaked), pytrace=False)
@@ -140,10 +138,7 @@ def described(process: psutil.Process) -> str:
         return str(process.pid)
 
 
-@pytest.fixture(autouse=True)
-def no_leaked_processes() -> Iterator[None]:
-    before = set(psutil.pids())
-    yield
+def check_processes(before: set[int]) -> None:
     leaked = leaked_processes(before, PROCESSES_END_WITHIN_S)
     if leaked:
         names = ", ".join(map(described, leaked))
@@ -159,14 +154,8 @@ def no_leaked_processes() -> Iterator[None]:
 # Scheduling
 
 
-@pytest.fixture(autouse=True)
-def no_changed_scheduling() -> Iterator[None]:
+def check_scheduling(before: int) -> None:
     """A program that runs inside a test must not change how all later tests, and their children, run."""
-    if sys.platform != "linux":
-        yield
-        return
-    before = os.sched_getscheduler(0)
-    yield
     after = os.sched_getscheduler(0)
     if after != before:
         # From others the way back may be forbidden.
@@ -175,6 +164,20 @@ def no_changed_scheduling() -> Iterator[None]:
             os.sched_setscheduler(0, before, os.sched_param(0))
         text = ", and stays for the tests after this one" if stays else ""
         pytest.fail(f"scheduling policy changed from {before} to {after}{text}", pytrace=False)
+
+
+# All three
+
+
+@pytest.fixture(autouse=True)
+def nothing_left_behind() -> Iterator[None]:
+    """One fixture, since each costs every test. A check runs also when another has failed."""
+    with ExitStack() as checks:
+        if sys.platform == "linux":
+            checks.callback(check_scheduling, os.sched_getscheduler(0))
+        checks.callback(check_processes, set(psutil.pids()))
+        checks.callback(check_threads, set(threading.enumerate()))
+        yield
 
 
 # ZeroMQ
