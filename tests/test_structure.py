@@ -71,6 +71,9 @@ PICKLING_METHODS = frozenset({"send_pyobj", "recv_pyobj"})
 LIBRARIES_OF_PATTERNS = frozenset({"zmq"})
 VAGUE_NAMES = frozenset({"util", "utils", "helper", "helpers"})
 
+#: The kinds of nodes that the rules are shown.
+JUDGED = (ast.Import, ast.ImportFrom, ast.Attribute, ast.Call)
+
 
 def within(name: str, packages: frozenset[str] | tuple[str, ...]) -> bool:
     """Whether a dotted name is one of the packages or lies below one."""
@@ -108,12 +111,16 @@ class Module:
         self.source = source
 
     @cached_property
+    def tree(self) -> ast.Module:
+        return ast.parse(self.source, self.path)
+
+    @cached_property
     def nodes(self) -> list[ast.AST]:
-        return list(ast.walk(ast.parse(self.source, self.path)))
+        return [node for node in ast.walk(self.tree) if isinstance(node, JUDGED)]
 
     @cached_property
     def running(self) -> list[ast.AST]:
-        return list(self._walk(self.nodes[0]))
+        return [node for node in self._walk(self.tree) if isinstance(node, JUDGED)]
 
     @property
     def top(self) -> str:

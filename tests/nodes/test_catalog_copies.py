@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.errors import TimedOut, Unreachable
+from dws.errors import TimedOut
 from dws.limits import CHUNK_BYTES
 from dws.messages import CatalogData, Error, ReadCatalog
 from dws.nodes import catalog_copies
@@ -64,6 +64,7 @@ def test_a_copy_that_cannot_be_made_is_told(tmp_path: Path, monkeypatch: pytest.
     store.close()
 
 
-def test_one_that_is_not_wanted_any_more_is_not_waited_for() -> None:
-    with pytest.raises((TimedOut, Unreachable)):
+def test_one_that_is_not_wanted_any_more_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(catalog_copies, "_ANSWER_S", 0.01)
+    with pytest.raises(TimedOut, match="the balancer is to end"):
         next(fetch_catalog("tcp://127.0.0.1:1", None, lambda: False))

@@ -27,7 +27,10 @@ from tests.waiting import until
 ANY_PORT = "tcp://127.0.0.1:*"
 
 
-def test_an_endpoint_where_nobody_listens_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_endpoint_where_nobody_listens_is_told(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("patterns.easy.links._AWAITED_S", 0.1)
     with Service(ANY_PORT) as service:
         pass
     with Client(service.endpoint) as client:

@@ -170,7 +170,8 @@ def play(recorded: Recorded, seed: int, **said: Any) -> list[bytes]:
 def test_every_node_of_a_cluster_under_faults_replays_to_the_last_effect(
     recorded: Recorded, seed: int, number: int
 ) -> None:
-    recordings = play(recorded, seed % 1_000_000 + number, seconds=8.0)
+    # With queues of one message, some seeds record hundreds of megabytes.
+    recordings = play(recorded, seed % 1_000_000 + number, seconds=8.0, hwm=1000)
     verdicts = [replayed(data) for data in recordings]
     assert [verdict.fault for verdict in verdicts] == [""] * len(verdicts)
     assert {verdict.end for verdict in verdicts} == {STOPPED}
@@ -182,10 +183,11 @@ def test_leases_replay_and_a_status_that_names_apps_does_without_them(recorded: 
     assert {replayed(data).fault for data in recordings} == {""}
 
 
-@pytest.fixture
-def recording(recorded: Recorded) -> bytes:
+@pytest.fixture(scope="module")
+def recording() -> bytes:
     """The longest one of a small cluster's."""
-    return max(play(recorded, 11, seconds=5.0, faults=()), key=len)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        return max(play(Recorded(monkeypatch), 11, seconds=5.0, faults=()), key=len)
 
 
 def frames_of(data: bytes) -> list[bytes]:
