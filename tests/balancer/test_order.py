@@ -129,6 +129,7 @@ def longest_step(count: int) -> int:
     return max(steps)
 
 
+@pytest.mark.slow
 def test_a_step_takes_no_longer_among_many_names() -> None:
     """To sort them all takes four times as many comparisons, and more."""
     assert longest_step(48_000) < 1.5 * longest_step(12_000)

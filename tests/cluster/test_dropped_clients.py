@@ -12,6 +12,8 @@ import pytest
 
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
+pytestmark = pytest.mark.slow
+
 #: For what hangs.
 WITHIN_S = 300.0
 

@@ -9,6 +9,8 @@ from dws.nodes.supervisor import BALANCER
 from tests.cluster.conftest import QUICK, ClusterUnderTest
 from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, unpack
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda archive: archive.stem)
 def test_a_cluster_starts_on_stores_of_an_earlier_release(tmp_path: Path, archive: Path) -> None:

@@ -20,6 +20,8 @@ from dws.names import bucket_of, page_key
 from dws.stores.segments import unpack_extent
 from tests.cluster.conftest import MAP_BYTES, ClusterUnderTest, Wire, running_cluster, until
 
+pytestmark = pytest.mark.slow
+
 Make = Callable[..., ClusterUnderTest]
 
 #: The scrubber as fast as it may be, and round after round.
@@ -213,7 +215,6 @@ def test_a_request_to_verify_is_answered_with_what_is_good(unscrubbed: ClusterUn
     wait_two_good_copies(unscrubbed, pages)
 
 
-@pytest.mark.slow
 def test_a_damaged_source_of_a_copy_is_found_out(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **UNSCRUBBED)
     with running.client() as client:
@@ -241,7 +242,6 @@ def many_pages(count: int) -> dict[str, bytes]:
     return PAGES | {f"/many/{number}": rng.randbytes(6000) for number in range(count)}
 
 
-@pytest.mark.slow
 def test_a_store_that_is_cut_off_is_set_aside_and_filled_again(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
     pages = many_pages(200)
@@ -260,7 +260,6 @@ def test_a_store_that_is_cut_off_is_set_aside_and_filled_again(cluster: Make) ->
     assert (running.data(server) / "aside" / "1" / "pages").is_dir()
 
 
-@pytest.mark.slow
 def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(cluster: Make) -> None:
     running = cluster(webservers=2, **HASTY)
     pages = many_pages(200)
@@ -283,7 +282,6 @@ def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(clu
     assert set_aside(running, "web-1") == {}
 
 
-@pytest.mark.slow
 def test_two_deaths_by_a_fault_signal_set_the_store_aside(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
     with running.client() as client:
@@ -302,7 +300,6 @@ def test_two_deaths_by_a_fault_signal_set_the_store_aside(cluster: Make) -> None
     check_all(running)
 
 
-@pytest.mark.slow
 def test_a_file_lost_while_it_was_down_is_one_page_not_the_store(cluster: Make) -> None:
     running = cluster(webservers=2, **UNSCRUBBED)
     with running.client() as client:
@@ -346,7 +343,6 @@ os.preadv, os.pwritev = refusing(os.preadv, "reads"), refusing(os.pwritev, "writ
 """
 
 
-@pytest.mark.slow
 def test_a_disk_that_refuses_is_told_as_one_and_its_pages_are_served(
     cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -385,7 +381,6 @@ os.fsync, os.fdatasync = failing(os.fsync), failing(os.fdatasync)
 """
 
 
-@pytest.mark.slow
 def test_a_failed_fsync_ends_the_process_and_the_next_one_looks_first(
     cluster: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

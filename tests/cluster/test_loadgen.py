@@ -28,6 +28,8 @@ from loadgen.resources import EVERY_S
 from loadgen.runner import run_scenario
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = {f"/site/{number}": bytes([number % 256]) * (number * 40) for number in range(200)}
 WITHIN_S = 60.0
@@ -91,7 +93,6 @@ def test_downloads_are_counted_and_come_from_all_servers(report: Report) -> None
     assert all(one.pages for one in report.summary.servers)
 
 
-@pytest.mark.slow
 def test_the_same_seed_asks_for_the_same_bytes(site: str, tmp_path: Path) -> None:
     reports = [loaded(tmp_path, site, f"--count 40 --seed {seed} --choice zipf:1") for seed in (1, 1, 2)]
     one, again, other = (report.clients[0].tallies["download"].bytes for report in reports)
@@ -173,7 +174,6 @@ def test_an_interrupted_run_reports_what_it_measured(site: str, tmp_path: Path) 
     assert report["summary"]["together"]["failed"] == 0
 
 
-@pytest.mark.slow
 def test_clients_end_with_their_runner(site: str) -> None:
     process = running(site, *ENDLESS)
     process.kill()
@@ -181,7 +181,6 @@ def test_clients_end_with_their_runner(site: str) -> None:
     # That its client processes have ended is what the fixture checks that looks for processes left behind.
 
 
-@pytest.mark.slow
 def test_a_client_process_that_dies_ends_the_run_with_one_line(site: str) -> None:
     process = running(site, *ENDLESS)
     psutil.Process(process.pid).children()[0].kill()
@@ -191,7 +190,6 @@ def test_a_client_process_that_dies_ends_the_run_with_one_line(site: str) -> Non
     assert err.count(b"\n") == 1
 
 
-@pytest.mark.slow
 def test_a_trace_is_recorded_and_asked_for_again(site: str, tmp_path: Path) -> None:
     flags = "--count 30 --files 3 --clients 2 --threads 2 --rate 500 --warmup 0.1"
     once = loaded(tmp_path, site, f"{flags} --record-trace {tmp_path / 'trace'}")
@@ -202,7 +200,6 @@ def test_a_trace_is_recorded_and_asked_for_again(site: str, tmp_path: Path) -> N
     assert [one.name for one in tmp_path.iterdir() if one.name.startswith("dws-trace-")] == []
 
 
-@pytest.mark.slow
 def test_a_list_is_taken_in_turn(site: str, tmp_path: Path) -> None:
     (tmp_path / "list").write_text("/site/3\n/site/1\n/site/2\n", encoding="utf-8")
     report = loaded(tmp_path, site, f"--count 6 --files 1 --clients 2 --choice list:{tmp_path / 'list'}")
@@ -226,7 +223,6 @@ def test_nodes_are_looked_at_idle_and_loaded_and_books_are_read(report: Report) 
     assert all(entry.hot for entry in report.book)
 
 
-@pytest.mark.slow
 def test_runners_that_start_at_one_moment_do(site: str, tmp_path: Path) -> None:
     # Late enough for all to have connected by then, on a machine of any speed.
     began_s = time.monotonic()
@@ -250,7 +246,6 @@ def test_runners_that_start_at_one_moment_do(site: str, tmp_path: Path) -> None:
     assert len(starts) == 1
 
 
-@pytest.mark.slow
 def test_a_scenario_of_ones_own_loads_any_router() -> None:
     said = subprocess.run(
         [sys.executable, ROOT / "examples" / "load_any_router.py"],
@@ -265,7 +260,6 @@ def test_a_scenario_that_is_not_there_is_one_line() -> None:
         run_scenario(Plan(clients=1), "nowhere:Nothing", "tcp://127.0.0.1:9")
 
 
-@pytest.mark.slow
 def test_the_echo_measures_the_generator_beside_a_bare_loop() -> None:
     """That it measures: how much it reaches is a figure for a machine that does nothing else."""
     said = subprocess.run(
@@ -277,7 +271,6 @@ def test_the_echo_measures_the_generator_beside_a_bare_loop() -> None:
     assert said.returncode == (0 if "\nreached: " in said.stdout else 1)
 
 
-@pytest.mark.slow
 def test_a_gateway_is_loaded_with_the_same_plan_and_a_killed_server_shows(tmp_path: Path) -> None:
     options = ClusterOptions(
         data=tmp_path / "cluster", webservers=3, port=0, http_port=0, restart_first_s=1.0
@@ -313,7 +306,6 @@ def test_a_gateway_is_loaded_with_the_same_plan_and_a_killed_server_shows(tmp_pa
         assert all(by_name[name].died_at_s is None for name in ("balancer", "web-2", "web-3"))
 
 
-@pytest.mark.slow
 def test_the_demo_in_small(capfd: pytest.CaptureFixture[str], monkeypatch: Any, tmp_path: Path) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)

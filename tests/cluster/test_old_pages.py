@@ -9,6 +9,8 @@ from dws.limits import MIB
 from dws.nodes.supervisor import BALANCER
 from tests.cluster.conftest import ClusterUnderTest
 
+pytestmark = pytest.mark.slow
+
 LARGE = bytes(MIB + 1)
 
 

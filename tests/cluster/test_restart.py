@@ -37,6 +37,7 @@ def in_thread(run: Callable[[], Any]) -> Iterator[list[Any]]:
         thread.join()
 
 
+@pytest.mark.slow
 def test_while_the_balancer_is_away_a_download_goes_on_and_requests_wait(cluster: Make) -> None:
     running = cluster(webservers=2)
     # More than the credit of a transfer, so that most of it is yet to be asked for.

@@ -10,6 +10,8 @@ from dws.nodes.processes import Backoff, NodeProcess
 from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, until
 from tests.cluster.test_doctor import doctor
 
+pytestmark = pytest.mark.slow
+
 Make = Callable[..., ClusterUnderTest]
 
 PAGES = {f"/{number}": bytes([number]) * 1000 for number in range(20)}
@@ -57,7 +59,6 @@ def test_an_empty_directory_is_another_cluster(cluster: Make) -> None:
     right_one_again(running)
 
 
-@pytest.mark.slow
 def test_an_older_copy_of_the_catalog_is_behind(cluster: Make) -> None:
     running = cluster(webservers=2, garbage_s=0.2)
     with running.client() as client:
@@ -84,7 +85,6 @@ def test_an_older_copy_of_the_catalog_is_behind(cluster: Make) -> None:
     right_one_again(running)
 
 
-@pytest.mark.slow
 def test_pages_that_an_old_copy_lacks_are_not_said_to_be_gone(cluster: Make) -> None:
     """Visitors are told to come again, and nobody to forget servers."""
     running = cluster(webservers=2)
@@ -147,7 +147,6 @@ def test_a_directory_or_port_in_use_is_refused(cluster: Make) -> None:
         assert client.get_many(list(PAGES)) == PAGES
 
 
-@pytest.mark.slow
 def test_a_copied_web_server_gets_no_placements(cluster: Make) -> None:
     """Two processes claim one identity: neither is trusted with new pages until it is one again."""
     running = cluster(webservers=3)

@@ -343,6 +343,7 @@ def test_holders_without_an_http_endpoint_are_passed_over(site: Site) -> None:
     assert site.status("/page") == 503
 
 
+@pytest.mark.slow
 def test_while_the_balancer_is_away_it_is_503_and_all_is_well_again_after(site: Site, tmp_path: Path) -> None:
     site.balancer.silent = True
     endpoint = f"tcp://127.0.0.1:{site.balancer.port}"

@@ -7,6 +7,8 @@ import pytest
 from tests.http.real_cluster import RealCluster
 from tests.http.test_proxy_gateway import ask
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("werkzeug")
 
 

@@ -86,6 +86,7 @@ def test_the_lock_of_who_died_goes_to_the_next(server: LockServer) -> None:
     next_one.close()
 
 
+@pytest.mark.slow
 def test_who_lost_the_lock_is_told() -> None:
     with LockServer(ANY_PORT, lease_s=1) as server:
         lock = Lock(server.endpoint, "door")

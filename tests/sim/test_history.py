@@ -330,6 +330,7 @@ def long_history(
 @pytest.mark.parametrize(
     ("clients", "count", "pages", "together"), [(8, 4000, 1, 1), (16, 6000, 200, 1), (6, 3000, 12, 3)]
 )
+@pytest.mark.slow
 def test_long_histories_are_decided(seed: int, clients: int, count: int, pages: int, together: int) -> None:
     rng = Random(seed)
     operations = long_history(rng, clients, count, [f"/{n}" for n in range(pages)], together, 0)

@@ -75,11 +75,14 @@ def test_constant_service_waits_half_as_long_as_m_d_1_says() -> None:
 
 
 def test_round_robin_over_all_servers_waits_less_than_random_as_it_must() -> None:
-    findings = studied(servers=4, copies=4, pages=1, rate=0.8 * 4000, requests=50_000)
+    findings = studied(
+        servers=4, copies=4, pages=1, policies=("round-robin", "random"), rate=0.8 * 4000, requests=50_000
+    )
     assert outcome_of(findings, "round-robin").wait_mean_s < outcome_of(findings, "random").wait_mean_s
     assert outcome_of(findings, "round-robin").max_over_mean < 1.03
 
 
+@pytest.mark.slow
 def test_least_load_waits_less_than_random_and_gives_bursts_to_nobody() -> None:
     """At 70 % of capacity, where a load that does not fade between beats waits five times as long."""
     findings = studied(servers=20, copies=2, pages=20_000, rate=0.7 * 20_000, requests=50_000)

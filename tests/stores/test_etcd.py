@@ -306,6 +306,7 @@ def test_only_the_time_to_connect_is_divided(
     assert given == [(2.0, 6.0), (3.0, 6.0), (6.0, 6.0)]
 
 
+@pytest.mark.slow
 def test_a_member_that_owes_an_answer_is_passed_over(
     member: Callable[..., Member], etcd: Callable[..., Etcd]
 ) -> None:

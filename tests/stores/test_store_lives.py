@@ -217,6 +217,7 @@ def test_page_files_without_a_record_store_are_not_deleted(lives: Lives) -> None
     assert [each.name for each in (lives.path / "aside" / "1" / "pages").glob("*/*")] == [name]
 
 
+@pytest.mark.slow
 def test_a_start_that_was_killed_while_it_set_a_store_aside_is_finished(
     lives: Lives, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,6 +97,7 @@ def test_what_passes_is_whole_counted_and_no_faster_than_the_line(listener: sock
             assert line.passed_bytes_by_port() == {listener.getsockname()[1]: len(body)}
 
 
+@pytest.mark.slow
 def test_a_line_that_one_connection_fills_is_shared_with_the_next(listener: socket.socket) -> None:
     """It gets through although the first one never stops."""
     with LineProcess(bytes_s=300_000) as line:
