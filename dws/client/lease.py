@@ -50,7 +50,7 @@ class Lease:
         """Name → the decision from which on a lookup of it is up to date; in that order."""
         self._others_changed = 0
         """The same of all other names."""
-        self._until = -inf
+        self.until = -inf
         self._read_at = -inf
         self._ask_at = -inf
         self._asked_at: float | None = None
@@ -60,13 +60,10 @@ class Lease:
 
     # -- pages ---------------------------------------------------------------------------------
 
-    def runs(self, now: float) -> bool:
-        return now < self._until
-
     def find(self, names: Sequence[str], now: float) -> list[Found | None] | None:
         """As Located.pages, for a read that began by now. None: the balancer is to be asked for all."""
         self._read_at = now
-        if now >= self._until:
+        if now >= self.until:
             return None
         pages: list[Found | None] = []
         for name in names:
@@ -112,7 +109,7 @@ class Lease:
 
     def release(self) -> Hold | None:
         """End the lease now. Returns what tells the balancer that it need not wait."""
-        self._until = self._read_at = -inf
+        self.until = self._read_at = -inf
         return self._hold(0.0) if self._is_wanted else None
 
     def answered(self, answer: object, now: float) -> None:
@@ -121,7 +118,7 @@ class Lease:
         assert asked_at is not None, "nothing was asked"
         if isinstance(answer, Held):
             self._hear(answer)
-            self._until = asked_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
+            self.until = asked_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
         elif isinstance(answer, Error | DwsError) and answer.code in (BadRequest.code, NotAllowed.code):
             # A balancer of an earlier release, one that gives no leases, or none for this key.
             self._ask_at = now + _REFUSED_S

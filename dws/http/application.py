@@ -26,10 +26,12 @@ from dws.errors import DwsError
 from dws.http import pages
 from dws.http.access_log import AccessLog
 from dws.http.apps import AppFront
+from dws.http.holding import lease_clock
 from dws.http.leading import LeaderCalls
 from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import HttpError, Permission, send_refusal
+from dws.http.replays import Replays
 from dws.http.site import Site, send_page
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
 from dws.nodes.key_mismatch import RefusalLog
@@ -64,6 +66,7 @@ class Application:
         self.balancer = balancer
         self.permission = Permission(keyring, own_hosts)
         self.access_log: AccessLog | None = None
+        self.replays = Replays(lease_clock)
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
         self._uploads: Uploads | None = None
@@ -103,7 +106,7 @@ class Application:
         self._loop = loop
         secure = self._keyring.secure if self._keyring else None
         self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s, self.place)
-        self.apps = AppFront(loop, self.calls, self.balancer, self._own_hosts)
+        self.apps = AppFront(loop, self.calls, self.balancer, self._own_hosts, self.replays.clear)
         self.start(loop)
         self.site.rest = self._by_app
         self._tick()
@@ -143,6 +146,8 @@ class Application:
 
     def begin(self, scope: Any, proto: Any) -> bool:
         """The way of almost every request: see service.py."""
+        if self.replays.answer(scope):
+            return True
         if not self.apps.are_known:
             return False
         if self.apps:

@@ -128,11 +128,14 @@ class _Visit:
 
 
 class AppFront:
-    """balancer: its clients' endpoint. own_origins: by which browsers reach this process."""
+    """balancer: its clients' endpoint. own_origins: by which browsers reach this process. added: called
+    when an app takes over a prefix."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str]
-    ) -> None:
+        self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str],
+        added: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._added = added
         self._loop = loop
         self._calls = calls
         self._balancer = balancer
@@ -208,6 +211,7 @@ class AppFront:
         for ref in refs:
             if ref.prefix not in self._apps:
                 self._apps[ref.prefix] = _App(ref.prefix)
+                self._added()
                 self._routes.clear()
             app = self._apps[ref.prefix]
             process = app.processes.get(ref.endpoint) or self._made(app, ref.endpoint)

@@ -16,6 +16,7 @@ from dws.http.exchange import Exchange, Shared
 from dws.http.heads import BadRequest
 from dws.http.outlet import PIECE_BYTES, Outlet
 from dws.http.parsing import RequestParser
+from dws.http.replays import Replays
 from dws.http.tls import Tls
 from dws.limits import KIB
 
@@ -41,14 +42,15 @@ class Rounds(Shared, Protocol):
     now: float
     tls: ssl.SSLContext | None
     connections: "set[Connection]"
+    replays: Replays | None
 
     def schedule(self, connection: "Connection") -> None: ...
     def begin(self, exchange: Exchange) -> None: ...
 
 
 class Connection(asyncio.Protocol):
-    """socket: its descriptor. host, port: the client's. The transport's calls only take note; the service
-    then calls `advance` and `flush`."""
+    """socket: its descriptor. host, port: the client's. But for replays, the transport's calls only take
+    note; the service then calls `advance` and `flush`."""
 
     outlet: Outlet
 
@@ -64,6 +66,8 @@ class Connection(asyncio.Protocol):
         self._current: Exchange | None = None
         #: When it last had something to send. Bytes that come do not count: a head may trickle for ever.
         self._active_at = service.now
+        self._is_idle = True
+        """Whether all that has come is answered, and the answers are with the kernel."""
         self._is_due = False
         self._has_more = False
         self._is_paused = False
@@ -90,6 +94,8 @@ class Connection(asyncio.Protocol):
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
+        if self._is_idle and self._replayed(data):
+            return
         if len(data) > _SLICE_BYTES:
             self._unparsed.extend(data[at : at + _SLICE_BYTES] for at in range(0, len(data), _SLICE_BYTES))
             self._pause(True)
@@ -106,11 +112,26 @@ class Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.outlet.is_blocked = True
+        self._is_idle = False
 
     def resume_writing(self) -> None:
         self.outlet.is_blocked = False
         self._active_at = self.service.now
         self.wake()
+
+    def _replayed(self, data: bytes) -> bool:
+        service = self.service
+        replays = service.replays
+        if replays is None or (answer := replays.find(data, self.host, service.access_log)) is None:
+            return False
+        head, body = answer
+        self._active_at = service.now
+        if len(body) < PIECE_BYTES:
+            self.outlet.send(head.lines + service.end_of_head + body)
+        else:
+            self.write(head.lines + service.end_of_head)
+            self.write(body)
+        return True
 
     def _decrypted(self, tls: Tls, data: bytes) -> bytes:
         if not tls.is_begun and data[:1].isalpha():
@@ -138,7 +159,7 @@ class Connection(asyncio.Protocol):
     def wake(self) -> None:
         """Have a turn in the service's next round."""
         if not self._is_due:
-            self._is_due = True
+            self._is_due, self._is_idle = True, False
             self.service.schedule(self)
 
     # -- called by the service -----------------------------------------------------------------------
@@ -191,6 +212,8 @@ class Connection(asyncio.Protocol):
             self.wake()
         elif self._is_closing:
             self._linger()
+        else:
+            self._is_idle = current is None and self._parser.is_between and not self._unparsed
 
     def tick(self, now: float) -> None:
         """Close it if the client has taken too long."""

@@ -21,7 +21,7 @@ from dws.http.fetching import Fetching
 from dws.http.heads import Head
 from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
-from dws.http.memory import PAGE_MAX, HeldPage, Memory, is_small
+from dws.http.memory import PAGE_MAX, HeldPage, Memory, Way, is_small
 from dws.http.outlet import send_stream
 from dws.http.pages import Headers
 from dws.http.passwords import Guard, lock_of
@@ -86,6 +86,10 @@ class Sent(Struct, frozen=True):
     is_first: bool = False
 
 
+def way_of(scope: Any) -> Way:
+    return scope.path, scope.headers.get("accept-encoding")
+
+
 class Delivery:
     """balancer: its clients' endpoint. local: the store beside this process, if there is one."""
 
@@ -111,23 +115,23 @@ class Delivery:
 
     def at_once(self, scope: Any, proto: Any, name: str, version: int) -> int:
         """Send a page whole that somebody has asked for in the same way; its bytes, or -1 if it cannot."""
-        fields = scope.headers
-        if scope.method != "GET" or not CONDITIONS.isdisjoint(fields):
+        if scope.method != "GET" or not CONDITIONS.isdisjoint(scope.headers):
             return -1
-        way = scope.path, fields.get("accept-encoding")
-        held = self.memory.get(name, version)
-        answer = held.answers.get(way) if held is not None else self._from_store(name, version, way)
+        answer = self.prepared(name, version, way_of(scope))
         if answer is None:
             return -1
         head, body = answer
         proto.response_prepared(head, body)
         return len(body)
 
-    def _from_store(self, name: str, version: int, way: tuple[str, str | None]) -> tuple[Head, bytes] | None:
+    def prepared(self, name: str, version: int, way: Way) -> tuple[Head, bytes] | None:
+        """What `at_once` would send."""
+        if (held := self.memory.get(name, version)) is not None:
+            return held.answers.get(way)
         stored = self.memory.stored(name, version)
         if stored is None or self._local is None or (head := stored.heads.get(way)) is None:
             return None
-        body = self._local.read(stored.record)
+        body = self._local.read_again(stored)
         return None if body is None else (head, body)
 
     async def send(self, request: Request, page: Page) -> Sent:

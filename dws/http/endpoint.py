@@ -71,6 +71,7 @@ class Endpoint(Application):
             self.calls,
             self.balancer,
             books=self,
+            replays=self.replays,
             local=self._local,
             listings=self._listings,
             permission=self.permission,

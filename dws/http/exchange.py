@@ -49,6 +49,8 @@ class Exchange:
 
     # Defaults of the class cost a request nothing.
     refusal: BadRequest | None = None
+    wire = b""
+    """Of a GET that came alone and whole, and may be replayed: its bytes."""
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
     _is_broken = False
@@ -134,10 +136,10 @@ class Exchange:
         if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
             self.is_answered = True
 
-    def response_prepared(self, head: Head, body: bytes) -> None:
-        """A 200 whose head was made for this body before."""
+    def response_prepared(self, head: Head, body: bytes, status: int = 200) -> None:
+        """An answer whose head was made for this body before."""
         if not self.is_answered:
-            self._write(200, head, body)
+            self._write(status, head, body)
             self.is_answered = True
 
     def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:

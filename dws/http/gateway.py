@@ -84,6 +84,7 @@ class Gateway(Application):
             self.calls,
             self.balancer,
             books=self,
+            replays=self.replays,
             leads=leads,
             sites=self._sites,
             listings=self._listings,

@@ -19,6 +19,7 @@ from typing import Final
 import lmdb
 from blake3 import blake3
 
+from dws.http.memory import StoredPage
 from dws.limits import CHUNK_BYTES, KIB
 from dws.messages import Record
 from dws.names import format_version
@@ -106,6 +107,17 @@ class LocalPages:
             return None
         is_right = body is not None and len(body) == record.size and blake3(body).digest() == record.digest
         return body if is_right else None
+
+    def read_again(self, page: StoredPage) -> bytes | None:
+        """As `read`, from where it lay the last time."""
+        record = page.record
+        try:
+            if page.get is None:
+                page.get = self._reader.getter(record.name, record.version)
+            body = page.get()
+        except (OSError, lmdb.Error):
+            return self.read(record)  # which tells what is wrong
+        return body if body is not None and blake3(body).digest() == record.digest else None
 
     def _tell_damaged(self, record: Record) -> None:
         # One that was dropped meanwhile is none.

@@ -9,6 +9,7 @@ Beside a store, a page that has to go leaves its heads behind: to make one costs
 
 import asyncio
 from collections import OrderedDict
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -34,6 +35,9 @@ _HEAD_OVERHEAD_BYTES: Final = KIB
 #: After so many reads from the store a page is worth its memory again.
 _READS_MAX: Final = 100
 
+#: How a page is asked for: the path, and Accept-Encoding.
+Way = tuple[str, str | None]
+
 
 def is_small(record: Record) -> bool:
     """Whether it is held as a whole."""
@@ -45,7 +49,7 @@ def is_small(record: Record) -> bool:
 class HeldPage:
     """One version of a page, its bytes checked.
 
-    answers: (path, Accept-Encoding) → head and body of a plain 200, for the same request again.
+    answers: head and body of a plain 200, for the same request again.
     bodies: by encoding, "" for none; empty where it was no shorter.
     siblings: by encoding, as the site has compressed it; None: they were not looked for yet.
     """
@@ -57,7 +61,7 @@ class HeldPage:
         self.bodies = {"": body}
         self.siblings: dict[str, bytes] | None = None
         self.is_utf8 = is_utf8(body[:CHUNK_BYTES], len(body) <= CHUNK_BYTES, page_type(record))
-        self.answers: dict[tuple[str, str | None], tuple[Head, bytes]] = {}
+        self.answers: dict[Way, tuple[Head, bytes]] = {}
         self.encoding = asyncio.Lock()
         """Held while an encoding is made: other requests for it wait."""
         self.size_bytes = 0
@@ -79,9 +83,10 @@ class StoredPage(Struct, gc=False):
     """What is left of a HeldPage. heads: of those of its answers that have the bytes as they are stored."""
 
     record: Record
-    heads: dict[tuple[str, str | None], Head]
+    heads: dict[Way, Head]
     size_bytes: int
     reads: int = 0
+    get: Callable[[], bytes | None] | None = None
 
 
 class Memory:

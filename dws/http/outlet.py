@@ -83,6 +83,10 @@ class Outlet:
         if self._transport.is_closing():
             self.discard()
 
+    def send(self, piece: bytes) -> None:
+        """At once; nothing may be waiting."""
+        self._sent_bytes += self._write(piece)
+
     def flush(self) -> None:
         """Send for one turn. Raises OSError."""
         waiting, until_bytes = self._waiting, self._sent_bytes + _TURN_BYTES

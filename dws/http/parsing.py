@@ -23,6 +23,7 @@ _TOO_LARGE: Final = f"a request's head has at most {HEAD_MAX_BYTES:,} bytes"
 _UNKNOWN_METHOD: Final = "this method is not known here"
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
+_END: Final = b"\r\n\r\n"
 _BEYOND_ASCII: Final = re.compile(rb"[\x80-\xff]")
 
 
@@ -32,6 +33,8 @@ class RequestParser:
     def __init__(self, make: Callable[[str, bytes, str, Fields], Exchange]) -> None:
         self.requests: deque[Exchange] = deque()
         """Those whose head is complete, for the caller to take."""
+        self.is_between = True
+        """Whether it is sure that the next byte begins a request."""
         self._make = make
         self._parser = httptools.HttpRequestParser(self)
         self._incoming: Exchange | None = None
@@ -45,6 +48,16 @@ class RequestParser:
 
     def feed(self, data: bytes) -> None:
         """What is no request becomes the last one, which has a `refusal`."""
+        was_between = self.is_between
+        self._feed(data)
+        self.is_between = self._incoming is None and not self._has_ended and data.endswith(_END)
+        is_one_head = was_between and self.is_between and data.find(_END) == len(data) - len(_END)
+        if is_one_head and data.startswith(b"GET /"):
+            request = self.requests[-1]
+            if request.is_kept and request.http_version == "1.1" and "upgrade" not in request.headers:
+                request.wire = data
+
+    def _feed(self, data: bytes) -> None:
         # curl sends a query as it was typed, which httptools would refuse.
         while self._incoming is None and not self._has_ended and not data.isascii():
             line, end, data = data.partition(b"\n")

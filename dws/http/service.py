@@ -4,7 +4,7 @@ A fault in one request or connection costs no other one its answer. An applicati
 
     async __rsgi__(scope, proto)     answers before it returns; both are the request's Exchange
     begin(scope, proto) -> bool      optional, tried first: True if it has answered or will, without a task
-    access_log                       optional
+    access_log, replays              optional
 
 What must not live here: the listening socket and the process's life (server.py).
 """
@@ -21,6 +21,7 @@ from dws.http.connection import Connection
 from dws.http.exchange import Exchange
 from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, TEXT_HEADERS
+from dws.http.replays import Replays
 
 _log = logging.getLogger(__name__)
 
@@ -31,6 +32,7 @@ class Service:
         self.tls: ssl.SSLContext | None = None
         """For the connections that come from now on."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
+        self.replays: Replays | None = getattr(app, "replays", None)
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
         self._loop = loop

@@ -11,9 +11,9 @@ What lives here: what a path leads to, by the conventions that sites bring along
 
 import asyncio
 import logging
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Any, Final, Protocol
 
@@ -24,17 +24,19 @@ from dws.client.download import Page
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
 from dws.http import pages
 from dws.http.access import is_private
-from dws.http.delivery import Delivery, Request
+from dws.http.delivery import Delivery, Request, way_of
+from dws.http.heads import Head, answer_head
 from dws.http.holding import Holding
 from dws.http.leading import LeaderCalls
 from dws.http.listing import Folder, folder_of, shown
 from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
-from dws.http.memory import PAGE_MAX
+from dws.http.memory import PAGE_MAX, Way
 from dws.http.outlet import ClientGone
 from dws.http.pages import ANY_ORIGIN, NO_STORE, PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS, Headers
 from dws.http.passwords import Guard, files_above, lock_of
 from dws.http.permission import HttpError, Permission, authorization, send_refusal
+from dws.http.replays import Replays
 from dws.http.rules import NO_RULES, Redirect
 from dws.http.serving import may_be_old, private_headers
 from dws.http.site_passwords import SitePasswords
@@ -102,6 +104,7 @@ class Site:
         balancer: str,
         *,
         books: Books,
+        replays: Replays,
         local: LocalPages | None = None,
         leads: Leads | None = None,
         sites: dict[str, str] | None = None,
@@ -109,10 +112,8 @@ class Site:
         url: str = "",
         permission: Permission | None = None,
     ) -> None:
-        self._open: dict[str, dict[str, tuple[str, int, int]]] = defaultdict(dict)
-        """Root → path → name, version and holder of what has passed all checks since the lease was renewed.
-        The lease remembers each of these pages, which bounds them."""
-        self.holding = Holding(calls, balancer, self._open.clear)
+        self._replays = replays
+        self.holding = Holding(calls, balancer, self._changed)
         self.lookups = Lookups(loop, calls, balancer, self.holding, self._located)
         self._loop = loop
         self._books = books
@@ -124,9 +125,8 @@ class Site:
         self._permission = permission or Permission()
         self._calls = calls
         self._delivery = Delivery(loop, calls, balancer, self.lookups, local, books.failed)
-        forget = self._delivery.memory.forget_answers
         self._passwords = SitePasswords(self.lookups, self._delivery.fetching)
-        self._rules = SiteRules(self._passwords, self._delivery.fetching, self._begin_task, forget)
+        self._rules = SiteRules(self._passwords, self._delivery.fetching, self._begin_task, self._new_rules)
         self.rest: Callable[[Any, Any, str], Awaitable[bool]] = _nobody
         """Answers what there is no page for, if it can."""
         self._cluster = ""
@@ -139,11 +139,6 @@ class Site:
         # The server has percent-decoded the path, once.
         path: str = scope.path
         root, began = self.root_of(scope) if self._sites else "", monotonic()
-        if (known := self._open[root].get(path)) is not None and self.holding.runs():
-            name, version, holder = known
-            if (size_bytes := self._delivery.at_once(scope, proto, name, version)) >= 0:
-                self._books.served(holder, name, size_bytes, monotonic() - began)
-                return True
         if scope.method in ("GET", "HEAD") and len(path) <= NAME_MAX_BYTES and (asked := plain(path)):
             self._begin_plain(root, asked, scope, proto, began)
             return True
@@ -171,7 +166,43 @@ class Site:
         if found is None or not self._simply_there(found, *asker):
             self._begin_task(self.answer(scope, proto))
         elif self._leads is None:
-            self._open[root][scope.path] = name, found[0], found[4][0]
+            again = partial(self._page_again, name, found[0], found[4][0], way_of(scope))
+            self._replays.keep(scope, name, 200, again, self.holding.until)
+        else:
+            again = partial(self._lead_again, (name,), asked.quoted, scope.query_string, {})
+            self._replays.keep(scope, name, 302, again, self.holding.until)
+
+    def _page_again(self, name: str, version: int, holder: int, way: Way) -> tuple[Head, bytes] | None:
+        began = monotonic()
+        if (answer := self._delivery.prepared(name, version, way)) is not None:
+            self._books.served(holder, name, len(answer[1]), monotonic() - began)
+        return answer
+
+    def _lead_again(
+        self, names: tuple[str], path: str, query: str, heads: dict[tuple[int, ...], Head]
+    ) -> tuple[Head, bytes] | None:
+        """heads: those made so far, by the table of servers and the holders that they name."""
+        began = monotonic()
+        leased = self.holding.find(names)
+        if leased is None or leased[0] is None or self._leads is None:
+            return None
+        holders = leased[0][4]
+        if (head := heads.get(key := (self.lookups.directory.table, *holders))) is None:
+            if (headers := self._leads(path, query, holders)) is None:
+                return None
+            head = heads[key] = answer_head(302, tuple(headers), 0)
+        self._books.led(monotonic() - began)
+        return head, b""
+
+    def _changed(self, names: list[str] | None) -> None:
+        if names is None or any(map(is_rules_file, names)):
+            self._replays.clear()
+        else:
+            self._replays.forget(names)
+
+    def _new_rules(self) -> None:
+        self._delivery.memory.forget_answers()
+        self._replays.clear()
 
     def _exact_at_once(self, path: str, scope: Any, proto: Any) -> bool:
         """Nobody has to be asked what a version is that was sent before."""

@@ -15,7 +15,8 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -131,6 +132,14 @@ class PageReader:
     def get(self, name: str, version: int) -> bytes | None:
         """The whole page; None if not held. Raises OverBound for one over GET_MAX_BYTES."""
         return next(self.get_each([(name, version)]))
+
+    def getter(self, name: str, version: int) -> Callable[[], bytes | None]:
+        """`get` without the index, for a page that is read again and again. The caller checks the digest:
+        once the page has moved, other bytes may come."""
+        key = record_key(name, version)
+        if (extent := self._extent(key)) is None:
+            return partial(self.get, name, version)
+        return partial(self._read_extent, key, extent)
 
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
         """What `get` returns of each page, read when it is asked for. One transaction for all: to begin one

@@ -105,7 +105,7 @@ def test_a_holder_that_hangs_costs_a_second_once(gateway: Gateway) -> None:
     desk.wait(0.1)
     assert not desk.version("/a")
     gateway.hear()
-    assert not gateway.lease.runs(desk.now)
+    assert gateway.lease.until <= desk.now
     gateway.ask()
     assert desk.answers[gateway.token].code == "refused" and not gateway.is_waited_for(3)
     gateway.hear()
@@ -130,7 +130,7 @@ def test_a_lease_is_renewed_without_a_gap_until_nobody_reads(gateway: Gateway) -
     while desk.now < idle_at:
         assert gateway.token not in desk.answers
         desk.wait(0.2)
-        assert lease.runs(desk.now)
+        assert lease.until > desk.now
         gateway.hear()
         gateway.ask()
     gateway.hear()
@@ -142,7 +142,7 @@ def test_a_new_state_of_a_server_has_all_looked_up_again(gateway: Gateway) -> No
     gateway.desk.rejoin(gateway.desk.figures["web-1"])
     gateway.hear()
     gateway.learn(before)
-    assert gateway.lease.runs(gateway.desk.now) and gateway.sees() is None
+    assert gateway.lease.until > gateway.desk.now and gateway.sees() is None
 
 
 def test_holders_are_bounded_and_a_setting_allows_none() -> None:

@@ -117,7 +117,7 @@ def scope(method: str = "GET", body: bytes = b"") -> Any:
 def play(test: Callable[[AppFront, Calls], Awaitable[None]], *endpoints: str, room: int = 8) -> None:
     async def main() -> None:
         calls: Any = Calls()
-        front = AppFront(asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset())
+        front = AppFront(asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None)
         refs = [AppRef("/shop/", "shop:app", "shop", endpoint, room, False) for endpoint in endpoints]
         calls.table = AppsAre(1, refs)
         front.tick(0.0)

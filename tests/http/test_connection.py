@@ -11,7 +11,9 @@ import uvloop
 from dws.http.access_log import AccessLog
 from dws.http.connection import IDLE_S, LINGER_S, Connection
 from dws.http.exchange import Exchange
+from dws.http.heads import answer_head
 from dws.http.outlet import ClientGone
+from dws.http.replays import Replays
 from dws.http.service import Service
 from dws.limits import KIB
 
@@ -23,9 +25,17 @@ class App:
         self.lines: Any = []
         self.access_log = AccessLog(self.lines)
         self.held: list[Exchange] = []
+        self.now = 0.0
+        self.replays = Replays(lambda: self.now)
 
     def begin(self, scope: Exchange, proto: Exchange) -> bool:
+        if self.replays.answer(scope):
+            return True
         match scope.path:
+            case "/a" | "/b":
+                proto.response_str(200, [], "first")
+                again = answer_head(200, (), 5), b"again"
+                self.replays.keep(scope, scope.path, 200, lambda: again, self.now + 1)
             case "/now":
                 proto.response_str(200, [], "now")
             case "/large":

@@ -1,0 +1,138 @@
+"""Answers to GETs that were seen before, found without parsing or judging them again.
+
+A request is a line and a block of fields. Many visitors send the same line, and a visitor sends the same
+block again and again. Where each has passed the parser and the site's checks before, the two together do.
+
+Guarantees: nothing is replayed beyond the lease under which it was last checked, or after `forget` of its
+page. Once in each lease a request goes the long way, which keeps the lease and the site's rules fresh.
+What must not live here: clocks, and which answers are the same for everybody (site.py).
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from dws.http.access_log import AccessLog
+from dws.http.exchange import Exchange
+from dws.http.heads import Fields, Head
+from dws.http.serving import CONDITIONS
+from dws.limits import KIB, MIB
+
+#: When either is reached, all of its kind are forgotten.
+LINES_MAX_BYTES: Final = 48 * MIB
+BLOCKS_MAX_BYTES: Final = 8 * MIB
+_OVERHEAD_BYTES: Final = KIB
+_FIELD_OVERHEAD_BYTES: Final = 200
+
+#: Gives an answer, and counts the visit. None: the request has to go the long way.
+Answering = Callable[[], tuple[Head, bytes] | None]
+
+
+class _Replay(Struct, gc=False):
+    answering: Answering
+    status: int
+    path: str
+    query: str
+
+
+class _Audience(Struct, eq=False):
+    """Visitors who get the same answers: those with one Host and one Accept-Encoding."""
+
+    replays: dict[bytes, _Replay] = {}
+    until: float = 0.0
+
+
+class _Logged(Struct, gc=False):
+    """What an access log reads of a request."""
+
+    path: str
+    query_string: str
+    headers: Fields
+    method: str = "GET"
+    http_version: str = "1.1"
+
+
+class Replays:
+    """now: the lease's clock."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._audiences: dict[tuple[str, str | None], _Audience] = {}
+        self._blocks: dict[bytes, tuple[_Audience, Fields]] = {}
+        self._lines_of: dict[str, list[tuple[_Audience, bytes]]] = {}
+        self._lines_bytes = self._blocks_bytes = 0
+
+    def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[Head, bytes] | None:
+        """The answer, if these bytes are one whole request that has one here."""
+        line, _, block = data.partition(b"\n")
+        known = self._blocks.get(block)
+        if known is None:
+            return None
+        audience, fields = known
+        replay = audience.replays.get(line)
+        if replay is None or self._now() >= audience.until:
+            return None
+        answer = replay.answering()
+        if log is not None and answer is not None:
+            log.note(_Logged(replay.path, replay.query, fields), peer, replay.status, len(answer[1]))
+        return answer
+
+    def answer(self, request: Exchange) -> bool:
+        """The same for one that was parsed, since its block is new. Whether it was answered."""
+        line, _, block = request.wire.partition(b"\n")
+        fields = request.headers
+        audience = self._audiences.get(_audience_of(fields))
+        if audience is None or (replay := audience.replays.get(line)) is None or block in self._blocks:
+            return False
+        if self._now() >= audience.until or not CONDITIONS.isdisjoint(fields):
+            return False
+        if (answer := replay.answering()) is None:
+            return False
+        request.response_prepared(*answer, replay.status)
+        self._keep_block(block, audience, fields)
+        return True
+
+    def keep(self, request: Exchange, name: str, status: int, answering: Answering, until: float) -> None:
+        """It has passed all checks, and leads to this page. until: the end of the lease."""
+        fields = request.headers
+        if not request.wire or not CONDITIONS.isdisjoint(fields):
+            return
+        if self._lines_bytes >= LINES_MAX_BYTES:
+            self.clear()
+        line, _, block = request.wire.partition(b"\n")
+        audience = self._audiences.get(key := _audience_of(fields))
+        if audience is None:
+            audience = self._audiences[key] = _Audience()
+            self._lines_bytes += len(block)
+        if line not in audience.replays:
+            self._lines_of.setdefault(name, []).append((audience, line))
+            self._lines_bytes += _OVERHEAD_BYTES + 8 * len(line) + len(key[1] or "")
+        audience.replays[line] = _Replay(answering, status, request.path, request.query_string)
+        audience.until = until
+        if block not in self._blocks:
+            self._keep_block(block, audience, fields)
+
+    def _keep_block(self, block: bytes, audience: _Audience, fields: Fields) -> None:
+        if self._blocks_bytes >= BLOCKS_MAX_BYTES:
+            self._blocks.clear()
+            self._blocks_bytes = 0
+        self._blocks[block] = audience, fields
+        self._blocks_bytes += _OVERHEAD_BYTES + 2 * len(block) + _FIELD_OVERHEAD_BYTES * block.count(b"\n")
+
+    def forget(self, names: Iterable[str]) -> None:
+        """These pages change."""
+        for name in names:
+            for audience, line in self._lines_of.pop(name, ()):
+                del audience.replays[line]
+
+    def clear(self) -> None:
+        """Any path may lead elsewhere from now on."""
+        self._audiences.clear()
+        self._blocks.clear()
+        self._lines_of.clear()
+        self._lines_bytes = self._blocks_bytes = 0
+
+
+def _audience_of(fields: Fields) -> tuple[str, str | None]:
+    return fields.get("host", ""), fields.get("accept-encoding")
