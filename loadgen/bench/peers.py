@@ -83,6 +83,15 @@ function request()
 end
 """
 
+# No two requests have the same fields.
+_WRK_STRANGERS_SCRIPT: Final = """\
+local usual, visitor = request, 0
+function request()
+  visitor = visitor + 1
+  return usual():sub(1, -3) .. "Cookie: visitor=" .. visitor .. "\\r\\n\\r\\n"
+end
+"""
+
 # A new file each time, and no two alike.
 _WRK_PUT_SCRIPT: Final = """\
 local prefix, noise, count = "", "", 0
@@ -133,13 +142,15 @@ class Asked(Struct):
 
 
 class Wrk:
-    """wrk with one thread, asking for the paths of a list in turn."""
+    """wrk with one thread, asking for the paths of a list in turn. as_strangers: with a new cookie each
+    time."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, as_strangers: bool = False) -> None:
         self._program = find("wrk", "Debian package wrk")
         self._directory = directory
-        self._script, self._put_script = directory / "ask.lua", directory / "put.lua"
-        self._script.write_text(_WRK_SCRIPT + _WRK_RESULT, "utf-8")
+        name, more = ("strangers", _WRK_STRANGERS_SCRIPT) if as_strangers else ("ask", "")
+        self._script, self._put_script = directory / f"{name}.lua", directory / "put.lua"
+        self._script.write_text(_WRK_SCRIPT + more + _WRK_RESULT, "utf-8")
         self._put_script.write_text(_WRK_PUT_SCRIPT + _WRK_RESULT, "utf-8")
 
     def paths(self, name: str, paths: Sequence[str]) -> Path:

@@ -342,12 +342,12 @@ def _asked(
     _note(run, key, asked, _cpu(nodes, before, "wrk", client_s, asked.requests))
 
 
-def _warm_up(wrk: Wrk, url: str, paths: Path) -> None:
+def _warm_up(wrk: Wrk, url: str, paths: Path, least: int = _WARM_UP_REQUESTS) -> None:
     """Until each worker has the pages in memory: by count, since a busy machine takes longer."""
     requests = 0
     for _ in range(_WARM_UP_MAX_S):
         requests += wrk.ask(url, paths, 1, _WINDOW).requests
-        if requests >= _WARM_UP_REQUESTS:
+        if requests >= least:
             return
 
 
@@ -429,7 +429,7 @@ class _HttpCluster:
         if run.wants("https-proxy"):
             pem = self_signed(self._place)
             self._of_other_proxy("https-proxy", _SMALL_CONNECTIONS, *tls_flags(pem, pem))
-        if run.wants("http-disk"):
+        if run.wants("http-disk", "http-disk-first"):
             self._of_disk()
 
     def _puts(self, key: str) -> None:
@@ -450,6 +450,8 @@ class _HttpCluster:
         with _proxy(self._balancer, self._place) as proxy:
             nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
             _asked_warm(run, "http-proxy", wrk, proxy.endpoint, self._paths, nodes)
+            strangers = Wrk(self._place, as_strangers=True)
+            _asked_warm(run, "http-proxy-new", strangers, proxy.endpoint, self._paths, nodes)
             if run.wants("http-proxy-large"):
                 _asked_large(run, "http-proxy-large", wrk, proxy.endpoint, wrk.paths("large", [_LARGE]))
             if run.wants("http-put"):
@@ -469,7 +471,12 @@ class _HttpCluster:
         """In turn, so that each page has left memory when it is asked for again."""
         sizes = self._run.sizes
         names = store(self._balancer, sizes.disk_pages, sizes.page_bytes, self._place / "names", "/disk")
-        _asked(self._run, "http-disk", self._wrk, self._endpoint, self._wrk.paths("disk", names), self._nodes)
+        paths = self._wrk.paths("disk", names)
+        if self._run.wants("http-disk-first"):
+            _asked(self._run, "http-disk-first", self._wrk, self._endpoint, paths, self._nodes)
+        if self._run.wants("http-disk"):
+            _warm_up(self._wrk, self._endpoint, paths, 3 * len(names))
+            _asked(self._run, "http-disk", self._wrk, self._endpoint, paths, self._nodes)
 
 
 @contextmanager
@@ -533,6 +540,7 @@ def measure_nginx(run: Run, place: Path) -> None:
         files = [f"/{number}.bin" for number in range(count)]
         paths = wrk.paths("nginx", files[:_HTTP_PAGES])
         _asked_warm(run, "http-nginx", wrk, nginx.url, paths, nodes)
+        _asked_warm(run, "http-nginx-new", Wrk(place, as_strangers=True), nginx.url, paths, nodes)
         _asked_warm(run, "https-nginx", wrk, nginx.https_url, paths, nodes)
         if run.wants("http-nginx-disk"):
             _asked(run, "http-nginx-disk", wrk, nginx.url, wrk.paths("disk", files), nodes)
