@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from dws import messages
 from dws.errors import Unreachable
-from dws.http.calls import LoopCalls
 from dws.limits import MIB
 from dws.messages import AppTalk, AppTold
+from dws.nodes.loop_calls import LoopCalls
 
 #: An answer comes within a fraction of this, unless a process hangs or a message was lost.
 _ANSWER_S: Final = 3.0

@@ -27,7 +27,6 @@ from dws.http import pages
 from dws.http.access_log import AccessLog
 from dws.http.apps import AppFront
 from dws.http.holding import lease_clock
-from dws.http.leading import LeaderCalls
 from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import HttpError, Permission, send_refusal
@@ -36,6 +35,7 @@ from dws.http.site import Site, send_page
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
 from dws.nodes.key_mismatch import RefusalLog
 from dws.nodes.keyring import Keyring
+from dws.nodes.leader_calls import LeaderCalls
 
 if TYPE_CHECKING:
     from dws.http.uploads import Uploads

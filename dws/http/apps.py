@@ -23,7 +23,6 @@ from dws.http import pages
 from dws.http.app_requests import answer_headers, app_request, is_simple
 from dws.http.app_talk import AppTalker
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
-from dws.http.leading import LeaderCalls
 from dws.http.outlet import ClientGone, send_stream
 from dws.http.pages import PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS
 from dws.limits import KIB, NAME_MAX_BYTES
@@ -43,6 +42,7 @@ from dws.messages import (
     AppTaken,
     AppTold,
 )
+from dws.nodes.leader_calls import LeaderCalls
 from patterns.pool import FULL, LOST, Effect, Pool, Probe, Send
 
 _log = logging.getLogger("dws.http.apps")

@@ -15,7 +15,6 @@ from msgspec import Struct
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
 from dws.http.access import is_private
-from dws.http.calls import LoopCalls
 from dws.http.encodings import compress, is_compressible, wanted
 from dws.http.fetching import Fetching
 from dws.http.heads import Head
@@ -44,6 +43,7 @@ from dws.http.urls import SUFFIXES, candidates, fault_of, uncompressed
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Record, Stat, Stated
 from dws.nodes.content_types import bare_type, content_type
+from dws.nodes.loop_calls import LoopCalls
 
 _log = logging.getLogger(__name__)
 

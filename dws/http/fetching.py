@@ -23,8 +23,8 @@ from dws.client.download import Page
 from dws.client.operation import Directory, Send
 from dws.client.page_stream import StreamPage
 from dws.errors import Unreachable
-from dws.http.calls import LoopCalls
 from dws.limits import CHUNK_BYTES, KIB, MIB
+from dws.nodes.loop_calls import LoopCalls
 from patterns.line import Share
 from patterns.pieces import Chunk
 

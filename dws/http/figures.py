@@ -25,11 +25,11 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import DwsError, Unreachable
-from dws.http.calls import LoopCalls
 from dws.http.tally import Redirects
 from dws.http.watch import FIELDS, Watch
 from dws.limits import KIB, MIB
 from dws.messages import ClusterStatus, NodeStats, NodeStatsAre, ServerStatus, Status, to_plain
+from dws.nodes.loop_calls import LoopCalls
 from dws.response_times import quantile
 
 PREFIX: Final = "/_dws/"

@@ -14,8 +14,8 @@ from typing import Final
 from dws.client.lease import HOLD_TIMEOUT_S, Lease
 from dws.client.locations import Found
 from dws.errors import Unreachable
-from dws.http.leading import LeaderCalls
 from dws.messages import Held, Located
+from dws.nodes.leader_calls import LeaderCalls
 
 #: Goes on while the machine sleeps, as the balancer's time does.
 lease_clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

@@ -15,10 +15,10 @@ from typing import Any, Final
 from dws.client.locations import Asked, Found
 from dws.errors import DwsError, Unreachable
 from dws.http.holding import Holding
-from dws.http.leading import LeaderCalls
 from dws.http.passwords import DEPTH_MAX
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import ClusterStatus, Locate, Located, Status
+from dws.nodes.leader_calls import LeaderCalls
 
 #: Locates on the way at once. What comes meanwhile waits and goes together: the busier, the larger.
 _ON_THE_WAY: Final = 2

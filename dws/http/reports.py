@@ -11,9 +11,9 @@ import time
 from typing import Any, Final
 
 from dws.errors import DwsError, Unreachable
-from dws.http.calls import LoopCalls
 from dws.http.tally import Tally
 from dws.messages import Counted
+from dws.nodes.loop_calls import LoopCalls
 
 _log = logging.getLogger(__name__)
 

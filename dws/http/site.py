@@ -27,7 +27,6 @@ from dws.http.access import is_private
 from dws.http.delivery import Delivery, Request, way_of
 from dws.http.heads import Head, answer_head
 from dws.http.holding import Holding
-from dws.http.leading import LeaderCalls
 from dws.http.listing import Folder, folder_of, shown
 from dws.http.local import LocalPages
 from dws.http.lookups import Lookups
@@ -58,6 +57,7 @@ from dws.http.urls import (
 )
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Located
+from dws.nodes.leader_calls import LeaderCalls
 
 _log = logging.getLogger(__name__)
 

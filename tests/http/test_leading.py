@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from dws.errors import TryAgain, Unreachable
-from dws.http.leading import LeaderCalls
 from dws.messages import Ping
+from dws.nodes.leader_calls import LeaderCalls
 from tests.balancers import EPOCH, AnyBalancer
 
 WITHIN_S = 60.0

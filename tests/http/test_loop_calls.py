@@ -9,9 +9,9 @@ import pytest
 import zmq
 
 from dws.errors import NotFound, Unreachable
-from dws.http.calls import LoopCalls
 from dws.limits import FRAME_MAX_BYTES
 from dws.messages import Error, Ping, Pong, encode
+from dws.nodes.loop_calls import LoopCalls
 from patterns.request_reply import Replier
 from patterns.zeromq.sockets import make_socket
 

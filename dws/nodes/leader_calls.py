@@ -16,10 +16,10 @@ from dws import messages
 from dws.client.balancers import AGAIN_S, PING_S, SILENT_S, Balancers
 from dws.client.operation import Directory
 from dws.errors import Unreachable
-from dws.http.calls import LoopCalls, Replied
 from dws.messages import Error, Ping, Relay
 from dws.nodes.endpoints import endpoints_of
 from dws.nodes.host_names import Addresses
+from dws.nodes.loop_calls import LoopCalls, Replied
 from patterns.zeromq.curve import Secure
 
 #: The second byte of an encoded Error, and of few other messages: the length of its tag.
