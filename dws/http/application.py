@@ -26,13 +26,13 @@ from dws.errors import DwsError
 from dws.http import pages
 from dws.http.access_log import AccessLog
 from dws.http.apps import AppFront
-from dws.http.holding import lease_clock
 from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import HttpError, Permission, send_refusal
 from dws.http.replays import Replays
 from dws.http.site import Site, send_page
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
+from dws.nodes.holding import lease_clock
 from dws.nodes.key_mismatch import RefusalLog
 from dws.nodes.keyring import Keyring
 from dws.nodes.leader_calls import LeaderCalls

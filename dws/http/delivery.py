@@ -16,10 +16,8 @@ from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
 from dws.http.access import is_private
 from dws.http.encodings import compress, is_compressible, wanted
-from dws.http.fetching import Fetching
 from dws.http.heads import Head
 from dws.http.local import LocalPages
-from dws.http.lookups import Lookups
 from dws.http.memory import PAGE_MAX, HeldPage, Memory, Way, is_small
 from dws.http.outlet import send_stream
 from dws.http.pages import Headers
@@ -43,6 +41,8 @@ from dws.http.urls import SUFFIXES, candidates, fault_of, uncompressed
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Record, Stat, Stated
 from dws.nodes.content_types import bare_type, content_type
+from dws.nodes.fetching import Fetching
+from dws.nodes.lookups import Lookups
 from dws.nodes.loop_calls import LoopCalls
 
 _log = logging.getLogger(__name__)

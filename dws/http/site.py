@@ -1,7 +1,7 @@
 """The one server of pages: GET and HEAD of a site's URLs, in gateways and beside web servers alike.
 
 A URL belongs to the site: no value of a query means anything here. Each request gets the version of
-the page that is visible now, or none: the lease knows which (holding.py), or else the balancer is asked.
+the page that is visible now, or none: the lease knows which (nodes/holding.py), or the balancer is asked.
 Unless pages may be old here, and the request leaves it at that (serving.py::may_be_old).
 
 What lives here: what a path leads to, by the conventions that sites bring along (index.html,
@@ -26,10 +26,8 @@ from dws.http import pages
 from dws.http.access import is_private
 from dws.http.delivery import Delivery, Request, way_of
 from dws.http.heads import Head, answer_head
-from dws.http.holding import Holding
 from dws.http.listing import Folder, folder_of, shown
 from dws.http.local import LocalPages
-from dws.http.lookups import Lookups
 from dws.http.memory import PAGE_MAX, Way
 from dws.http.outlet import ClientGone
 from dws.http.pages import ANY_ORIGIN, NO_STORE, PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS, Headers
@@ -57,7 +55,9 @@ from dws.http.urls import (
 )
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Located
+from dws.nodes.holding import Holding
 from dws.nodes.leader_calls import LeaderCalls
+from dws.nodes.lookups import Lookups
 
 _log = logging.getLogger(__name__)
 

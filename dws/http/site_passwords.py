@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from dws.client.download import Page
 from dws.errors import Unavailable, Unreachable
-from dws.http.fetching import Fetching
-from dws.http.lookups import Lookups
 from dws.http.passwords import NO_PASSWORDS, Guard, Passwords, files_above, lock_of
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.urls import HEADERS
 from dws.messages import Located
+from dws.nodes.fetching import Fetching
+from dws.nodes.lookups import Lookups
 
 #: Names that are remembered, most of them of files that there are not; and files that were read.
 _SEEN_MAX: Final = 16_384

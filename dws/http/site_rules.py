@@ -17,9 +17,9 @@ from msgspec import Struct
 
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
-from dws.http.fetching import Fetching
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.site_passwords import SitePasswords
+from dws.nodes.fetching import Fetching
 
 _log = logging.getLogger("dws.http.site")
 

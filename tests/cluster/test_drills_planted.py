@@ -56,7 +56,7 @@ LEASE = Planted(
 STALE = Planted(
     name="confirm a change, and keep the page",
     breaks="what a gateway answers from memory is visible",
-    module="dws/http/holding.py",
+    module="dws/nodes/holding.py",
     old="        self._renewed()\n",
     new="",
 )

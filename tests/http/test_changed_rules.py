@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from dws.client.download import Page
-from dws.http.fetching import Fetching
-from dws.http.holding import Holding
 from dws.http.site import Site
 from dws.messages import Record
+from dws.nodes.fetching import Fetching
+from dws.nodes.holding import Holding
 
 
 def test_an_answer_by_old_rules_is_not_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,16 +9,16 @@ import pytest
 from dws.client.download import Page
 from dws.client.operation import Directory, Send
 from dws.errors import DwsError
-from dws.http.fetching import Fetching, Reader
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Digests, Locate, Read, encode
+from dws.nodes.fetching import Fetching, Reader
 from tests.client.download_by_hand import LARGE, SERVERS, Library, near
 
 
 @pytest.fixture
 def every_answer_comes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """However busy this machine is: the servers are near."""
-    monkeypatch.setattr("dws.http.fetching.time", Mock(monotonic=lambda: 100.0))
+    monkeypatch.setattr("dws.nodes.fetching.time", Mock(monotonic=lambda: 100.0))
 
 
 class Frame:
@@ -113,7 +113,7 @@ def test_a_holder_that_fails_is_left_once_for_all(fault: str) -> None:
 
 
 def test_a_page_that_nobody_has_is_an_error_to_all_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.http.fetching._PATIENCE_S", 0.1)
+    monkeypatch.setattr("dws.nodes.fetching._PATIENCE_S", 0.1)
 
     async def play() -> None:
         library = Library(a=(LARGE, [1]))

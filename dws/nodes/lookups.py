@@ -1,4 +1,4 @@
-"""An HTTP process's questions to the balancer, gathered.
+"""A serving process's questions to the balancer, gathered.
 
 What lives here: one Locate for all names that wait, the table of the servers
 that its answers keep up to date, and a Status that is asked for at
@@ -14,16 +14,17 @@ from typing import Any, Final
 
 from dws.client.locations import Asked, Found
 from dws.errors import DwsError, Unreachable
-from dws.http.holding import Holding
-from dws.http.passwords import DEPTH_MAX
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import ClusterStatus, Locate, Located, Status
+from dws.nodes.holding import Holding
 from dws.nodes.leader_calls import LeaderCalls
 
 #: Locates on the way at once. What comes meanwhile waits and goes together: the busier, the larger.
 _ON_THE_WAY: Final = 2
+#: Names that one asker may bring beside its own.
+BESIDE_MAX: Final = 32
 #: Leaves room for all that one more asker brings.
-_FULL_NAMES: Final = LOCATE_MAX_NAMES - DEPTH_MAX - 1
+_FULL_NAMES: Final = LOCATE_MAX_NAMES - BESIDE_MAX
 _STATUS_AGE_S: Final = 1.0
 _PRIVATE_AGE_S: Final = 2.0
 
@@ -76,7 +77,7 @@ class Lookups:
 
     def locate(self, name: str, asker: Any, beside: tuple[str, ...] = ()) -> None:
         """Look the name up together with all others that wait; `answered` is told the asker, later.
-        beside: a few names to be looked up in the same moment, once for all requests."""
+        beside: up to BESIDE_MAX names to be looked up in the same moment, once for all requests."""
         batch = self._batch
         if batch is None:
             batch = self._batch = _Batch()

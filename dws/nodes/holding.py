@@ -1,4 +1,4 @@
-"""An HTTP process's lease: held while it has visitors, and given back at its end.
+"""A serving process's lease: held while it has visitors, and given back at its end.
 
 What lives here: the clock and the messages of dws/client/lease.py, which decides everything. Each change is
 confirmed in the same turn of the loop in which it is heard, since a writer waits for that.
