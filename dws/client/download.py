@@ -12,7 +12,7 @@ from typing import Any, Final
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.client.locations import Asked
+from dws.client.locations import Asked, Found
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable, from_code
 from dws.limits import CHUNK_BYTES
@@ -22,6 +22,7 @@ from dws.messages import (
     Error,
     Fetch,
     Fetched,
+    Later,
     Locate,
     Located,
     ReadData,
@@ -35,6 +36,7 @@ _DOUBT_S: Final = 1.0
 #: Waits between two lookups of one call that found no good holder.
 _AGAIN_S: Final = 0.05
 _AGAIN_MAX_S: Final = 1.0
+NOT_IN_SYNC: Final = "servers that may hold the page are not in sync yet"
 
 
 class Page(Struct, gc=False):
@@ -69,7 +71,7 @@ class LocatePages(Operation):
         self._round += 1
         locations = self.directory.locations
         if locations is not None:
-            found = locations.find(self._names, now) if self._round == 1 else None
+            found = self._remembered(now) if self._round == 1 else None
             self._is_remembered = found is not None
             if found is not None:
                 return self.located(self._pages(found), now)
@@ -77,6 +79,10 @@ class LocatePages(Operation):
         avoid = self.directory.avoid(now)
         request = Locate(self._names, self.directory.table, avoid, self.directory.place)
         return [self.to_balancer(request, ("located", self._round), names=len(self._names))]
+
+    def _remembered(self, now: float) -> list[Found] | None:
+        locations = self.directory.locations
+        return None if locations is None else locations.find(self._names, now)
 
     def located(self, pages: list[Page], now: float) -> list[Send]:
         self.finish(pages)
@@ -98,17 +104,18 @@ class LocatePages(Operation):
         self.directory.learn(message)
         if self.directory.locations is not None:
             self.directory.locations.learn(self._names, message.pages, self._lookup)
+        return self._take_located(message, now)
+
+    def _take_located(self, message: Located, now: float) -> list[Send]:
         if None in message.pages:
             missing = [name for name, page in zip(self._names, message.pages, strict=True) if page is None]
-            more = f" and {len(missing) - 5} more" if len(missing) > 5 else ""
-            self.fail(NotFound(f"no such page: {', '.join(missing[:5])}{more}"))
+            self.fail(not_found(missing))
             return []
         for later in message.later:
             if not later.retry_s:
-                where = f"; last on {later.last}" if later.last else ""
-                self.fail(Unavailable(f"{self._names[later.index]}: no live server holds it{where}"))
+                self.fail(not_held(self._names[later.index], later))
                 return []
-            self._why = "servers that may hold the page are not in sync yet"
+            self._why = NOT_IN_SYNC
             return self.pause(now, later.retry_s)
         return self.located(self._pages(message.pages), now)
 
@@ -119,7 +126,9 @@ class LocatePages(Operation):
         if not isinstance(message, Located) or len(message.pages) != len(self._names):
             return False
         if message.later:
-            return all(later.index < len(self._names) for later in message.later)
+            later = {each.index for each in message.later}
+            unheld = {index for index, page in enumerate(message.pages) if page is not None and not page[4]}
+            return max(later) < len(self._names) and unheld <= later
         return all(page is None or page[4] for page in message.pages)
 
     def unanswered(self, tag: Any, now: float) -> list[Send]:
@@ -141,13 +150,16 @@ class LocatePages(Operation):
         return self.start(now)
 
     def late(self) -> DwsError:
+        return self._late(self._names, self._why)
+
+    def _late(self, names: list[str], why: str) -> DwsError:
         if not self._heard_balancer or self._asked_balancer:
             return super().late()
-        if self._why.startswith("wrong"):
-            return IntegrityError(self._why)
-        if self._why:
-            return Unavailable(self._why)
-        return timed_out(self._names, self.directory, [*self._silent, *self._waits_for()])
+        if why.startswith("wrong"):
+            return IntegrityError(why)
+        if why:
+            return Unavailable(why)
+        return timed_out(names, self.directory, [*self._silent, *self._waits_for()])
 
     def _waits_for(self) -> list[int]:
         return []
@@ -282,7 +294,7 @@ class ReadPages(LocatePages):
                     got[page.name] = body
                     delivered += 1
                 else:
-                    self._why = f"wrong digest: {page.name} from {self.directory.name(server)}"
+                    self._was_wrong(page, f"wrong digest: {page.name} from {self.directory.name(server)}")
                     bad.append(page)
                     wrong.append(page)
             elif size == NO_ROOM:
@@ -305,7 +317,13 @@ class ReadPages(LocatePages):
         self.come_bytes += size_bytes
         if self.come_bytes > self._most_bytes:
             self._most_bytes = self.come_bytes
-            self.deadline = max(self.deadline, now + self._patience_s)
+            self._moved(now)
+
+    def _moved(self, now: float) -> None:
+        self.deadline = max(self.deadline, now + self._patience_s)
+
+    def _was_wrong(self, page: Page, why: str) -> None:
+        self._why = why
 
     def _take_piece(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
         _, _, server, share, asked_at, read = tag
@@ -325,7 +343,7 @@ class ReadPages(LocatePages):
             if not wrong.source:
                 self._enqueue(page)
                 return self._go_on(now)
-            self._why = f"{wrong} from {self.directory.name(server)}"
+            self._was_wrong(page, f"{wrong} from {self.directory.name(server)}")
             return doubt(server, [page]) + self._elsewhere(server, [page], now, self._why)
         self._came(len(data), now)
         if reading.done:
@@ -384,6 +402,16 @@ class ReadPages(LocatePages):
                     left.pages.popleft()
             self._enqueue(page)
         return self._go_on(now)
+
+
+def not_found(names: list[str]) -> NotFound:
+    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+    return NotFound(f"no such page: {', '.join(names[:5])}{more}")
+
+
+def not_held(name: str, later: Later) -> Unavailable:
+    where = f"; last on {later.last}" if later.last else ""
+    return Unavailable(f"{name}: no live server holds it{where}")
 
 
 def doubt(server: int, pages: list[Page]) -> list[Send]:

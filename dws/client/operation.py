@@ -191,8 +191,7 @@ class Operation:
         if self.finished:
             return []
         if now >= self.ends_at:
-            is_leaderless = self._heard_balancer and self._why_leaderless
-            self.fail(TimedOut(f"not in time: {self._why_leaderless}") if is_leaderless else self.late())
+            self.fail(self.leaderless() or self.late())
             return []
         if self._pause_until is not None and now >= self._pause_until:
             self._pause_until = None
@@ -205,6 +204,11 @@ class Operation:
 
     def wake_at(self) -> float:
         return self.ends_at if self._pause_until is None else min(self.ends_at, self._pause_until)
+
+    def leaderless(self) -> TimedOut | None:
+        """What the deadline's passing means, if no balancer leads."""
+        is_leaderless = self._heard_balancer and self._why_leaderless
+        return TimedOut(f"not in time: {self._why_leaderless}") if is_leaderless else None
 
     def late(self) -> DwsError:
         """What the deadline's passing means at this point."""

@@ -22,7 +22,9 @@ _AGAIN_S: Final = 0.05
 #: More copies than there can be. Hearing of each costs a round trip more to hear of the end.
 _NO_NEWS: Final = 1 << 16
 #: How much longer than its deadline an operation asks what became of its batch.
-_LAST_WORD_S: Final = 2.0
+LAST_WORD_S: Final = 2.0
+NOT_DECIDED: Final = "the batch was not decided by the deadline"
+NOT_ASKED: Final = "the balancer could not be asked whether the batch took effect; ask again with stat"
 
 
 class Decided(Operation):
@@ -93,9 +95,8 @@ class Decided(Operation):
         if self.finished or now < self.ends_at or not self._may_be_decided:
             return super().tick(now)
         if self._giving_up is None and self._heard_balancer:
-            return self.give_up(TimedOut("the batch was not decided by the deadline"), now)
-        text = "the balancer could not be asked whether the batch took effect; ask again with stat"
-        self.fail(OutcomeUnknown(text))
+            return self.give_up(TimedOut(NOT_DECIDED), now)
+        self.fail(OutcomeUnknown(NOT_ASKED))
         return []
 
     def finish(self, result: Any) -> None:
@@ -272,7 +273,7 @@ class Decided(Operation):
             return []
         self._giving_up = error
         self._pause_until = None
-        self.deadline = max(self.ends_at, now + _LAST_WORD_S)
+        self.deadline = max(self.ends_at, now + LAST_WORD_S)
         self._moved_at = now
         return self.abort()
 

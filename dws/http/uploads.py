@@ -24,6 +24,7 @@ from urllib.parse import quote
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.client.joining import SMALL_MAX_BYTES, WAITING_MAX, Joining
 from dws.errors import (
     BadName,
     BadRequest,
@@ -43,7 +44,6 @@ from dws.errors import (
 )
 from dws.http.bodies import BodyBounds, BodyFailed, BodyPipe, BodyReader, too_large
 from dws.http.client_threads import ClientThreads, Run, ThreadBounds
-from dws.http.joining import SMALL_MAX_BYTES, WAITING_MAX, Joining
 from dws.http.permission import HttpError, Permission
 from dws.http.serving import lists_page, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
@@ -274,7 +274,7 @@ class Uploads:
         if put.condition == ANY and len(body) <= SMALL_MAX_BYTES:
             if len(self._joining) >= WAITING_MAX:
                 raise self._threads.busy()
-            self._joining.offer(put.head.name, len(body), small, loop.time())
+            self._joining.offer([put.head.name], len(body), small, loop.time())
             self._begin_batches()
             done = await small.done
             if done is not None:

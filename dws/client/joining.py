@@ -1,7 +1,7 @@
 """Which small uploads that wait at one moment are put as one batch.
 
-What lives here: when a batch begins, and which uploads are in it. What must not: sockets, threads, HTTP, and
-what becomes of those whose batch fails (uploads.py).
+What lives here: when a batch begins, and which uploads are in it. What must not: sockets, threads, and
+what becomes of those whose batch fails (shared_put.py).
 
 A batch takes the cluster little more than a page alone. So two are under way at once, with half of the
 uploads each: while one is stored, requests of the other come in. A client that uploads page by page is back
@@ -34,7 +34,7 @@ JOINED_MAX_BYTES: Final = MIB
 
 
 class _Waiting(Struct, Generic[Upload]):
-    name: str
+    names: list[str]
     size_bytes: int
     since: float
     upload: Upload
@@ -52,9 +52,13 @@ class Joining(Generic[Upload]):
         """Uploads that wait for their batch to begin."""
         return len(self._waiting)
 
-    def offer(self, name: str, size_bytes: int, upload: Upload, now: float) -> None:
-        """size_bytes: at most SMALL_MAX_BYTES."""
-        self._waiting.append(_Waiting(name, size_bytes, now, upload))
+    @property
+    def is_idle(self) -> bool:
+        return not (self._waiting or self._batches)
+
+    def offer(self, names: list[str], size_bytes: int, upload: Upload, now: float) -> None:
+        """Pages that stay together: no more than a batch has, of at most SMALL_MAX_BYTES."""
+        self._waiting.append(_Waiting(names, size_bytes, now, upload))
         self._answered = max(0, self._answered - 1)
 
     def take(self, now: float) -> list[Upload]:
@@ -64,13 +68,14 @@ class Joining(Generic[Upload]):
         names: set[str] = set()
         uploads: list[Upload] = []
         room_bytes = JOINED_MAX_BYTES
-        share = min(self._share, BATCH_MAX_PAGES)
+        share = self._share
         while self._waiting and len(uploads) < share:
             first = self._waiting[0]
-            if first.name in names or first.size_bytes > room_bytes:
+            is_full = first.size_bytes > room_bytes or len(names) + len(first.names) > BATCH_MAX_PAGES
+            if is_full or not names.isdisjoint(first.names):
                 break
             self._waiting.popleft()
-            names.add(first.name)
+            names.update(first.names)
             room_bytes -= first.size_bytes
             uploads.append(first.upload)
         self._batches += 1

@@ -2,13 +2,13 @@
 
 import pytest
 
-from dws.http.joining import BACK_S, HELD_UP_S, JOINED_MAX_BYTES, Joining
+from dws.client.joining import BACK_S, HELD_UP_S, JOINED_MAX_BYTES, Joining
 from dws.limits import BATCH_MAX_PAGES
 
 
 def offer(joining: Joining[str], *pages: str, now: float = 0.0) -> None:
     for page in pages:
-        joining.offer(page[:2], 1, page, now)
+        joining.offer([page[:2]], 1, page, now)
 
 
 def test_who_comes_while_two_batches_are_under_way_goes_with_the_next() -> None:
@@ -82,6 +82,6 @@ def test_a_page_is_in_a_batch_once_and_its_later_put_comes_later() -> None:
 def test_a_batch_is_bounded(size_bytes: int, pages: int) -> None:
     joining: Joining[int] = Joining()
     for number in range(3 * BATCH_MAX_PAGES):
-        joining.offer(f"/{number}", size_bytes, number, 0.0)
+        joining.offer([f"/{number}"], size_bytes, number, 0.0)
     assert joining.take(0.0) == list(range(pages))
     assert len(joining) == 3 * BATCH_MAX_PAGES - pages

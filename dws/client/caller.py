@@ -1,0 +1,130 @@
+"""One call among many, and what all operations have in common that serve several.
+
+A caller is told once, by its own deadline, unless it has left. An operation ends with its last caller.
+
+What lives here: who waits, and until when. What must not: who goes with whom (gathering.py), and what is
+done for them (shared_read.py, shared_put.py).
+"""
+
+from collections.abc import Callable
+from copy import copy
+from math import inf
+from typing import Any, Final, Generic, TypeVar
+
+from dws.client.operation import Operation, Send
+from dws.errors import DwsError, TryAgain
+from dws.limits import MIB
+
+#: Calls of one client that wait or are under way, and the bytes that they put.
+CALLERS_MAX: Final = 65_536
+CALLERS_MAX_BYTES: Final = 256 * MIB
+
+Told = Callable[["Caller"], None]
+
+
+class Callers:
+    """All of one client that are yet to be told, in the order in which they came."""
+
+    def __init__(self) -> None:
+        self.open: dict[Caller, int] = {}
+        """Caller → the bytes that it puts."""
+        self._size_bytes = 0
+
+    def add(self, caller: "Caller", size_bytes: int) -> None:
+        if len(self.open) >= CALLERS_MAX:
+            raise TryAgain(f"{CALLERS_MAX:,} calls of this client are under way, the bound")
+        if self._size_bytes + size_bytes > CALLERS_MAX_BYTES:
+            raise TryAgain(f"this client has {CALLERS_MAX_BYTES:,} bytes of small pages to put, the bound")
+        self.open[caller] = size_bytes
+        self._size_bytes += size_bytes
+
+    def remove(self, caller: "Caller") -> None:
+        self._size_bytes -= self.open.pop(caller)
+
+
+class Caller:
+    """`result`, `error`, `finished` and `began` are as of an Operation. Raises TryAgain over a bound.
+
+    patience_s: the longest time without progress.
+    """
+
+    result: Any = None
+    error: DwsError | None = None
+    finished = False
+    operation: "Shared[Any] | None" = None
+    """Which serves it now; None while it waits for one."""
+
+    def __init__(
+        self, among: Callers, names: list[str], patience_s: float, now: float, told: Told, size_bytes: int = 0
+    ) -> None:
+        among.add(self, size_bytes)
+        self.names = names
+        self.began = now
+        self.deadline = now + patience_s
+        self.patience_s = patience_s
+        self._among = among
+        self._told = told
+
+    def finish(self, result: Any) -> None:
+        self.result = result
+        self.leave()
+        self._told(self)
+
+    def fail(self, error: DwsError) -> None:
+        # Each raises its own: an exception collects the traceback of whoever raises it.
+        self.error = copy(error)
+        self.finish(None)
+
+    def leave(self) -> None:
+        self.finished = True
+        self._among.remove(self)
+        self.move_to(None)
+
+    def move_to(self, operation: "Shared[Any] | None") -> None:
+        if self.operation is not None:
+            del self.operation.callers[self]
+        self.operation = operation
+        if operation is not None:
+            operation.callers[self] = None
+
+
+AnyCaller = TypeVar("AnyCaller", bound=Caller)
+
+
+class Shared(Operation, Generic[AnyCaller]):
+    """Stands before another operation among a class's bases; that one has the latest deadline of all."""
+
+    def serve(self, callers: list[AnyCaller]) -> None:
+        self.callers: dict[AnyCaller, None] = {}
+        for caller in callers:
+            caller.move_to(self)
+        self._review_at = -inf
+        """No caller's time is over before."""
+
+    def end_of(self, caller: AnyCaller) -> float:
+        """When its time is over; that never comes nearer."""
+        return caller.deadline
+
+    def overdue(self, caller: AnyCaller, now: float) -> list[Send]:
+        caller.fail(self.leaderless() or self.late())
+        return []
+
+    def wake_at(self) -> float:
+        return min(max(self._review_at, self.began), super().wake_at())
+
+    def tick(self, now: float) -> list[Send]:
+        sends = []
+        if now >= self._review_at and not self.finished:
+            ends = {caller: self.end_of(caller) for caller in self.callers}
+            for caller in [caller for caller, end in ends.items() if now >= end]:
+                sends += self.overdue(caller, now)
+                ends[caller] = inf if caller.finished else self.end_of(caller)
+            self._review_at = min(ends.values(), default=inf)
+            if not self.callers:
+                self.fail(self.late())
+        return sends + super().tick(now)
+
+    def fail(self, error: DwsError) -> None:
+        super().fail(error)
+        for caller in list(self.callers):
+            caller.fail(error)

@@ -1,0 +1,121 @@
+"""Puts of several callers as one batch, of which each succeeds or fails by itself.
+
+A batch is all or none. So where one is given up for a caller who has left or whose time is over, the others
+are put again without it; and one that is refused for what may be a single page is put again in halves. That
+is done only when it is certain that the batch will never be decided, so no call takes effect twice, and each
+time with fewer callers, so it ends. The pages of one call are never parted.
+
+What lives here: what a batch's end means for each caller. What must not: its steps (upload.py), and who is
+in it at first (joining.py).
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final
+
+from dws.client.caller import Caller, Shared
+from dws.client.operation import Directory, Send
+from dws.client.outbox import PutItem
+from dws.client.outcome import LAST_WORD_S, NOT_ASKED, NOT_DECIDED
+from dws.client.upload import PutBatch, Stored
+from dws.errors import (
+    BadName,
+    BadRequest,
+    DwsError,
+    Full,
+    NeverStored,
+    OutcomeUnknown,
+    OverBound,
+    Refused,
+    TimedOut,
+)
+from dws.messages import Reserved
+
+#: What can be said of a batch though it holds of some of its callers alone.
+_OF_SOME: Final = (BadName, BadRequest, Full, NeverStored, OverBound, Refused)
+#: A caller with less time left hears why its batch failed: of another it would only hear that it is late.
+_AGAIN_LEAST_S: Final = 0.1
+
+
+class Writer(Caller):
+    """Result: as of PutBatch."""
+
+    items: list[PutItem]
+    is_wanted: Callable[[], bool] | None
+    is_overdue = False
+    """Its time is over, and the balancer is asked what became of its batch."""
+
+    @property
+    def waits(self) -> bool:
+        return not (self.finished or self.is_overdue) and (self.is_wanted is None or self.is_wanted())
+
+
+class SharedPut(Shared[Writer], PutBatch):
+    """No two writers put the same page. begin: has another operation run. ended: told when this one is over,
+    however it went, with the time of its last progress."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        new_id: Callable[[], bytes],
+        writers: list[Writer],
+        copies: int,
+        keep_s: float,
+        begin: Callable[["SharedPut"], None],
+        ended: Callable[[float], None] | None = None,
+    ) -> None:
+        items = [item for writer in writers for item in writer.items]
+        deadline = max(writer.deadline for writer in writers)
+        patience_s = max(writer.patience_s for writer in writers)
+        super().__init__(directory, deadline, new_id, items, copies, patience_s=patience_s, keep_s=keep_s)
+        self.serve(writers)
+        self.writers = writers
+        """Whose pages are in it, be they still there or not."""
+        self.is_wanted = lambda: all(writer.waits for writer in writers)
+        self._begin = begin
+        self._ended = ended
+
+    def _take_reserved(self, message: Any, now: float) -> list[Send]:
+        # Not only before the Commit: pages that need no bytes get their new end without one.
+        if isinstance(message, Reserved) and not self.is_wanted():
+            self._may_be_decided |= message.primary is None
+            return self.unwanted(now) or self.abort()
+        return super()._take_reserved(message, now)
+
+    def end_of(self, caller: Writer) -> float:
+        return min(caller.deadline, self._moved_at + caller.patience_s)
+
+    def overdue(self, caller: Writer, now: float) -> list[Send]:
+        self.directory.changed(caller.names)
+        if not self._may_be_decided:
+            return super().overdue(caller, now)
+        if caller.is_overdue or not self._heard_balancer:
+            caller.fail(OutcomeUnknown(NOT_ASKED))
+            return []
+        caller.is_overdue = True
+        caller.deadline, caller.patience_s = now + LAST_WORD_S, inf
+        return self.give_up(TimedOut(NOT_DECIDED), now) if self._giving_up is None else []
+
+    def finish(self, result: Stored) -> None:
+        super().finish(result)
+        self._end()
+        skipped = set(result.skipped)
+        for writer in list(self.callers):
+            own = [name for name in writer.names if name in skipped]
+            writer.finish(Stored(result.version, own, result.copies))
+
+    def fail(self, error: DwsError) -> None:
+        self._end()
+        if type(error) in _OF_SOME and len(self.writers) > 1:
+            soon = self._moved_at + _AGAIN_LEAST_S
+            rest = [writer for writer in self.callers if writer.waits and writer.deadline > soon]
+            half = len(rest) // 2 if len(rest) == len(self.writers) else 0
+            for some in filter(None, (rest[:half], rest[half:])):
+                again = SharedPut(self.directory, self._new_id, some, self._copies, self._keep_s, self._begin)
+                self._begin(again)
+        super().fail(error)
+
+    def _end(self) -> None:
+        ended, self._ended = self._ended, None
+        if ended is not None:
+            ended(self._moved_at if self._moved_at < inf else self.began)

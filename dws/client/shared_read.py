@@ -1,0 +1,205 @@
+"""Reads of several callers as one operation: one Locate, and one Fetch for the pages of a server.
+
+Each caller has its pages of one lookup, and has them as soon as its own are here. A page that is missing
+fails those who asked for it. Those whose page has no good holder go on in an operation of their own, so that
+the others neither wait nor read twice.
+
+What lives here: whose page is which. What must not: failover and digests (download.py), and when a lookup is
+sent (gathering.py).
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from math import inf
+from operator import attrgetter
+from typing import Any
+
+from dws.client.caller import Caller, Shared
+from dws.client.download import NOT_IN_SYNC, Page, ReadPages, not_found, not_held
+from dws.client.locations import Found
+from dws.client.operation import Call, Directory, Send
+from dws.errors import BadRequest
+from dws.limits import CHUNK_BYTES
+from dws.messages import Located, Stat, Stated
+
+#: Told server → pages that it has delivered since.
+Served = Callable[[dict[int, int]], None]
+
+
+class Reader(Caller):
+    """Result: as of ReadPages."""
+
+    why = ""
+    """What was wrong with one of its pages."""
+    small: dict[str, bytes]
+    large: list[Page]
+
+
+def names_of(callers: Iterable[Caller]) -> list[str]:
+    return list({name: None for caller in callers for name in caller.names})
+
+
+class SharedRead(Shared[Reader], ReadPages):
+    """begin: has another operation run. remembered: where all pages are, if no lookup is needed."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        readers: list[Reader],
+        begin: Callable[["SharedRead"], None],
+        served: Served,
+        remembered: dict[str, Found] | None = None,
+    ) -> None:
+        super().__init__(directory, max([reader.deadline for reader in readers]), [])
+        self.serve(readers)
+        self.is_looking = True
+        """Until the balancer has answered; a server that hangs must not hold up the next lookup."""
+        self._patience_s = max([reader.patience_s for reader in readers])
+        self._moved_at = -inf
+        self._begin = begin
+        self._served = served
+        self._found = remembered
+        self._wanted_by: dict[str, list[Reader]] = {}
+
+    def start(self, now: float) -> list[Send]:
+        if self._pause_until is not None:
+            return []
+        self._names = names_of(self.callers)
+        return super().start(now)
+
+    def _remembered(self, now: float) -> list[Found] | None:
+        return None if self._found is None else [self._found[name] for name in self._names]
+
+    # -- the lookup's answer -------------------------------------------------------------------
+
+    def _take_located(self, message: Located, now: float) -> list[Send]:
+        self.is_looking = False
+        if not message.later and None not in message.pages:
+            return self.located(self._pages(message.pages), now)
+        found = dict(zip(self._names, message.pages, strict=True))
+        later = {self._names[each.index]: each for each in message.later}
+        waiting = []
+        for reader in list(self.callers):
+            unheld = next((name for name in reader.names if name in later), None)
+            if missing := [name for name in reader.names if found[name] is None]:
+                reader.fail(not_found(missing))
+            elif unheld is not None and not later[unheld].retry_s:
+                reader.fail(not_held(unheld, later[unheld]))
+            elif unheld is not None:
+                reader.why = NOT_IN_SYNC
+                waiting.append(reader)
+        if waiting:
+            apart = self._apart(waiting)
+            apart.pause(now, max(each.retry_s for each in message.later))
+            if apart is self:
+                return []
+        self._names = names_of(self.callers)
+        return self.located(self._pages([found[name] for name in self._names]), now)
+
+    def located(self, pages: list[Page], now: float) -> list[Send]:
+        self._why = ""
+        wanted_by = self._wanted_by = {name: [] for name in self._names}
+        for reader in self.callers:
+            reader.small, reader.large = {}, []
+            for name in reader.names:
+                wanted_by[name].append(reader)
+        for page in pages:
+            if page.size > CHUNK_BYTES:
+                for reader in wanted_by[page.name]:
+                    reader.large.append(page)
+        for reader in [reader for reader in self.callers if len(reader.large) == len(reader.names)]:
+            reader.finish((reader.small, reader.large))
+        # Whoever wants little does not wait behind another's megabytes.
+        return super().located(sorted(pages, key=attrgetter("size")), now)
+
+    # -- pages ---------------------------------------------------------------------------------
+
+    def _go_on(self, now: float) -> list[Send]:
+        self._hand_out()
+        if self.callers:
+            return super()._go_on(now)
+        self.finish(None)
+        return []
+
+    def _hand_out(self) -> None:
+        if self.sources:
+            self._served(self.sources)
+            self.sources = {}
+        for name, body in self._got.items():
+            for reader in self._wanted_by[name]:
+                if reader.operation is self:
+                    reader.small[name] = body
+                    if len(reader.small) + len(reader.large) == len(reader.names):
+                        reader.finish((reader.small, reader.large))
+        self._got.clear()
+
+    def _readers_of(self, page: Page) -> list[Reader]:
+        return [reader for reader in self._wanted_by[page.name] if reader.operation is self]
+
+    def _was_wrong(self, page: Page, why: str) -> None:
+        for reader in self._readers_of(page):
+            reader.why = why
+
+    def _elsewhere(self, server: int, pages: list[Page], now: float, why: str) -> list[Send]:
+        self._hand_out()
+        lost = {page.name: page for page in pages if set(page.holders) <= {server}}
+        stranded = {reader: page for page in lost.values() for reader in self._readers_of(page)}
+        for reader, page in stranded.items():
+            if not reader.why.startswith("wrong"):
+                reader.why = f"{why} for {page.name}"
+        if stranded:
+            apart = self._apart(list(stranded))
+            apart.again(now, "")
+            if apart is self:
+                self.directory.complain(server, now)
+                return []
+        for name in lost:
+            self._readings.pop(name, None)
+        if source := self._sources.get(server):
+            source.pages = deque(page for page in source.pages if page.name not in lost)
+        return super()._elsewhere(server, [page for page in pages if page.name not in lost], now, why)
+
+    def _apart(self, readers: list[Reader]) -> "SharedRead":
+        """An operation that serves these alone, to be paused: this one, if there are no others."""
+        if len(readers) == len(self.callers):
+            return self
+        for reader in readers:
+            reader.deadline = self.end_of(reader)
+        apart = SharedRead(self.directory, readers, self._begin, self._served)
+        apart._round = self._round
+        self._begin(apart)
+        return apart
+
+    # -- time ----------------------------------------------------------------------------------
+
+    def _moved(self, now: float) -> None:
+        super()._moved(now)
+        self._moved_at = now
+
+    def end_of(self, caller: Reader) -> float:
+        # Others' bytes count too: on a slow line its own are behind them.
+        return max(caller.deadline, self._moved_at + caller.patience_s)
+
+    def overdue(self, caller: Reader, now: float) -> list[Send]:
+        caller.fail(self.leaderless() or self._late(caller.names, self._why or caller.why))
+        return []
+
+
+class SharedStat(Shared[Reader], Call):
+    """One Stat for several callers. Result of each: a PageStat or None for each of its names."""
+
+    is_looking = True
+
+    def __init__(self, directory: Directory, readers: list[Reader]) -> None:
+        self._names = names_of(readers)
+        super().__init__(directory, max(reader.deadline for reader in readers), Stat(self._names))
+        self.serve(readers)
+
+    def finish(self, result: Any) -> None:
+        if not isinstance(result, Stated) or len(result.pages) != len(self._names):
+            self.fail(BadRequest("the balancer answered a question about pages with something else"))
+            return
+        super().finish(result)
+        pages = dict(zip(self._names, result.pages, strict=True))
+        for reader in list(self.callers):
+            reader.finish([pages[name] for name in reader.names])
