@@ -194,8 +194,8 @@ def test_the_names_of_one_call_are_in_one_lookup(program: Program) -> None:
         (lambda store: store.silent.add(2), Unavailable, "no answer from web-2 for /c"),
         (lambda store: store.empty.add(2), Unavailable, "not held by web-2 for /c"),
         (lambda store: store.lying.add(2), IntegrityError, "wrong digest: /c from web-2"),
-        (lambda store: store.later.append(Later(0, "", 0.0)), Unavailable, "/c: no live server"),
-        (lambda store: store.later.append(Later(0, "", 0.3)), Unavailable, "not in sync"),
+        (lambda store: store.later.append(Later(0, 0.0, "")), Unavailable, "/c: no live server"),
+        (lambda store: store.later.append(Later(0, 0.3, "")), Unavailable, "not in sync"),
     ],
 )
 def test_a_page_in_trouble_is_its_own_callers(program: Program, harm: Any, error: type, text: str) -> None:
