@@ -16,12 +16,19 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from dws.nodes.async_client import AsyncClient as AsyncClient
+    from dws.nodes.async_client import connect_async as connect_async
     from dws.nodes.client import Client as Client
     from dws.nodes.client import connect as connect
 
 __version__ = "0.1.0"
 
-_EXPORTS = {"Client": "dws.nodes.client", "connect": "dws.nodes.client"}
+_EXPORTS = {
+    "AsyncClient": "dws.nodes.async_client",
+    "Client": "dws.nodes.client",
+    "connect": "dws.nodes.client",
+    "connect_async": "dws.nodes.async_client",
+}
 
 
 def __getattr__(name: str) -> "Any":

@@ -145,7 +145,7 @@ class OutcomeUnknown(DwsError):
 
 
 class WrongThread(DwsError):
-    """A client was used by a thread other than the one that opened it."""
+    """A client was used in a process, or an event loop, other than the one that made it."""
 
     code = "wrong-thread"
 

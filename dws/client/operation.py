@@ -202,6 +202,12 @@ class Operation:
     def ends_at(self) -> float:
         return self.deadline
 
+    @property
+    def waits_for_caller(self) -> bool:
+        """Whether it is held up until its caller brings bytes, or takes some; then it wants a tick. That time
+        is no silence."""
+        return False
+
     def wake_at(self) -> float:
         return self.ends_at if self._pause_until is None else min(self.ends_at, self._pause_until)
 

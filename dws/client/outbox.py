@@ -23,7 +23,10 @@ class Source(Protocol):
     """Whether `read` may go back: if not, a lost primary ends the put."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """`length` bytes from `offset`, fewer only at the end. Offsets rise unless rereadable."""
+        """`length` bytes from `offset`, fewer only at the end. Offsets rise unless rereadable.
+
+        One that is a batch by itself, and is staged, may raise BlockingIOError: they have not come yet.
+        """
 
 
 class PutItem(Struct):
@@ -56,6 +59,8 @@ class Outbox:
         self.version = version
         self.bytes_done = 0
         self.started = False
+        self.is_starved = False
+        """Whether there was room for bytes that had not come."""
         self._items = items
         self._wanted = [index for index in range(len(items)) if index not in skip]
         self._in_pieces = in_pieces
@@ -96,11 +101,16 @@ class Outbox:
         """(serial, parts, data) of Stage messages to send now, which count as under way on the share."""
         messages = []
         self.started = True
+        self.is_starved = False
         while not self.all_sent and share.room() > 0:
             if self._again:
                 serial = self._again.popleft()
             else:
-                sent = self._next_message(share.line.piece_bytes if self._in_pieces else CHUNK_BYTES)
+                try:
+                    sent = self._next_message(share.line.piece_bytes if self._in_pieces else CHUNK_BYTES)
+                except BlockingIOError:
+                    self.is_starved = True
+                    break
                 if not sent.parts:
                     continue
                 self._serial += 1

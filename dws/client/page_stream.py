@@ -6,6 +6,7 @@ holder where one fails, also in the middle. What must not: pieces and digests
 """
 
 from collections import deque
+from math import inf
 from typing import Any
 
 from dws.client.download import LocatePages, Page, doubt
@@ -26,6 +27,7 @@ class StreamPage(LocatePages):
     span: the chunks that hold these bytes (start, end) of `page`, and of no other version: it fails where
         that one is not to be had any more.
     digests: the list of its chunks' digests, if it is known, joined.
+    ready_max: while so many chunks are `ready` no more are asked for.
     """
 
     def __init__(
@@ -38,6 +40,7 @@ class StreamPage(LocatePages):
         *,
         span: tuple[int, int] | None = None,
         digests: bytes = b"",
+        ready_max: float = inf,
     ) -> None:
         super().__init__(directory, now + patience_s, [name])
         self.page = page
@@ -48,6 +51,8 @@ class StreamPage(LocatePages):
         self.arrived_bytes = 0
         """Also of chunks that are not whole yet."""
         self._span = span
+        self._ready_max = ready_max
+        self._is_held = False
         self._patience_s = patience_s
         self._reading: PageReading | None = None
         self.share: Share | None = None
@@ -82,10 +87,18 @@ class StreamPage(LocatePages):
             self.ready = self._reading.ready
         return self._begin(self._reading, page.holders[0], now)
 
+    @property
+    def waits_for_caller(self) -> bool:
+        return self._is_held
+
     def tick(self, now: float) -> list[Send]:
+        was_held = self._is_held
+        if was_held:
+            self.deadline = now + self._patience_s
+            self._is_held = len(self.ready) >= self._ready_max
         sends = super().tick(now)
-        if self._reading is not None and self.share is not None and self.share.is_wanting:
-            # What others had under way has come meanwhile.
+        if self._reading is not None and self.share is not None and (was_held or self.share.is_wanting):
+            # What others had under way has come meanwhile, or the caller has taken chunks.
             sends += self._read_on(self._reading, self.share, now)
         return sends
 
@@ -115,6 +128,9 @@ class StreamPage(LocatePages):
         assert self.page is not None
         if reading.done:
             self.finish(self.page)
+            return []
+        self._is_held = len(reading.ready) >= self._ready_max
+        if self._is_held:
             return []
         holder, patience_s = self.page.holders[0], share.line.patience_s
         return [

@@ -136,12 +136,19 @@ class PutBatch(Decided):
         sends = self._stage_on(now)
         return sends + self.await_() if self._committed and not self.finished else sends
 
+    @property
+    def waits_for_caller(self) -> bool:
+        is_staging = self._share is not None and self._giving_up is None and self._pause_until is None
+        return is_staging and self._outbox is not None and self._outbox.is_starved
+
     def tick(self, now: float) -> list[Send]:
-        if self._has_read:
+        has_waited = self.waits_for_caller
+        sends = self._stage_on(now) if has_waited else []
+        if has_waited or self._has_read:
             # However long a stream took to bring them: new bytes are progress, and that wait is no silence.
             self._has_read = False
             self._moved_at = now
-        return super().tick(now)
+        return sends + super().tick(now)
 
     def is_of_balancer(self, what: str) -> bool:
         return what not in ("staged", "committed", "backed")

@@ -1,13 +1,33 @@
-"""Types of what callers of the client hand over, checked before anything is sent.
+"""What callers of the client hand over, checked before anything is sent.
 
-What lives here: a TypeError that names the argument and what is expected. What must
-not: values, which raise the DwsErrors of the module that knows their rules.
+What lives here: a TypeError that names the argument and what is expected, and a DwsError for a value that
+cannot be. What must not: the rules of names, keys and places, which their modules know.
 """
 
 import io
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterable, Callable, Iterable, Mapping
+from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any
+
+from dws.errors import ConfigError, OverBound
+from dws.limits import BATCH_MAX_PAGES, KEEP_MAX_S, TIME_MAX
+from dws.names import check_name
+from dws.nodes.keys import ClientKey
+from dws.nodes.sources import SizedStream
+from dws.places import parse_place
+
+
+def checked_key(key: str | ClientKey | None) -> Callable[[], ClientKey] | None:
+    own = ClientKey.parse(key) if isinstance(key, str) else key
+    return None if own is None else lambda: own
+
+
+def checked_place(place: str) -> str:
+    try:
+        return parse_place(place)
+    except ValueError as error:
+        raise ConfigError(f"place: {error}") from None
 
 
 def check_is_name(name: Any) -> None:
@@ -25,22 +45,45 @@ def checked_names(names: Iterable[str]) -> list[str]:
     return listed
 
 
-def check_pages(pages: Any) -> None:
-    """What `put` takes: page name → bytes, Path or binary stream."""
+def check_pages(pages: Any, *, can_await: bool) -> None:
+    """What `put` takes: page name → bytes, Path or binary stream; on an event loop also an async one."""
     if not isinstance(pages, Mapping):
         raise TypeError(f"pages: expected a mapping of page names to sources, not {_kind(pages)}")
     for name, source in pages.items():
         check_is_name(name)
+        if isinstance(source, bytes | bytearray | memoryview | Path):
+            continue
         # What a sized stream holds is a stream, too.
-        stream = getattr(source, "stream", source)
-        is_bytes = isinstance(source, bytes | bytearray | memoryview | Path)
-        is_stream = callable(getattr(stream, "read", None)) and not isinstance(stream, io.TextIOBase)
-        if not (is_bytes or is_stream):
+        stream = source.stream if isinstance(source, SizedStream) else source
+        read = getattr(stream, "read", None)
+        if iscoroutinefunction(read) or (read is None and isinstance(stream, AsyncIterable)):
+            if not can_await:
+                raise TypeError(f"pages[{name!r}]: {_kind(stream)} has to be awaited: use dws.connect_async")
+        elif not callable(read) or isinstance(stream, io.TextIOBase):
             what = f"pages[{name!r}]: expected bytes, a pathlib.Path or a binary stream"
             raise TypeError(f"{what}, not {_kind(source)}")
 
 
-def check_target(target: Any) -> None:
+def check_batch(pages: Mapping[str, object]) -> None:
+    if not pages:
+        raise OverBound("a batch has at least one page")
+    if len(pages) > BATCH_MAX_PAGES:
+        raise OverBound(f"a batch has at most {BATCH_MAX_PAGES:,} pages, this one {len(pages):,}")
+    for name in pages:
+        check_name(name)
+
+
+def check_ends(keep_s: object, expires: Mapping[str, object]) -> None:
+    if keep_s is not None and not (isinstance(keep_s, int | float) and 0 < keep_s <= KEEP_MAX_S):
+        raise ConfigError(f"keep_s={keep_s!r}: wanted are seconds, over 0 and up to {KEEP_MAX_S:,}, or None")
+    for name, end in expires.items():
+        if not (isinstance(end, int | float) and 0 <= end <= TIME_MAX):
+            raise ConfigError(f"expires of {name!r}: {end!r} is no time in seconds since 1970")
+
+
+def check_target(target: Any, *, can_await: bool) -> None:
+    if not can_await and iscoroutinefunction(getattr(target, "write", None)):
+        raise TypeError(f"target: {_kind(target)} has to be awaited: use dws.connect_async")
     if not (isinstance(target, Path) or callable(getattr(target, "write", None))):
         raise TypeError(f"target: expected a pathlib.Path or a binary stream, not {_kind(target)}")
 

@@ -1,11 +1,12 @@
-"""An HTTP process's requests, of which those to the balancer go to the one that leads.
+"""An event loop's requests, of which those to the balancer go to the one that leads.
 
-What lives here: what an event loop adds to dws/client/balancers.py: a question that is kept until the
+What lives here: what an event loop adds to leader_search.py: a question that is kept until the
 leader has answered it, or its time is over. What must not: which balancer is asked next, and what the
 questions are.
 """
 
 import asyncio
+import random
 import time
 from contextlib import suppress
 from typing import Any, Final
@@ -13,19 +14,17 @@ from typing import Any, Final
 import zmq
 
 from dws import messages
-from dws.client.balancers import AGAIN_S, PING_S, SILENT_S, Balancers
+from dws.client.balancers import PING_S, SILENT_S
 from dws.client.operation import Directory
 from dws.errors import Unreachable
 from dws.messages import Error, Ping, Relay
-from dws.nodes.endpoints import endpoints_of
-from dws.nodes.host_names import Addresses
+from dws.nodes.leader_search import LeaderSearch
 from dws.nodes.loop_calls import LoopCalls, Replied
+from dws.nodes.observed import Observer
 from patterns.zeromq.curve import Secure
 
 #: The second byte of an encoded Error, and of few other messages: the length of its tag.
 _MAYBE_ERROR: Final = messages.encode(Error("", ""))[1]
-#: After so long without an answer of the balancer's its name is looked up.
-_NAMES_S: Final = 1.0
 #: Before a question is repeated, at least.
 _PAUSE_S: Final = 0.01
 #: How long an answer is awaited, and how long if it may have to come from another balancer.
@@ -71,30 +70,32 @@ class LeaderCalls(LoopCalls):
         secure: Secure | None = None,
         max_stale_s: float = 0.0,
         place: str = "",
+        *,
+        context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
+        rng: random.Random | None = None,
+        observer: Observer | None = None,
     ) -> None:
-        super().__init__(loop, secure=secure)
-        endpoints = endpoints_of(balancer)
+        # First: what these refuse leaves no context behind.
         self.directory = Directory(max_stale_s, place)
+        self.balancers = LeaderSearch(balancer, self.directory)
+        super().__init__(loop, context, secure=secure, rng=rng, observer=observer)
         self._balancer = balancer
-        self._balancers = Balancers(endpoints, self.directory)
-        self._addresses = Addresses(endpoints)
         self.waiting = 0
         """Questions that have no answer yet."""
         self.is_heard = False
         """Whether the balancer has answered since that was looked at last."""
         self._heard_at = 0.0
-        self._look_at = 0.0
         self._closed = False
 
     @property
     def balancer(self) -> str:
         """The one that is asked now."""
-        return self._balancers.asked
+        return self.balancers.asked
 
     @property
     def patience_s(self) -> float:
         """For what a visitor waits for: another balancer may be about to lead."""
-        return TAKEOVER_WITHIN_S if self._balancers.others else BALANCER_WITHIN_S
+        return TAKEOVER_WITHIN_S if self.balancers.others else BALANCER_WITHIN_S
 
     def send(
         self, endpoint: str, message: Any, timeout_s: float, replied: Replied, data: bytes | None = None
@@ -103,15 +104,22 @@ class LeaderCalls(LoopCalls):
             super().send(endpoint, message, timeout_s, replied, data)
             return
         now = time.monotonic()
-        question = _Question(self, self._balancers.asked, message, now + timeout_s, replied)
+        question = _Question(self, self.balancers.asked, message, now + timeout_s, replied)
         self._ask(question, now)
         if not self.waiting:
             # So far there was nothing to hear.
             self.is_heard = True
         self.waiting += 1
 
+    #: To just that endpoint, and never again: for operations, which know what is safe to repeat.
+    send_once = LoopCalls.send
+
+    def hasten(self, endpoint: str) -> None:
+        """This balancer will not answer. Meant are requests whose `Replied` names it as its `endpoint`."""
+        self._calls.requester.hasten(lambda replied: getattr(replied, "endpoint", "") == endpoint)
+
     def _silence_text(self, endpoint: str, waited_s: float) -> str:
-        why = self._balancers.why_leaderless if endpoint == self._balancer else ""
+        why = self.balancers.why_leaderless if endpoint == self._balancer else ""
         return (
             f"no balancer leads, or it gives no answer: {why}"
             if why
@@ -132,18 +140,18 @@ class LeaderCalls(LoopCalls):
                 # Another one leads since.
                 self._ask_again(question)
                 return True
-            self._balancers.late()
+            self.balancers.late()
             return False
         pause_s = self._told(question.endpoint, body)
         if not pause_s or now + pause_s >= question.ends_at:
             return False
-        self._loop.call_later(pause_s, self._ask_again, question)
+        self.loop.call_later(pause_s, self._ask_again, question)
         return True
 
     def _ask_again(self, question: _Question) -> None:
         if self._closed:
             return
-        question.endpoint = self._balancers.asked
+        question.endpoint = self.balancers.asked
         try:
             self._ask(question, time.monotonic())
         except Unreachable:
@@ -151,10 +159,10 @@ class LeaderCalls(LoopCalls):
             question(None, None)
 
     def _ask(self, question: _Question, now: float) -> None:
-        for endpoint, look in self._balancers.looks_back(now):
+        for endpoint, look in self.balancers.looks_back(now):
             self._look(endpoint, look)
         left_s = question.ends_at - now
-        message = self._balancers.wrapped(question.message, left_s)
+        message = self.balancers.wrapped(question.message, left_s)
         super().send(question.endpoint, message, left_s, question)
 
     # -- the leader ----------------------------------------------------------------------------------
@@ -164,11 +172,8 @@ class LeaderCalls(LoopCalls):
         if self.is_heard:
             self.is_heard = False
             self._heard_at = now
-        if self.waiting and now >= self._heard_at + SILENT_S and now >= self._look_at:
-            self._look_at = now + AGAIN_S
-            if now >= self._heard_at + _NAMES_S:
-                self._balancers.know(self._addresses.look_up(now))
-            for endpoint, look in self._balancers.looks():
+        if self.waiting and now >= self._heard_at + SILENT_S:
+            for endpoint, look in self.balancers.search(self._heard_at, now):
                 self._look(endpoint, look)
         super()._expire()
 
@@ -187,14 +192,11 @@ class LeaderCalls(LoopCalls):
             answer = messages.decode_reply(body)
         except messages.MalformedMessage:
             return 0.0
-        silent = self._balancers.asked
-        if self._balancers.answered(endpoint, answer, look):
-            self._calls.requester.hasten(lambda tag: type(tag) is _Question and tag.endpoint == silent)
+        if left := self.balancers.told(endpoint, answer, look, time.monotonic()):
+            self.hasten(left)
         if type(answer) is not Error:
             return 0.0
         if answer.leader is None:
             # One that has begun to lead a moment ago may have to wait for web servers.
-            return answer.retry_s if self._balancers.others else 0.0
-        if not answer.leader:
-            self._balancers.know(self._addresses.look_up(time.monotonic()))
+            return answer.retry_s if self.balancers.others else 0.0
         return max(_PAUSE_S, answer.retry_s)

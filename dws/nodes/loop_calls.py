@@ -1,7 +1,7 @@
 """Requests to balancer and servers from an asyncio loop.
 
 What lives here: the bridge between the request/reply pattern's sockets and the
-loop that runs an HTTP process. What must not: what is asked, and HTTP. The loop's
+loop of a client or HTTP process. What must not: what is asked, and HTTP. The loop's
 thread owns the sockets. No receive is ever wrapped in a cancellation: replies are
 taken off the sockets when they are readable, and a caller that no longer waits for one
 is passed over.
@@ -17,10 +17,9 @@ import zmq
 
 from dws import messages
 from dws.errors import DwsError, Unreachable, from_code
-from dws.limits import FRAME_MAX_BYTES
 from dws.messages import Error, encode
+from dws.nodes.observed import PENDING_MAX, Observer, make_calls
 from patterns.errors import LocalError
-from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.sockets import is_readable
@@ -38,24 +37,24 @@ _EXPIRE_EVERY_S: Final = 0.05
 
 class LoopCalls:
     """Strict request/reply for one event loop. `context` is made and terminated here if none is given.
-    secure: as in Calls."""
+    secure: as in Calls. rng: for request ids. observer: told of every message."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         context: "zmq.Context[zmq.Socket[bytes]] | None" = None,
         *,
-        pending_max: int = 65_536,
+        pending_max: int = PENDING_MAX,
         secure: Secure | None = None,
+        rng: random.Random | None = None,
+        observer: Observer | None = None,
     ) -> None:
-        self._loop = loop
+        self.loop = loop
         self._owns_context = context is None
         self._context = context or zmq.Context()
-        requester: Requester[Replied] = Requester(
-            random.getrandbits(63), pending_max=pending_max, learn_realm=True
-        )
-        self._calls = Calls(
-            self._context, requester, self._socket_changed, frame_max_bytes=FRAME_MAX_BYTES, secure=secure
+        first_id = (rng or random).getrandbits(63)
+        self._calls: Calls[Replied] = make_calls(
+            self._context, first_id, self._socket_changed, observer, secure, pending_max=pending_max
         )
         self.expired = 0
         """Requests that were not answered."""
@@ -97,11 +96,11 @@ class LoopCalls:
         if socket is not self._receiving:
             self._schedule(socket)
         if self._timer is None:
-            self._timer = self._loop.call_later(_EXPIRE_EVERY_S, self._expire)
+            self._timer = self.loop.call_later(_EXPIRE_EVERY_S, self._expire)
 
     def ask(self, endpoint: str, message: Any, timeout_s: float) -> "asyncio.Future[Any]":
         """The reply, to be awaited; raises what `call` would hand over."""
-        future: asyncio.Future[Any] = self._loop.create_future()
+        future: asyncio.Future[Any] = self.loop.create_future()
 
         def answered(answer: Any) -> None:
             if future.done():
@@ -132,15 +131,15 @@ class LoopCalls:
     def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
         descriptor = int(socket.getsockopt(zmq.FD))
         if added:
-            self._loop.add_reader(descriptor, self._readable, socket)
+            self.loop.add_reader(descriptor, self._readable, socket)
         else:
-            self._loop.remove_reader(descriptor)
+            self.loop.remove_reader(descriptor)
             self._scheduled.discard(socket)
 
     def _schedule(self, socket: "zmq.Socket[bytes]") -> None:
         if socket not in self._scheduled:
             self._scheduled.add(socket)
-            self._loop.call_soon(self._again, socket)
+            self.loop.call_soon(self._again, socket)
 
     def _again(self, socket: "zmq.Socket[bytes]") -> None:
         if socket in self._scheduled:
@@ -172,7 +171,7 @@ class LoopCalls:
             self.expired += 1
             replied(None, None)
         if len(requester) and self._timer is None:
-            self._timer = self._loop.call_later(_EXPIRE_EVERY_S, self._expire)
+            self._timer = self.loop.call_later(_EXPIRE_EVERY_S, self._expire)
 
 
 def _hoped_until(replied: Replied) -> float:

@@ -7,10 +7,11 @@ the plain ones, so that watching costs nothing when nobody does.
 
 import time
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import zmq
 
+from dws.limits import FRAME_MAX_BYTES
 from patterns.request_reply import HEADER_BYTES, Requester, request_id_of
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
@@ -18,9 +19,12 @@ from patterns.zeromq.readiness import nobody_to_tell
 
 Tag = TypeVar("Tag")
 
+#: Requests of one client that await their replies.
+PENDING_MAX: Final = 65_536
+
 
 class Observer(Protocol):
-    """Called in the client's thread, while the message is in its hands. Times are time.monotonic()'s."""
+    """Called by one thread at a time, while the message is in its hands. Times are time.monotonic()'s."""
 
     def sent(
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
@@ -41,8 +45,8 @@ class Observer(Protocol):
 class _Awaited(Requester[Tag]):
     """Keeps the ids that Calls does not hand on."""
 
-    def __init__(self, first_id: int, observer: Observer, *, learn_realm: bool) -> None:
-        super().__init__(first_id, learn_realm=learn_realm)
+    def __init__(self, first_id: int, observer: Observer, pending_max: int) -> None:
+        super().__init__(first_id, pending_max=pending_max, learn_realm=True)
         self.last_id = 0
         self.endpoint = ""
         self._observer = observer
@@ -78,9 +82,10 @@ class ObservedCalls(Calls[Tag]):
         frame_max_bytes: int,
         used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
         secure: Secure | None = None,
+        pending_max: int = PENDING_MAX,
     ) -> None:
         self._observer = observer
-        self._awaited: _Awaited[Tag] = _Awaited(first_id, observer, learn_realm=True)
+        self._awaited: _Awaited[Tag] = _Awaited(first_id, observer, pending_max)
         super().__init__(
             context, self._awaited, on_socket, frame_max_bytes=frame_max_bytes, used=used, secure=secure
         )
@@ -105,3 +110,22 @@ class ObservedCalls(Calls[Tag]):
             data_bytes = 0 if data is None else len(data)
             self._observer.received(time.monotonic(), self._awaited.last_id, body, data_bytes)
         return received
+
+
+def make_calls(
+    context: "zmq.Context[zmq.Socket[bytes]]",
+    first_id: int,
+    on_socket: Callable[["zmq.Socket[bytes]", bool], None],
+    observer: Observer | None,
+    secure: Secure | None,
+    used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
+    pending_max: int = PENDING_MAX,
+) -> Calls[Tag]:
+    """A client's calls: observed ones only if somebody watches."""
+    if observer is not None:
+        return ObservedCalls(
+            observer, context, first_id, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure,
+            pending_max=pending_max,
+        )  # fmt: skip
+    requester: Requester[Tag] = Requester(first_id, pending_max=pending_max, learn_realm=True)
+    return Calls(context, requester, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure)

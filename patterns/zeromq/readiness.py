@@ -76,6 +76,10 @@ class Readiness:
     def wait(self, timeout_s: float) -> list[Source]:
         """Sources that are readable. Of a socket added as told there may just be other news: that it is
         readable shows when it is read."""
+        return self.listen(self.ask(), timeout_s)
+
+    def ask(self) -> list[Source]:
+        """The first half of `wait`: those that are readable though their descriptors may not tell."""
         ask = self._ask
         # What was used and is not waited on is nobody's business.
         ask &= self._told
@@ -87,11 +91,16 @@ class Readiness:
             self._ask_all_at = now + _ASK_ALL_S
         found: list[Any] = [socket for socket, _ in zmq_poll([(socket, _READABLE) for socket in ask], 0)]
         ask.clear()
-        asked = set(found)
+        return found
+
+    def listen(self, found: list[Source], timeout_s: float) -> list[Source]:
+        """The second half, with what the first found. It touches no socket that was added as told: other
+        threads may use and remove those meanwhile."""
+        asked = {None, *found}
         # All that have news, or a time-out might be judged before an answer that is here.
         at_most = len(self._by_descriptor) or 1
         for descriptor, _ in self._epoll.poll(0 if found else timeout_s, at_most):
-            source = self._by_descriptor[descriptor]
+            source: Any = self._by_descriptor.get(descriptor)
             if source not in asked and (source not in self._untold or is_readable(source)):
                 found.append(source)
         return found

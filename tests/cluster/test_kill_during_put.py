@@ -34,7 +34,7 @@ from dws.messages import (
     Staged,
     StagePart,
 )
-from dws.nodes import runner
+from dws.nodes import dispatcher, runner
 from dws.nodes.client import Progress, PutResult
 from patterns.zeromq.calls import Calls
 from tests.cluster.conftest import ClusterUnderTest, Wire, until
@@ -114,7 +114,8 @@ class Kills:
         self._ahead_s = 0.0
         self._files_before: dict[str, set[str]] = {}
         clock = SimpleNamespace(monotonic=lambda: time.monotonic() + self._ahead_s)
-        monkeypatch.setattr(runner, "time", clock)
+        for module in (dispatcher, runner):
+            monkeypatch.setattr(module, "time", clock)
 
     def put(
         self, role: str, step: str, pages: dict[str, Any], *, restart: bool = True, timeout_s: float = PUT_S

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dws.nodes import client, runner
+from dws.nodes import client_calls, dispatcher, runner, transfers
 from patterns.zeromq.readiness import Readiness
 
 #: A wait ends a little after its time.
@@ -16,11 +16,11 @@ def silence(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever clients of this test wait for, it does not come, and their time passes at once."""
     now_s = 1000.0
 
-    def wait(_readiness: Readiness, timeout_s: float) -> list[object]:
+    def listen(_readiness: Readiness, _found: object, timeout_s: float) -> list[object]:
         nonlocal now_s
         now_s += timeout_s + LATE_S
         return []
 
-    for module in (client, runner):
+    for module in (client_calls, dispatcher, runner, transfers):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now_s))
-    monkeypatch.setattr(Readiness, "wait", wait)
+    monkeypatch.setattr(Readiness, "listen", listen)

@@ -1,0 +1,492 @@
+"""What each call of a client does, once for `dws.connect` and `dws.connect_async`.
+
+The calls are coroutines that await only their runner. That of an event loop suspends them; that of threads
+blocks, and needs no loop.
+
+What lives here: checks, cutting into batches, which calls share messages, results. What must not: asyncio and
+sockets; retries, failover and gathering, which are the business of dws/client.
+"""
+
+import secrets
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from inspect import iscoroutinefunction
+from math import ceil
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from dws import messages
+from dws.client.download import Page, ReadPages
+from dws.client.gathering import can_share
+from dws.client.operation import Call
+from dws.client.outbox import PutItem
+from dws.client.upload import RemovePages, Stored
+from dws.errors import BadRequest, NotFound, OverBound
+from dws.limits import (
+    BATCH_MAX_PAGES,
+    CHUNK_BYTES,
+    GET_MAX_BYTES,
+    LIST_MAX_ENTRIES,
+    LOCATE_MAX_NAMES,
+    MIB,
+)
+from dws.messages import (
+    ANY,
+    Drain,
+    Forget,
+    List,
+    NodeStats,
+    Pause,
+    Ping,
+    Rebalance,
+    Resume,
+    Status,
+    Why,
+)
+from dws.names import check_name
+from dws.nodes.arguments import (
+    check_batch,
+    check_ends,
+    check_exclude,
+    check_is_directory_path,
+    check_is_name,
+    check_pages,
+    check_target,
+    checked_names,
+)
+from dws.nodes.content_types import content_type
+from dws.nodes.dispatcher import Dispatcher
+from dws.nodes.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
+from dws.nodes.transfers import BatchWriter, PageReader, Source, items_of, put_deadline
+from dws.nodes.trees import scan_tree
+
+#: As many copies as the cluster is set to.
+_DEFAULT_COPIES: Final = 0
+_UPLOAD_WINDOW: Final = 4
+_UPLOAD_BATCH_BYTES: Final = 8 * MIB
+
+IsWanted = Callable[[], bool] | None
+
+
+class ClientState:
+    """What both kinds of client tell without asking. timeout_s: how long a call may take without progress."""
+
+    def __init__(self, runner: Dispatcher, *, timeout_s: float = 10.0) -> None:
+        self.balancer = runner.balancers.given
+        self.place = runner.directory.place
+        self.timeout_s = timeout_s
+        self.served = runner.served
+        """Web server → pages (or chunks of large pages) that it delivered to this client."""
+        self._runner = runner
+        self._directory = runner.directory
+
+    @property
+    def leader(self) -> str:
+        """Of several balancers, the endpoint of the one that leads, as far as is known."""
+        return self._runner.balancers.endpoint
+
+    @property
+    def relay(self) -> str:
+        """Of another balancer, which passes on what the one that leads is asked, since that cannot be reached
+        from here; else empty."""
+        return self._runner.balancers.relay
+
+
+class ClientCalls(ClientState):
+    # -- reading -------------------------------------------------------------------------
+
+    async def get(self, name: str) -> bytes:
+        """The page's bytes, up to 64 MiB; NotFound if there is no such page."""
+        check_is_name(name)
+        return (await self.get_many([name]))[name]
+
+    async def get_many(self, names: Sequence[str], on_progress: OnProgress = None) -> dict[str, bytes]:
+        """Pages by name. Up to 1,000 names are one lookup, so one moment of the catalog."""
+        names = checked_names(names)
+        pages: dict[str, bytes] = {}
+        try:
+            for start in range(0, len(names), LOCATE_MAX_NAMES):
+                some = list(dict.fromkeys(names[start : start + LOCATE_MAX_NAMES]))
+                pages |= await self._get_some(some, on_progress)
+        except NotFound:
+            # Looked at only now, so that names that are right cost nothing.
+            for name in names:
+                check_name(name)
+            raise
+        return pages
+
+    async def _get_some(self, names: list[str], on_progress: OnProgress) -> dict[str, bytes]:
+        if on_progress is None:
+            small, large = await self._runner.gathered(self._runner.gathering.get, names, self.timeout_s)
+        else:
+            small, large = await self._get_watched(names, on_progress)
+        pages: dict[str, bytes] = small
+        for page in large:
+            if page.size > GET_MAX_BYTES:
+                raise OverBound(
+                    f"{page.name} has {page.size:,} bytes, get returns up to {GET_MAX_BYTES:,}: "
+                    f"use download or open"
+                )
+            chunks = []
+            with closing(PageReader(self._runner, self.timeout_s, page.name, page)) as reader:
+                while chunk := await reader.next():
+                    chunks.append(chunk)
+            pages[page.name] = b"".join(chunks)
+        return pages
+
+    async def _get_watched(self, names: list[str], on_progress: Callable[[Progress], None]) -> Any:
+        runner, reading = self._runner, ReadPages(self._directory, self._deadline(), names)
+        told_bytes, is_over = 0, False
+
+        def has_news() -> bool:
+            return reading.finished or reading.come_bytes != told_bytes
+
+        try:
+            runner.begin(reading)
+            while not is_over:
+                await runner.until((reading,), has_news)
+                is_over, told_bytes = reading.finished, reading.come_bytes
+                on_progress(Progress(0, len(names), told_bytes, None, 0, 0, names[0]))
+        finally:
+            runner.forget(reading)
+        runner.raise_if_failed(reading)
+        runner.count(reading.sources)
+        return reading.result
+
+    async def _open(self, name: str) -> PageReader:
+        check_is_name(name)
+        reader = PageReader(self._runner, self.timeout_s, name)
+        try:
+            await reader.locate()
+        except BaseException:
+            reader.close()
+            raise
+        return reader
+
+    async def download(self, name: str, target: Path | BinaryIO, on_progress: OnProgress = None) -> Page:
+        """Write a page of any size to a file or stream. A file appears whole or not at all; a stream's
+        `write` is given bytes or memoryviews of them."""
+        check_is_name(name)
+        check_target(target, can_await=self._runner.can_await)
+        if isinstance(target, Path):
+            return await self._download_file(name, target, on_progress)
+        write: Callable[[Any], Any] = target.write
+        if not iscoroutinefunction(write):
+            write = partial(self._runner.offload, write)
+        with closing(PageReader(self._runner, self.timeout_s, name, None, on_progress)) as reader:
+            while chunk := await reader.next():
+                await write(chunk)
+        return reader.page
+
+    async def _download_file(self, name: str, path: Path, on_progress: OnProgress) -> Page:
+        if path.exists() and not path.is_file():
+            # A device or a pipe is written to; to rename over it would put a file in its place.
+            with await self._runner.offload(lambda: path.open("wb")) as file:
+                return await self.download(name, file, on_progress)
+        # Not longer than the file's own name may be.
+        part = path.with_name(f".{secrets.token_hex(4)}.part")
+        try:
+            with part.open("wb") as file:
+                page = await self.download(name, file, on_progress)
+            await self._runner.offload(part.replace, path)
+        finally:
+            part.unlink(missing_ok=True)
+        return page
+
+    # -- writing ----------------------------------------------------------------------------
+
+    async def put(
+        self,
+        pages: Mapping[str, Source],
+        *,
+        copies: int | None = None,
+        conditions: Mapping[str, int] | None = None,
+        content_types: Mapping[str, str] | None = None,
+        modified: Mapping[str, float] | None = None,
+        keep_s: float | None = None,
+        expires: Mapping[str, float] | None = None,
+        timeout_s: float = 60.0,
+        on_progress: OnProgress = None,
+        is_wanted: IsWanted = None,
+    ) -> PutResult:
+        """Store pages, all or none, and return once `copies` servers have them on disk.
+
+        One call is one batch: at most 1,000 pages and 64 MiB, or one page of any
+        size. conditions: name → messages.ABSENT, or the version it must have.
+        keep_s: the pages are removed so long after they were stored; None: never, whatever end they had.
+        expires: name → its end in seconds since 1970, in place of that.
+        is_wanted: for a caller that puts them for visitors, who may leave: asked before they
+        can become visible. If it says no, nothing is stored, and NeverStored is raised.
+        """
+        runner = self._runner
+        check_pages(pages, can_await=runner.can_await)
+        check_batch(pages)
+        check_ends(keep_s, expires or {})
+        copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
+        with ExitStack() as held, _Wish(is_wanted) as wish:
+            items = await items_of(runner, pages, held, has_end=bool(keep_s))
+            for item in items:
+                item.condition = (conditions or {}).get(item.name, ANY)
+                item.content_type = (content_types or {}).get(item.name) or content_type(item.name)
+                item.modified = (modified or {}).get(item.name, time.time())
+                item.expires = ceil((expires or {}).get(item.name, 0))
+            stored: Stored
+            if on_progress is None and can_share(items):
+                join = partial(runner.gathering.put, is_wanted=wish)
+                deadline = put_deadline(items, timeout_s)
+                stored = await runner.gathered(join, items, copies, keep_s, deadline, timeout_s)
+                skipped = set(stored.skipped)
+                size_bytes = sum(item.size for item in items if item.name not in skipped)
+            else:
+                writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
+                operation = writer.operation
+                operation.is_wanted = wish or operation.is_wanted
+                held.callback(runner.forget, operation)
+                runner.begin(operation)
+                while not await writer.attend():
+                    await runner.until((operation,), writer.needs_caller)
+                stored, size_bytes = operation.result, writer.progress.bytes_done
+        return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies)
+
+    async def upload(
+        self,
+        directory: Path,
+        to: str = "/",
+        *,
+        follow_links: bool = False,
+        exclude: Sequence[str] = (),
+        copies: int | None = None,
+        keep_s: float | None = None,
+        if_absent: bool = False,
+        timeout_s: float = 60.0,
+        on_progress: OnProgress = None,
+    ) -> UploadResult:
+        """Put every file below a directory; its contents go under the prefix `to`.
+
+        Cut into batches: atomic a batch, not a tree. Files whose page has the same
+        bytes already are skipped. Symbolic links, unless they are followed, and file
+        names that are not UTF-8 are listed in the error, before anything is sent.
+
+        exclude: what is left out, each as a line of a .gitignore file in `directory`.
+        """
+        check_is_directory_path(directory)
+        check_exclude(exclude)
+        scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude)
+        files = await self._runner.offload(scan)
+        return await self.upload_files(
+            files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
+            on_progress=on_progress,
+        )  # fmt: skip
+
+    async def upload_files(
+        self,
+        files: Sequence[tuple[str, Path, int]],
+        *,
+        copies: int | None = None,
+        keep_s: float | None = None,
+        if_absent: bool = False,
+        timeout_s: float = 60.0,
+        on_progress: OnProgress = None,
+    ) -> UploadResult:
+        """As `upload`, of (page name, file, size) given one by one; several batches at a time."""
+        check_ends(keep_s, {})
+        size_bytes = sum(size for _, _, size in files)
+        total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")
+        result = UploadResult(0, 0, 0, 0, total.copies)
+        waiting = deque(_cut(files))
+        runner = self._runner
+        running: dict[BatchWriter, ExitStack] = {}
+        try:
+            while waiting or running:
+                while waiting and len(running) < _UPLOAD_WINDOW:
+                    with ExitStack() as held:
+                        items = await self._file_items(waiting.popleft(), held, if_absent, bool(keep_s))
+                        writer = BatchWriter(runner, items, total.copies, keep_s or 0.0, timeout_s)
+                        held.callback(runner.forget, writer.operation)
+                        runner.begin(writer.operation)
+                        running[writer] = held.pop_all()
+                operations = [writer.operation for writer in running]
+                await runner.until(operations, lambda: any(writer.needs_caller() for writer in running))
+                for writer in list(running):
+                    if await writer.attend():
+                        running.pop(writer).close()
+                        _add_batch(result, writer.items, writer.operation.result)
+                        total.text = writer.items[-1].name
+                # Of batches that are under way, too: one may be a page of many GiB.
+                done = result.bytes + sum(writer.progress.bytes_done for writer in running)
+                if on_progress is not None and (result.pages, done) != (total.pages_done, total.bytes_done):
+                    total.pages_done, total.bytes_done = result.pages, done
+                    on_progress(total)
+        finally:
+            for held in running.values():
+                held.close()
+        return result
+
+    async def _file_items(
+        self, files: list[tuple[str, Path, int]], held: ExitStack, if_absent: bool, has_end: bool
+    ) -> list[PutItem]:
+        paths = {name: path for name, path, _ in files}
+        if len(paths) < len(files):
+            [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
+            raise BadRequest(f"a batch names a page twice: {twice}")
+        items = await items_of(self._runner, paths, held, has_end=has_end)
+        for item in items:
+            item.condition = messages.ABSENT if if_absent else ANY
+            item.content_type = content_type(item.name)
+            item.modified = paths[item.name].stat().st_mtime
+        return items
+
+    async def remove(
+        self,
+        names: Sequence[str],
+        *,
+        conditions: Mapping[str, int] | None = None,
+        timeout_s: float = 30.0,
+        is_wanted: IsWanted = None,
+    ) -> RemoveResult:
+        """Take pages out of the catalog; up to 1,000 names are one decision. Missing ones are no error.
+        is_wanted: as of `put`."""
+        removed = 0
+        unique = list(dict.fromkeys(checked_names(names)))
+        for start in range(0, len(unique), BATCH_MAX_PAGES):
+            some = {
+                name: (conditions or {}).get(name, ANY) for name in unique[start : start + BATCH_MAX_PAGES]
+            }
+            deadline = time.monotonic() + timeout_s
+            operation = RemovePages(self._directory, deadline, self._runner.new_id, some)
+            with _Wish(is_wanted) as wish:
+                operation.is_wanted = wish or operation.is_wanted
+                removed += await self._runner.result(operation)
+        return RemoveResult(removed)
+
+    # -- asking ----------------------------------------------------------------------------
+
+    async def _list_on(self, prefix: str, last: messages.Listing | None) -> messages.Listing | None:
+        """The part of a listing after `last`, or its first; None at its end."""
+        if last is not None and not last.more:
+            return None
+        after = "" if last is None else last.records[-1].name
+        listing: messages.Listing = await self._call(List(prefix, after, LIST_MAX_ENTRIES))
+        return listing
+
+    async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
+        """Record and holders of each page, None where there is no such page."""
+        wanted = checked_names(names)
+        stats: list[messages.PageStat | None] = []
+        for start in range(0, len(wanted), LOCATE_MAX_NAMES):
+            some = wanted[start : start + LOCATE_MAX_NAMES]
+            stats += await self._runner.gathered(self._runner.gathering.stat, some, self.timeout_s)
+        return stats
+
+    async def status(self) -> messages.ClusterStatus:
+        status: messages.ClusterStatus = await self._call(Status())
+        return status
+
+    async def drain(self, server: str, number: int = 0) -> messages.Maintained:
+        """Have everything copied off a web server; `status` tells how much is left to move. number: of its
+        namesakes, this one. An app of that name gets no new requests. Raises Refused, TooFewServers."""
+        return await self._maintain(Drain(server, number))
+
+    async def pause(self, server: str, number: int = 0, *, for_s: float = 600.0) -> messages.Maintained:
+        """A web server will be away for a while: for so long nothing is copied elsewhere for it. Raises
+        Refused."""
+        return await self._maintain(Pause(server, number, for_s))
+
+    async def resume(self, server: str, number: int = 0) -> messages.Maintained:
+        """Take a drain back, or a pause. Raises Refused."""
+        return await self._maintain(Resume(server, number))
+
+    async def forget(self, server: str, number: int = 0, *, force: bool = False) -> messages.Maintained:
+        """A dead web server will not come back, or a balancer that is away. force: though a page's last copy
+        may lie there. Raises Refused."""
+        return await self._maintain(Forget(server, number, force))
+
+    async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
+        """Have pages spread until the servers hold about as much each, or stop that. It goes on by itself;
+        `status` tells how far it is."""
+        told: messages.Rebalancing = await self._call(Rebalance(stop))
+        return told.status
+
+    async def _maintain(self, request: Drain | Pause | Resume | Forget) -> messages.Maintained:
+        maintained: messages.Maintained = await self._call(request)
+        return maintained
+
+    async def why(self, name: str) -> messages.Because:
+        check_is_name(name)
+        because: messages.Because = await self._call(Why(name, self.place))
+        if not because.version:
+            raise NotFound(f"no such page: {name}")
+        return because
+
+    async def node_stats(self, server: str, top: int = 20, number: int = 0) -> messages.NodeStatsAre:
+        """A web server's own counters and its most visited pages. number: of its namesakes, this one; else
+        the one that came last."""
+        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
+        with self._runner.lock:
+            same = [each for each, known in self._directory.servers.items() if known.name == server]
+        if not same or (number and number not in same):
+            raise NotFound(f"no web server named {server}{f' with number {number}' if number else ''}")
+        stats: messages.NodeStatsAre = await self._call(NodeStats(top), number or max(same))
+        return stats
+
+    async def ping(self) -> int:
+        """The balancer's epoch."""
+        epoch: int = (await self._call(Ping())).epoch
+        return epoch
+
+    async def _call(self, message: Any, server: int = 0) -> Any:
+        return await self._runner.result(Call(self._directory, self._deadline(), message, server))
+
+    def _deadline(self) -> float:
+        return time.monotonic() + self.timeout_s
+
+
+class _Wish:
+    """Guards an `is_wanted`, which is asked in the midst of others' calls: what it raises counts as no, and
+    is raised to its own caller."""
+
+    def __init__(self, is_wanted: IsWanted) -> None:
+        self._is_wanted = is_wanted
+        self._error: Exception | None = None
+
+    def __enter__(self) -> IsWanted:
+        return None if self._is_wanted is None else partial(self._ask, self._is_wanted)
+
+    def __exit__(self, *exc: object) -> None:
+        if self._error is not None:
+            raise self._error
+
+    def _ask(self, is_wanted: Callable[[], bool]) -> bool:
+        try:
+            return self._error is None and is_wanted()
+        except Exception as error:
+            self._error = error
+            return False
+
+
+def _add_batch(result: UploadResult, items: list[PutItem], stored: Stored) -> None:
+    result.pages += len(items)
+    result.bytes += sum(item.size for item in items)
+    result.skipped += len(stored.skipped)
+    result.copies = stored.copies
+    result.batches += 1
+
+
+def _cut(files: Sequence[tuple[str, Path, int]]) -> Iterator["list[tuple[str, Path, int]]"]:
+    """Files in batches; a large one is a batch by itself."""
+    batch: list[tuple[str, Path, int]] = []
+    size_bytes = 0
+    for file in files:
+        if file[2] > CHUNK_BYTES:
+            yield [file]
+            continue
+        if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + file[2] > _UPLOAD_BATCH_BYTES):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(file)
+        size_bytes += file[2]
+    if batch:
+        yield batch

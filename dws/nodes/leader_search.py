@@ -1,0 +1,53 @@
+"""The search for the balancer that leads, by names too: the same for clients and HTTP processes.
+
+What lives here: what host names and the time add to dws/client/balancers.py. What must not: sockets.
+"""
+
+from math import inf
+from typing import Any, Final
+
+from dws.client.balancers import AGAIN_S, Balancers
+from dws.client.operation import Directory
+from dws.messages import Error, Ping, Relay
+from dws.nodes.endpoints import endpoints_of
+from dws.nodes.host_names import Addresses
+
+#: After so long without a reply balancers' names are looked up.
+_NAMES_S: Final = 1.0
+
+
+class LeaderSearch(Balancers):
+    """given: the balancer's endpoint; of several, with commas. Raises ConfigError if it is none."""
+
+    def __init__(self, given: str, directory: Directory) -> None:
+        endpoints = endpoints_of(given)
+        super().__init__(endpoints, directory)
+        self.given = given
+        self.addresses = Addresses(endpoints)
+        self._search_at = -inf
+
+    def search(self, heard_at: float, now: float) -> list[tuple[str, Ping | Relay]]:
+        """Which to ask what, since nothing has come after `heard_at`. None if they have just been asked."""
+        if now < self._search_at:
+            return []
+        self._search_at = now + AGAIN_S
+        if now >= heard_at + _NAMES_S:
+            self.know(self.addresses.look_up(now))
+        return self.looks()
+
+    def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
+        """As `answered`. Returns the endpoint that was left, whose requests are to be repeated; or ""."""
+        if type(answer) is Error and answer.leader == "":
+            self.know(self.addresses.look_up(now))
+        silent = self.asked
+        return silent if self.answered(endpoint, answer, look) else ""
+
+    def no_answer(self, tried_s: float) -> str:
+        """For the user of a client."""
+        if self.others_stand_by:
+            said = self.why_leaderless
+            text = f"no balancer leads at {self.given}, or it gives no answer: tried for {tried_s:.0f} s"
+            return f"{text}; one of them says: {said}" if said else text
+        if "," in self.given:
+            return f"no answer from {self.given} for {tried_s:.0f} s: is a balancer running there?"
+        return f"no answer from the balancer at {self.given} for {tried_s:.0f} s: is it running there?"

@@ -1,0 +1,162 @@
+"""A client's operations on an asyncio loop, with no task of their own and one timer for all.
+
+What lives here: the loop's callbacks, and waiting. What must not: sockets (loop_calls.py), and what becomes
+of replies and silence (dispatcher.py). Only the loop's thread comes here, so its callbacks take no lock.
+"""
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Collection
+from math import inf
+from typing import Any, Final
+
+import zmq
+
+from dws.client.operation import Operation
+from dws.errors import NotAllowed, Unreachable, WrongThread
+from dws.nodes.dispatcher import Asked, Dispatcher, Key, OnSilence, Result, Work
+from dws.nodes.leader_calls import LeaderCalls
+
+#: A request that could not be sent is unanswered after so long: at once, it would be repeated without end.
+_UNSENT_S: Final = 0.05
+#: uvloop rounds a shorter delay to none, and would spin until the time has come.
+_DELAY_MIN_S: Final = 0.001
+
+
+class _Reply:
+    """Called with the reply to one request, as any `Replied`."""
+
+    __slots__ = ("_asked", "_runner", "endpoint")
+
+    def __init__(self, runner: "LoopRunner", asked: Asked) -> None:
+        self._runner = runner
+        self._asked = asked
+        self.endpoint = asked[2]
+
+    def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+        self._runner.came(self._asked, body, frame)
+
+    def hoped_until(self) -> float:
+        return self._runner.hoped_until(self._asked)
+
+
+class LoopRunner(Dispatcher):
+    """calls: the process's sockets, directory and leader; `close` closes them. key: the one by which they
+    connect, to tell why it is refused. rng: for batch ids."""
+
+    can_await = True
+
+    def __init__(
+        self, calls: LeaderCalls, *, key: Key = None, rng: random.Random | None = None,
+        on_silence: OnSilence = None,
+    ) -> None:  # fmt: skip
+        super().__init__(calls.balancers, calls.directory, rng or random.Random(), on_silence, key)
+        self.loop = calls.loop
+        self._calls = calls
+        self._soon: asyncio.Handle | None = None
+        self._timer: asyncio.Handle | None = None
+        self._timer_at = inf
+
+    def close(self) -> None:
+        if not self.closed:
+            self._end_calls()
+            for handle in (self._soon, self._timer):
+                if handle is not None:
+                    handle.cancel()
+            self._calls.close()
+
+    def check_usable(self) -> None:
+        super().check_usable()
+        if asyncio.get_running_loop() is not self.loop:
+            raise WrongThread("this client belongs to another event loop: call dws.connect_async in yours")
+
+    # -- waiting -----------------------------------------------------------------------------
+
+    async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
+        if is_over():
+            return
+        woken = self.loop.create_future()
+        self._waiters.add(works, is_over, lambda: None if woken.done() else woken.set_result(None))
+        try:
+            await woken
+        finally:
+            self._waiters.remove(works)
+
+    async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
+        return await asyncio.to_thread(function, *arguments)
+
+    async def during(self, operation: Operation, step: Awaitable[None]) -> None:
+        # A time-out as a cancel scope: the step stays in its caller's task, as async generators expect.
+        scope = asyncio.timeout(None)
+
+        def cancel() -> None:
+            self._waiters.remove((operation,))
+            scope.reschedule(0)
+
+        try:
+            async with scope:
+                self._waiters.add((operation,), lambda: operation.finished, cancel)
+                await step
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        finally:
+            self._waiters.remove((operation,))
+
+    # -- the loop's callbacks ----------------------------------------------------------------
+
+    def came(self, asked: Asked, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+        if body is None:
+            self._unanswered(asked, time.monotonic())
+        else:
+            self._replied(asked, body, frame)
+        self._reschedule()
+
+    def _turn(self) -> None:
+        now = time.monotonic()
+        try:
+            self._mind_time(now)
+            self._begin_gathered(now)
+        finally:
+            self._soon = None
+            self._reschedule()
+
+    def _time_is_up(self) -> None:
+        self._timer, self._timer_at = None, inf
+        self._reschedule()
+
+    # -- for the dispatcher ------------------------------------------------------------------
+
+    def _reschedule(self) -> None:
+        if self._soon is not None or self.closed:
+            return
+        wake_at, now = self._wake_at(), time.monotonic()
+        if wake_at <= now:
+            # After the tasks that are ready now: what they ask goes together.
+            self._soon = self.loop.call_soon(self._turn)
+        elif wake_at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self.loop.call_later(max(_DELAY_MIN_S, wake_at - now), self._time_is_up)
+            self._timer_at = wake_at
+
+    def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
+        reply = _Reply(self, asked)
+        try:
+            self._calls.send_once(reply.endpoint, message, timeout_s, reply, data)
+        except Unreachable:
+            self.loop.call_later(_UNSENT_S, reply, None, None)
+
+    def _hasten(self, endpoint: str) -> None:
+        self._calls.hasten(endpoint)
+
+    def _drop(self, endpoint: str) -> None:
+        self._calls.drop(endpoint)
+
+    def _look_for_refusal(self, look: Callable[[], NotAllowed | None]) -> None:
+        def found(looking: "asyncio.Future[NotAllowed | None]") -> None:
+            self._refused(looking.result())
+            self._reschedule()
+
+        self.loop.run_in_executor(None, look).add_done_callback(found)

@@ -1,0 +1,238 @@
+"""Pages on their way between a caller and the cluster, at the caller's pace and in constant memory.
+
+What lives here: the caller's part in a put and in the reading of a large page. Files and streams are read,
+and progress is told, in its own thread or task and outside the dispatcher's lock. What must not: which calls
+there are (client_calls.py), and how it is waited (the runners).
+"""
+
+import os
+import time
+from collections import deque
+from collections.abc import AsyncIterable, Callable, Mapping
+from contextlib import ExitStack
+from inspect import iscoroutinefunction
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from blake3 import blake3
+
+from dws.client.download import Page
+from dws.client.outbox import PutItem
+from dws.client.page_stream import StreamPage
+from dws.client.upload import PutBatch
+from dws.errors import OverBound
+from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, KIB
+from dws.nodes.dispatcher import Dispatcher
+from dws.nodes.results import OnProgress, Progress
+from dws.nodes.sources import BytesSource, FedSource, Fetch, SizedStream, fetch_from
+from patterns.pieces import Chunk
+
+Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes]
+
+#: What an upload is given on top of its time-out, however slow its line. One that comes no further ends
+#: sooner.
+_SLOW_BYTES_S: Final = 8 * KIB
+#: A stream, which comes at its sender's pace, has this long on top of that.
+_STREAM_S: Final = 3600.0
+#: With so many chunks that the reader has not taken, no more are asked for.
+_READY_MAX: Final = 8
+
+_BYTES: Final = (bytes, bytearray, memoryview)
+
+
+class PageReader:
+    """One page, chunk by chunk, for one caller at a time. It is under way until its end, or `close`."""
+
+    def __init__(
+        self, runner: Dispatcher, timeout_s: float, name: str, page: Page | None = None,
+        on_progress: OnProgress = None,
+    ) -> None:  # fmt: skip
+        self._runner = runner
+        self._on_progress = on_progress
+        self._told_bytes = -1
+        self._is_waiting = False
+        now = time.monotonic()
+        self._stream = StreamPage(runner.directory, now, timeout_s, name, page, ready_max=_READY_MAX)
+        runner.begin(self._stream)
+
+    @property
+    def page(self) -> Page:
+        """Known after `locate`, or the first chunk."""
+        assert self._stream.page is not None
+        return self._stream.page
+
+    @property
+    def is_under_way(self) -> bool:
+        return not self._stream.finished
+
+    async def locate(self) -> None:
+        stream = self._stream
+        await self._runner.until((stream,), lambda: stream.page is not None or stream.finished)
+        self._runner.raise_if_failed(stream)
+
+    async def next(self) -> Chunk:
+        """Empty at the end."""
+        runner, stream = self._runner, self._stream
+        runner.check_usable()
+        while True:
+            await self._wait()
+            if self._on_progress is not None and self._has_progress():
+                self._told_bytes, page = stream.arrived_bytes, self.page
+                done_bytes = min(page.size, self._told_bytes)
+                self._on_progress(Progress(0, 1, done_bytes, page.size, 0, 0, page.name))
+            with runner.lock:
+                if stream.ready:
+                    chunk = stream.ready.popleft()
+                    if stream.waits_for_caller:
+                        runner.nudge(stream)
+                    return chunk
+                if stream.finished:
+                    runner.count(stream.sources)
+                    stream.sources.clear()
+                    runner.raise_if_failed(stream)
+                    return b""
+
+    def close(self) -> None:
+        self._runner.forget(self._stream)
+
+    async def _wait(self) -> None:
+        if self._is_waiting:
+            raise RuntimeError(f"{self.page.name} is being read by another caller: open it for each")
+        stream, self._is_waiting = self._stream, True
+        try:
+            await self._runner.until(
+                (stream,), lambda: bool(stream.ready) or stream.finished or self._has_progress()
+            )
+        finally:
+            self._is_waiting = False
+
+    def _has_progress(self) -> bool:
+        is_watched = self._on_progress is not None and self._stream.page is not None
+        return is_watched and self._stream.arrived_bytes != self._told_bytes
+
+
+class BatchWriter:
+    """A batch of one caller's, which begins `operation`, and calls `attend` whenever it `needs_caller`."""
+
+    def __init__(
+        self, runner: Dispatcher, items: list[PutItem], copies: int, keep_s: float, timeout_s: float,
+        on_progress: OnProgress = None,
+    ) -> None:  # fmt: skip
+        self.items = items
+        self._runner = runner
+        self._on_progress = on_progress
+        self._fed = items[0].source if isinstance(items[0].source, FedSource) else None
+        known = sum(item.size for item in items) if all(item.size >= 0 for item in items) else None
+        text = items[0].name if len(items) == 1 else f"{len(items)} pages"
+        self.progress = progress = Progress(0, len(items), 0, known, 0, copies, text)
+        self._told_bytes = 0
+        stored: deque[tuple[int, int]] = deque()
+        self._stored = stored
+        """Copies so far and wanted, each to be told."""
+
+        # Neither knows this object, and by it the runner: requests that wait would keep that alive.
+        def on_staged(size_bytes: int) -> None:
+            progress.bytes_done = size_bytes
+
+        def on_stored(count: int, wanted: int) -> None:
+            stored.append((count, wanted))
+
+        self.operation = PutBatch(
+            runner.directory, put_deadline(items, timeout_s), runner.new_id, items, copies, on_staged,
+            # Nobody watches: one answer at the end is enough.
+            None if on_progress is None else on_stored, timeout_s, keep_s=keep_s,
+        )  # fmt: skip
+
+    def needs_caller(self) -> bool:
+        has_news = bool(self._stored) or self.progress.bytes_done != self._told_bytes
+        return self.operation.finished or has_news or (self._fed is not None and self._fed.is_hungry)
+
+    async def attend(self) -> bool:
+        """Whether the batch is stored, and all of its progress told. Raises its error."""
+        with self._runner.lock:
+            is_over = self.operation.finished
+        self._tell(self._on_progress or (lambda progress: None))
+        if is_over:
+            self._runner.raise_if_failed(self.operation)
+        elif self._fed is not None and self._fed.is_hungry:
+            await self._runner.during(self.operation, self._fed.feed())
+            self._runner.nudge(self.operation)
+        return is_over
+
+    def _tell(self, on_progress: Callable[[Progress], None]) -> None:
+        progress = self.progress
+        if progress.bytes_done != self._told_bytes:
+            self._told_bytes = progress.bytes_done
+            on_progress(progress)
+        while self._stored:
+            progress.copies_stored, progress.copies = self._stored.popleft()
+            on_progress(progress)
+
+
+def put_deadline(items: list[PutItem], timeout_s: float) -> float:
+    limit_s = timeout_s + sum(max(0, item.size) for item in items) / _SLOW_BYTES_S
+    return time.monotonic() + limit_s + (0.0 if items[0].source.rereadable else _STREAM_S)
+
+
+async def items_of(
+    runner: Dispatcher, pages: Mapping[str, Any], files: ExitStack, *, has_end: bool
+) -> list[PutItem]:
+    """Small sources are read at once, so that their digests are known when the batch is placed. So is that
+    of a large file with an end, which may be put only to extend it. files: closes what is opened."""
+    sources = pages.values()
+    if all(isinstance(source, _BYTES) for source in sources) and sum(map(len, sources)) <= CHUNK_BYTES:
+        return _read_whole(pages)
+    if len(pages) == 1:
+        [(name, source)] = pages.items()
+        if isinstance(source, Path) and source.stat().st_size > CHUNK_BYTES:
+            file = files.enter_context(source.open("rb", buffering=0))
+
+            async def fetch(offset: int, length: int) -> bytes:
+                return await runner.offload(lambda: os.pread(file.fileno(), length, offset))
+
+            size = os.fstat(file.fileno()).st_size
+            digest = await _digest_of(fetch, size) if has_end else b""
+            return [PutItem(name, FedSource(fetch, runner.lock, rereadable=True), size, digest)]
+        if not isinstance(source, (*_BYTES, Path)):
+            sized = source if isinstance(source, SizedStream) else SizedStream(source, -1)
+            fed = FedSource(_fetch_of(runner, name, sized.stream), runner.lock, rereadable=False)
+            return [PutItem(name, fed, sized.size)]
+    return await runner.offload(_read_whole, pages)
+
+
+def _fetch_of(runner: Dispatcher, name: str, stream: Any) -> Fetch:
+    # `read` first: to iterate over a stream gives lines, of any length.
+    read = getattr(stream, "read", None)
+    if read is None:
+        return fetch_from(stream, name)
+    if iscoroutinefunction(read):
+        return lambda offset, length: read(length)
+    return lambda offset, length: runner.offload(read, length)
+
+
+def _read_whole(pages: Mapping[str, Any]) -> list[PutItem]:
+    items = []
+    for name, source in pages.items():
+        if isinstance(source, _BYTES):
+            data = bytes(source)
+        elif isinstance(source, Path):
+            data = _read_file(name, source)
+        else:
+            raise OverBound(f"{name}: a stream is a batch by itself")
+        items.append(PutItem(name, BytesSource(data), len(data), blake3(data).digest()))
+    return items
+
+
+def _read_file(name: str, path: Path) -> bytes:
+    with path.open("rb", buffering=0) as file:
+        size = os.fstat(file.fileno()).st_size
+        if size > BATCH_MAX_BYTES:
+            raise OverBound(f"{name} has {size:,} bytes: a page of over 64 MiB is a batch alone")
+        return os.pread(file.fileno(), size, 0)
+
+
+async def _digest_of(fetch: Fetch, size_bytes: int) -> bytes:
+    hasher = blake3()
+    for offset in range(0, size_bytes, CHUNK_BYTES):
+        hasher.update(await fetch(offset, CHUNK_BYTES))
+    return hasher.digest()

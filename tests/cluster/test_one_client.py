@@ -1,0 +1,220 @@
+"""One client for all tasks of a loop, or all threads of a program, with a real cluster."""
+
+import asyncio
+import gc
+import io
+import os
+import random
+import socket
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import wraps
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+import dws
+from dws.limits import MIB
+from dws.messages import ABSENT
+from dws.nodes.sources import SizedStream
+from tests.cluster.conftest import ClusterUnderTest, running_cluster
+
+pytestmark = pytest.mark.slow
+
+#: For what hangs.
+WITHIN_S = 120.0
+LARGE = random.Random(0).randbytes(3 * MIB + 5)
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    with running_cluster(tmp_path_factory.mktemp("one-client")) as running:
+        with running.client() as client:
+            client.put({"/small": b"small", "/large": LARGE})
+        yield running
+
+
+@pytest.fixture
+def silent() -> Iterator[str]:
+    """An endpoint at which nothing listens."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield f"tcp://127.0.0.1:{held.getsockname()[1]}"
+
+
+def on_a_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @wraps(test)
+    def run(**fixtures: Any) -> None:
+        asyncio.run(asyncio.wait_for(test(**fixtures), WITHIN_S))
+
+    return run
+
+
+def connect(running: ClusterUnderTest, **options: Any) -> dws.AsyncClient:
+    return dws.connect_async(running.endpoint, timeout_s=WITHIN_S, **options)
+
+
+def sent(observer: Mock, kind: str) -> list[Any]:
+    """The fields of each request of that kind."""
+    requests = [msgspec.msgpack.decode(call.args[3]) for call in observer.sent.call_args_list]
+    return [request[1:] for request in requests if request[0] == kind]
+
+
+# -- asyncio ---------------------------------------------------------------------------------------
+
+
+@on_a_loop
+async def test_files_go_up_and_come_down(running: ClusterUnderTest, tmp_path: Path) -> None:
+    (tmp_path / "large").write_bytes(LARGE)
+    (tmp_path / "small").write_bytes(b"small")
+    async with connect(running, max_stale_s=WITHIN_S) as client:
+        assert (await client.upload(tmp_path, "/tree")).bytes == len(LARGE) + 5
+        names = [record.name async for record in client.list("/tree/")]
+        assert await client.get_many(names) == {"/tree/large": LARGE, "/tree/small": b"small"}
+        await client.download("/tree/large", tmp_path / "copy")
+        assert (tmp_path / "copy").read_bytes() == LARGE
+        assert (await client.remove(names)).removed == 2
+        with pytest.raises(dws.NotFound):
+            await client.get("/tree/small")
+
+
+@on_a_loop
+async def test_tasks_share_messages_and_each_has_its_own_end(running: ClusterUnderTest) -> None:
+    pages, observer = {f"/tasks/{number}": b"%d" % number for number in range(40)}, Mock()
+    async with connect(running, observer=observer) as client:
+        ends = await asyncio.gather(
+            client.put({"/small": b"other"}, conditions={"/small": ABSENT}),
+            client.put({"/unwanted": b""}, is_wanted=lambda: 1 / 0 > 0),
+            *(client.put({name: body}) for name, body in pages.items()),
+            return_exceptions=True,
+        )
+        assert [type(end) for end in ends[:2]] == [dws.Conflict, ZeroDivisionError]
+        assert max(len(fields[2]) for fields in sent(observer, "reserve")) > 1
+
+        reads = [asyncio.create_task(client.get(name)) for name in ["/small", "/unwanted", *pages]]
+        while not sent(observer, "locate"):
+            await asyncio.sleep(0)
+        reads[0].cancel()
+        left, missing, *got = await asyncio.gather(*reads, return_exceptions=True)
+        assert (type(left), type(missing), got) == (asyncio.CancelledError, dws.NotFound, [*pages.values()])
+        assert len(sent(observer, "locate")[0][0]) == len(reads)
+
+
+@pytest.mark.parametrize("size", [-1, len(LARGE)])
+@on_a_loop
+async def test_a_page_is_put_from_the_chunks_of_another(running: ClusterUnderTest, size: int) -> None:
+    async with connect(running) as client, await client.open("/large") as page:
+        assert (await client.put({f"/copy/{size}": SizedStream(page, size)})).bytes == page.page.size
+        assert await client.get(f"/copy/{size}") == LARGE
+
+
+@pytest.mark.parametrize("end", [asyncio.CancelledError, TimeoutError, ValueError, dws.DwsError])
+@on_a_loop
+async def test_a_put_ends_while_its_source_waits(running: ClusterUnderTest, end: type[BaseException]) -> None:
+    observer, waits, more = Mock(), asyncio.Event(), asyncio.Future[bytes]()
+
+    async def chunks() -> AsyncIterator[bytes]:
+        yield LARGE
+        waits.set()
+        yield await more
+
+    tasks = asyncio.all_tasks()
+    async with connect(running, observer=observer) as client:
+        putting = asyncio.create_task(client.put({"/ended": chunks()}))
+        await waits.wait()
+        assert sum(call.args[4] for call in observer.sent.call_args_list) >= 2 * MIB, "it was read ahead"
+        assert await client.get("/small") == b"small"
+        if end is asyncio.CancelledError:
+            putting.cancel()
+        elif end is dws.DwsError:
+            await client.close()
+        else:
+            more.set_exception(end())
+        with pytest.raises(dws.DwsError if issubclass(end, OSError) else end):
+            await putting
+        assert more.done() and asyncio.all_tasks() == tasks
+        assert sent(observer, "abort") or end is dws.DwsError
+    async with connect(running) as client:
+        assert await client.stat(["/ended"]) == [None]
+
+
+@on_a_loop
+async def test_a_cancelled_download_leaves_no_file(running: ClusterUnderTest, tmp_path: Path) -> None:
+    async with connect(running) as client:
+        task = asyncio.create_task(client.download("/large", tmp_path / "copy", lambda _: task.cancel()))
+        with pytest.raises(asyncio.CancelledError):
+            await task
+    assert not list(tmp_path.iterdir())
+
+
+@on_a_loop
+async def test_the_balancer_that_answers_is_found(running: ClusterUnderTest, silent: str) -> None:
+    async with dws.connect_async(f"{silent},{running.endpoint}", timeout_s=WITHIN_S) as client:
+        assert await client.get("/small") == b"small"
+        assert client.leader == running.endpoint
+
+
+@on_a_loop
+async def test_a_dropped_client_is_closed_and_told(running: ClusterUnderTest) -> None:
+    client = connect(running)
+    runner = client._runner
+    await client.ping()
+    with pytest.warns(ResourceWarning, match="unclosed client"):
+        del client
+        gc.collect()
+    await asyncio.sleep(0)
+    assert runner.closed
+
+
+# -- threads ---------------------------------------------------------------------------------------
+
+
+def test_threads_that_come_and_go_leave_nothing(running: ClusterUnderTest) -> None:
+    def visit(number: int) -> None:
+        name, told_in = f"/threads/{number}", set()
+        client.put({name: name.encode()})
+        assert client.get(name) == name.encode()
+        client.put({name: io.BytesIO(b"new")}, on_progress=lambda _: told_in.add(threading.get_ident()))
+        assert client.get(name) == b"new"
+        assert told_in == {threading.get_ident()}
+
+    with running.client(timeout_s=WITHIN_S) as client:
+        for server in running.webservers:
+            client.node_stats(server)
+        descriptors = len(os.listdir("/proc/self/fd"))
+        for first in range(0, 32, 8):
+            with ThreadPoolExecutor(8) as threads:
+                list(threads.map(visit, range(first, first + 8)))
+        # Less than one a thread: a look for a refusal, on a slow machine, has a few for a moment.
+        assert len(os.listdir("/proc/self/fd")) < descriptors + 16
+
+
+def test_a_stream_that_blocks_holds_up_no_other_thread(running: ClusterUnderTest) -> None:
+    reading, may_end = threading.Event(), threading.Event()
+
+    class Slow:
+        def read(self, length: int) -> bytes:
+            reading.set()
+            assert may_end.wait(WITHIN_S)
+            return b""
+
+    with running.client(timeout_s=WITHIN_S) as client, ThreadPoolExecutor() as threads:
+        putting = threads.submit(client.put, {"/slow": Slow()})
+        assert reading.wait(WITHIN_S)
+        assert client.get("/large") == LARGE
+        may_end.set()
+        assert putting.result().pages == 1
+
+
+def test_close_ends_the_calls_of_other_threads(silent: str) -> None:
+    asked = threading.Semaphore(0)
+    observer = Mock(sent=lambda *_, **__: asked.release())
+    with ThreadPoolExecutor(3) as threads:
+        with dws.connect(silent, timeout_s=WITHIN_S, observer=observer) as client:
+            calls = [threads.submit(call) for call in (client.ping, client.status, lambda: client.get("/a"))]
+            assert all(asked.acquire(timeout=WITHIN_S) for _ in calls)
+        assert [str(call.exception(WITHIN_S)) for call in calls] == ["the client is closed"] * 3
