@@ -35,6 +35,11 @@ def connect(balancer: str, **options: Any) -> dws.Client:
     return dws.connect(balancer, key=own_key(), **options)
 
 
+def connect_async(balancer: str, **options: Any) -> "dws.AsyncClient":
+    """dws.connect_async, with this process's key."""
+    return dws.connect_async(balancer, key=own_key(), **options)
+
+
 def take_key(key: Path | None, keys: Path | None) -> None:
     """Into the environment, if it is not there: from a file with a client's key, or the nodes' file."""
     if key is not None:

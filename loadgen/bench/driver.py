@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from loadgen.bench import clients, jobs, limits
+from loadgen.bench import callers, clients, jobs, limits
 from patterns.zeromq.process import prepare_process
 
 _DOERS: Final[dict[type[Any], Callable[[Any, Callable[[], None]], jobs.Done]]] = {
@@ -25,6 +25,7 @@ _DOERS: Final[dict[type[Any], Callable[[Any, Callable[[], None]], jobs.Done]]] =
     jobs.Lookups: clients.lookups,
     jobs.Reads: clients.reads,
     jobs.Puts: clients.puts,
+    jobs.Callers: callers.calls,
     jobs.Down: clients.down,
     jobs.Up: clients.up,
 }

@@ -1,13 +1,18 @@
 """What a driver process is told to do, and what it tells of it.
 
-What lives here: the shapes, which go through pipes as JSON. What must not: doing it (limits, clients), the
-processes (driving).
+What lives here: the shapes, which go through pipes as JSON. What must not: doing it (limits, clients,
+callers), the processes (driving).
 
 A rate counts units: pages, names or requests, as the job says. `seconds` is how long units are counted,
 after `warm_s` in which the same is done and not counted.
 """
 
+from typing import Literal
+
 from msgspec import Struct
+
+#: Tasks of asyncio with one client, threads with one client, threads with one each.
+Way = Literal["tasks", "threads", "apart"]
 
 
 class Echoes(Struct, tag="echoes"):
@@ -94,6 +99,21 @@ class Puts(Struct, tag="puts"):
     """Pages to put, instead of for so many seconds."""
 
 
+class Callers(Struct, tag="callers"):
+    """Callers of one program, each of which gets one of `names` after the other, or with a `prefix` puts new
+    pages below that; a unit is a page, and a call."""
+
+    balancer: str
+    way: Way
+    callers: int
+    names: str
+    prefix: str
+    size_bytes: int
+    seconds: float
+    warm_s: float
+    seed: int
+
+
 class Down(Struct, tag="down"):
     """One large page, read to its end and thrown away, digests checked; a unit is a byte."""
 
@@ -109,7 +129,7 @@ class Up(Struct, tag="up"):
     path: str
 
 
-Job = Echoes | Chunks | Commits | Appends | Lookups | Reads | Puts | Down | Up
+Job = Echoes | Chunks | Commits | Appends | Lookups | Reads | Puts | Callers | Down | Up
 
 
 class Done(Struct):

@@ -31,7 +31,7 @@ from dws.nodes.supervisor import GATEWAY, WEBSERVER, Supervisor
 from loadgen import runner
 from loadgen.bench import table
 from loadgen.bench.driving import DriverFailed, Measured, drive, serving
-from loadgen.bench.jobs import Appends, Chunks, Commits, Down, Echoes, Lookups, Puts, Reads, Up
+from loadgen.bench.jobs import Appends, Callers, Chunks, Commits, Down, Echoes, Lookups, Puts, Reads, Up
 from loadgen.bench.peers import (
     Asked,
     GranianBehindNginx,
@@ -161,6 +161,13 @@ def measure_keyed(run: Run, place: Path) -> None:
         Cluster(run, place, running, "keys-").measure()
 
 
+def measure_callers(run: Run, place: Path) -> None:
+    run.say(f"dws for the callers of one program: 1 balancer, {WEBSERVERS} web servers")
+    run.result.versions["dws"] = dws.__version__
+    with cluster(place, WEBSERVERS) as running:
+        Cluster(run, place, running).measure_callers()
+
+
 @contextmanager
 def cluster(
     place: Path, webservers: int, config: Config | None = None, keys: Path | None = None
@@ -222,6 +229,16 @@ class Cluster:
             self._open()
         if run.wants(f"{prefix}up", f"{prefix}down"):
             self._large()
+
+    def measure_callers(self) -> None:
+        run = self._run
+        for call, alone in (("read", self._reads(1, 1, 1)), ("put", [replace(self._puts(1), window=1)])):
+            run.drive(f"alone-{call}", alone, self._nodes)
+            for key, (way, callers, _) in table.CROWDS.items():
+                prefix = f"/{key}" if call == "put" else ""
+                job = Callers(self._endpoint, way, callers, str(self._names_file), prefix,
+                              run.sizes.page_bytes, run.seconds, run.warm_s, run.round)  # fmt: skip
+                run.drive(f"{key}-{call}", [job], self._nodes)
 
     def _lookups(self, pages: int, window: int) -> Lookups:
         run = self._run
@@ -295,13 +312,15 @@ def measure_weed(run: Run, place: Path) -> None:
     run.say(f"SeaweedFS: 1 master, {_WEED_VOLUMES} volume servers")
     with SeaweedFS(place, _WEED_VOLUMES, volumes_each=30) as weed:
         run.result.versions["SeaweedFS"] = weed.version
-        if run.wants("weed-write", "weed-read", "weed-read-many"):
+        if run.wants("weed-write", "weed-read", "weed-read-many", "weed-write-many"):
             # Not counted: it makes the volumes, once for each collection.
             weed.benchmark("write", 200, run.sizes.page_bytes, _WINDOW)
             written = float(run.sizes.weed_files)
             _weed_benchmark(run, weed, "weed-write", "write", _WINDOW, written)
             _weed_benchmark(run, weed, "weed-read", "read", _WINDOW, 8 * written)
             _weed_benchmark(run, weed, "weed-read-many", "read", _MANY_WINDOW, 8 * written)
+            if run.wants("weed-write-many"):
+                _weed_benchmark(run, weed, "weed-write-many", "write", _MANY_WINDOW, written)
         if run.wants("weed-lookup"):
             wrk = Wrk(place)
             weed.put([b"x"])
@@ -614,6 +633,7 @@ STAGES: Final[tuple[tuple[Sequence[str], Callable[[Run, Path], None]], ...]] = (
     ((*table.BARE, "keys-chunks"), measure_limits),
     (tuple(table.CLUSTER), measure_cluster),
     (tuple(key for key in table.KEYED if key != "keys-chunks"), measure_keyed),
+    (tuple(table.CALLERS), measure_callers),
     (tuple(table.WEED), measure_weed),
     (tuple(table.HTTP_DWS), measure_http),
     (tuple(table.HTTP_WEED), measure_http_weed),

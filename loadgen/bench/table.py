@@ -6,6 +6,7 @@ What lives here: the list. What must not: measuring (stages, growth), judging (f
 from typing import Final
 
 from loadgen.bench.figures import Goal, Series
+from loadgen.bench.jobs import Way
 
 #: key → (title, unit), in the order in which a round measures.
 BARE: Final = {
@@ -34,6 +35,21 @@ CLUSTER: Final = {
     "up": ("one 1 GiB page up, two fsynced copies", "bytes/s"),
     "down": ("one 1 GiB page down, digests checked", "bytes/s"),
 }
+#: What a key begins with → who calls, how many of them, and that in words.
+CROWDS: Final[dict[str, tuple[Way, int, str]]] = {
+    "thread": ("threads", 1, "one thread"),
+    "task": ("tasks", 1, "one asyncio task"),
+    "tasks": ("tasks", 16, "16 asyncio tasks with one client"),
+    "tasks-many": ("tasks", 128, "128 asyncio tasks with one client"),
+    "threads": ("threads", 16, "16 threads with one client"),
+    "apart": ("apart", 16, "16 threads with a client each"),
+}
+_WHO: Final = {"alone": "the operation alone, no client"} | {key: who for key, (_, _, who) in CROWDS.items()}
+CALLERS: Final = {
+    f"{key}-{call}": (f"4 KiB {what} by {who}", "pages/s")
+    for call, what in (("read", "reads"), ("put", "writes"))
+    for key, who in _WHO.items()
+}
 #: What is measured again with keys: by itself, so that a round without takes no longer.
 _PAIRED: Final = ("chunks", "lookup-idle", "lookup-1", "lookup-10", "read-1", "read-10", "read-40", "put-100",
                   "up", "down")  # fmt: skip
@@ -47,6 +63,7 @@ WEED: Final = {
     "weed-write": ("weed benchmark -c 16 -replication 001: writes", "pages/s"),
     "weed-read": ("weed benchmark -c 16: reads", "pages/s"),
     "weed-read-many": ("weed benchmark -c 128: reads", "pages/s"),
+    "weed-write-many": ("weed benchmark -c 128 -replication 001: writes", "pages/s"),
 }
 HTTP_DWS: Final = {
     "put-unleased": ("4 KiB writes one at a time, 16 clients, no visitors", "pages/s"),
@@ -101,7 +118,7 @@ GROWTH: Final = {
     "grow-cpu-2": ("CPU a page read, ten a request, 16 outstanding, 2 servers", "µs"),
     "grow-cpu-8": ("CPU a page read, ten a request, 16 outstanding, 8 servers", "µs"),
 }
-ROUNDS: Final = {**BARE, **CLUSTER, **WEED, **HTTP_DWS, **HTTP_WEED, **HTTP_NGINX, **APPS_DWS, **APPS_PEER}
+ROUNDS: Final = BARE | CLUSTER | CALLERS | WEED | HTTP_DWS | HTTP_WEED | HTTP_NGINX | APPS_DWS | APPS_PEER
 ALL: Final = {**ROUNDS, **KEYED, **GROWTH}
 
 _VISITS: Final = (
@@ -120,6 +137,20 @@ _VISITS: Final = (
     Goal("put-leased", "put-unleased", 0.9, "puts with a gateway that holds a lease against without"),
     Goal("https-proxy", "https-nginx", 0.7, "4 KiB by HTTPS against nginx"),
 )
+_CALLS: Final = (
+    Goal("tasks-read", "weed-read", 1.3, "4 KiB reads of 16 asyncio tasks against weed benchmark"),
+    Goal("tasks-many-read", "weed-read-many", 4, "4 KiB reads of 128 tasks against weed benchmark -c 128"),
+    Goal("tasks-put", "weed-write", 1.8, "4 KiB writes of 16 tasks, fsynced, against weed, not fsynced"),
+    Goal("tasks-many-put", "weed-write-many", 4, "4 KiB writes of 128 tasks against weed benchmark -c 128"),
+    Goal("threads-read", "apart-read", 1.5, "reads of 16 threads: one client against one each"),
+    Goal("threads-put", "apart-put", 1.5, "writes of 16 threads: one client against one each"),
+    Goal("http-put", "weed-write", 1.5, "4 KiB uploads by HTTP, fsynced, against weed, not fsynced"),
+    # Aims: a client that costs nothing has a ratio of 1, and misses it every other time.
+    Goal("thread-read", "alone-read", 1, "reads of one thread against the operation alone", aim=True),
+    Goal("thread-put", "alone-put", 1, "writes of one thread against the operation alone", aim=True),
+    Goal("task-read", "alone-read", 1, "reads of one task against the operation alone", aim=True),
+    Goal("task-put", "alone-put", 1, "writes of one task against the operation alone", aim=True),
+)
 GOALS: Final = (
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name a request, against SeaweedFS's"),
     Goal("lookup-10", "weed-lookup", 10, "lookups, ten names a request, names against SeaweedFS's"),
@@ -131,7 +162,7 @@ GOALS: Final = (
     Goal("read-40-many", "weed-read-many", 8, "forty pages a request, 128 outstanding"),
     Goal("put-100", "weed-write", 6, "4 KiB writes, batches of 100, fsynced, against weed, not fsynced"),
     Goal("put-1", "weed-write", 1, "4 KiB writes one at a time, fsynced, against weed, not fsynced"),
-    Goal("http-put", "weed-write", 1, "4 KiB uploads by HTTP, fsynced, against weed, not fsynced"),
+    *_CALLS,
     Goal("down", "chunks", 0.6, "1 GiB down against the bare chunk stream"),
     Goal("up", "append-large", 0.6, "1 GiB up against append + fdatasync of 2 GiB"),
     Goal("lookup-idle", "echo-idle", 1.5, "p50 of a lone lookup against the bare echo's", at_most=True),
@@ -167,6 +198,7 @@ GROUPS: Final = {
     "weed": tuple(WEED),
     "http": (*HTTP_DWS, *HTTP_WEED, *HTTP_NGINX),
     "visits": tuple(key for goal in _VISITS for key in (goal.subject, goal.peer)),
+    "callers": tuple(key for goal in _CALLS for key in (goal.subject, goal.peer)),
     "apps": (*APPS_DWS, *APPS_PEER),
     "lookups": ("echo", "echo-idle", "lookup-idle", "lookup-1", "lookup-10", "weed-lookup"),
     "reads": (
