@@ -114,6 +114,14 @@ Exit codes:
 @click.option(
     "--threads", type=click.IntRange(1, 64), default=4, show_default=True, help="Clients that read and write."
 )
+@click.option(
+    "--callers",
+    type=click.IntRange(0, 64),
+    default=0,
+    show_default=True,
+    help="So many more threads share one client, and as many tasks one asyncio client. "
+    "balancer-disk and line have none.",
+)
 @click.option("--copies", type=click.IntRange(2, 3), default=2, show_default=True)
 @click.option(
     "--set",
@@ -140,7 +148,7 @@ def drill(
     fault: str, rounds: int | None, minutes: float | None, seed: int | None, seconds: float,
     webservers: int | None, balancers: int | None, pages: int, size: str, large: str, threads: int,
     copies: int, pairs: tuple[str, ...], log_level: str, keep: Path | None, json_path: Path | None,
-    keys: bool, lines: tuple[str, ...], slower: float,
+    keys: bool, lines: tuple[str, ...], slower: float, callers: int,
 ) -> int:  # fmt: skip
     """Bring a loaded cluster through a fault, and check all that it promised.
 
@@ -172,6 +180,7 @@ def drill(
             page_bytes=_size("--size", size, CHUNK_BYTES),
             large_bytes=_size("--large", large, GET_MAX_BYTES),
             threads=threads,
+            callers=callers,
         ),
         config=_config(fault, copies, pairs),
         log_level=log_level,

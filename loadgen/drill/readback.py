@@ -23,7 +23,7 @@ from dws.sim import history
 from loadgen.connecting import connect, key_source
 from loadgen.drill.bodies import WrongBytesError, number_of
 from loadgen.drill.report import DrillReport, ReadBack
-from loadgen.drill.workload import Workload
+from loadgen.drill.workload import TASK, THREAD, Workload
 from patterns.zeromq import interrupts
 
 _ANSWER_S: Final = 10.0
@@ -191,6 +191,9 @@ def _judge(workload: Workload, report: DrillReport) -> None:
     """Could what the clients saw have happened?"""
     verdict = history.check(workload.history)
     report.operations = len(workload.history)
+    report.shared_operations = {
+        who: sum(each.client.startswith(who) for each in workload.history) for who in (THREAD, TASK)
+    }
     report.undecided = len(verdict.undecided)
     report.problems += [str(violation) for violation in verdict.violations[:PROBLEMS_KEPT]]
     report.problems += workload.wrong[:PROBLEMS_KEPT]

@@ -120,6 +120,8 @@ class DrillReport(Struct):
     """Of the same bytes, copied and fsynced without the cluster; 0: not measured."""
     problems: list[str] = []
     interrupted: bool = False
+    shared_operations: dict[str, int] = {}
+    """Of `operations`, those of callers that share a client: by "thread" and by "task"."""
 
     @property
     def all_problems(self) -> list[str]:

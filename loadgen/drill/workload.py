@@ -14,7 +14,9 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -27,6 +29,7 @@ from dws.messages import ABSENT
 from dws.nodes.endpoints import endpoints_of
 from dws.sim.operations import FAILED, OK, UNKNOWN, Operation
 from loadgen.connecting import connect
+from loadgen.drill.awaited import AwaitedClient, connect_awaited
 from loadgen.drill.bodies import WrongBytesError, body, number_of
 from patterns.zeromq import interrupts
 
@@ -37,6 +40,10 @@ LARGE: Final = "large download"
 VISIT: Final = "visit"
 RELOAD: Final = "reload in a browser"
 
+#: What a history calls those who share a client, with a number after it.
+THREAD: Final = "thread"
+TASK: Final = "task"
+
 LARGE_NAME: Final = "/drill/large"
 _FAMILY: Final = 3
 #: A batch lies on one pair of servers: small ones spread over all.
@@ -46,6 +53,8 @@ _SIZES: Final = (40, 700, 4_000, 30_000, 300_000)
 #: Between two downloads of the large page.
 _REST_S: Final = 0.2
 _NEWCOMER_EVERY_S: Final = 0.05
+#: Callers of one client pause at random: in step, none would begin while another's lookup is under way.
+_CALLER_PAUSE_MAX_S: Final = 0.02
 #: Operations that a history has at the most; after them the load reads steady pages alone.
 HISTORY_MAX: Final = 500_000
 _ERRORS_KEPT: Final = 20
@@ -61,6 +70,7 @@ class Shape(Struct, frozen=True, kw_only=True):
     same pages. Without either the outcome of a rebuild is certain.
     newcomers: threads that are a new client each time, and begin with any of several balancers: what one says
     that leads no more they would believe.
+    callers: so many more threads share one client, and as many tasks one asyncio client. Only if `shared`.
     rest_s: of each thread after each request. timeout_s: how long one may take without being answered.
     """
 
@@ -72,6 +82,7 @@ class Shape(Struct, frozen=True, kw_only=True):
     removes: bool = True
     shared: bool = True
     newcomers: int = 0
+    callers: int = 0
     rest_s: float = 0.0
     timeout_s: float = 30.0
 
@@ -100,6 +111,7 @@ class Tally(Struct):
                 self.errors.append(f"{kind} after {took_s:.2f} s: {error}")
 
 
+AnyClient = dws.Client | AwaitedClient
 #: One request of a thread, which has a client, its own randomness and a number.
 Job = Callable[[dws.Client, random.Random, int], None]
 
@@ -178,9 +190,12 @@ class Workload:
             *([self._come_anew] * self.shape.newcomers),
             *self.jobs,
         ]
-        for number, job in enumerate(jobs):
+        works = [partial(self._repeat, job) for job in jobs]
+        if self.shape.callers:
+            works += [partial(self._share, connect, THREAD), partial(self._share, connect_awaited, TASK)]
+        for number, work in enumerate(works):
             seed = self._rng.getrandbits(64)
-            thread = threading.Thread(target=self._run, args=(job, seed, number), name=f"drill-{number}")
+            thread = threading.Thread(target=self._run, args=(work, seed, number), name=f"drill-{number}")
             self._threads.append(thread)
             thread.start()
 
@@ -234,18 +249,40 @@ class Workload:
     def _connect(self, endpoint: str) -> dws.Client:
         return connect(endpoint, timeout_s=self.shape.timeout_s, place=self.place)
 
-    def _run(self, job: Job, seed: int, number: int) -> None:
-        rng = random.Random(seed)
+    def _run(self, work: Callable[[random.Random, int], None], seed: int, number: int) -> None:
         self._own.place = list(self.places)[number % len(self.places)]
         try:
-            with self.places[self.place](), self._connect(self._endpoint) as client:
-                while not self._stop.is_set():
-                    job(client, rng, number)
-                    self._note_served(client)
-                    if self.shape.rest_s:
-                        self._stop.wait(self.shape.rest_s)
+            with self.places[self.place]():
+                work(random.Random(seed), number)
         except BaseException as failure:  # raised by `stop`, in the thread that waits for it
             self.failure = failure
+
+    def _repeat(self, job: Job, rng: random.Random, number: int) -> None:
+        with self._connect(self._endpoint) as client:
+            while not self._stop.is_set():
+                job(client, rng, number)
+                self._note_served(client)
+                if self.shape.rest_s:
+                    self._stop.wait(self.shape.rest_s)
+
+    def _share(
+        self, opened: Callable[..., AbstractContextManager[AnyClient]], who: str, rng: random.Random,
+        number: int,
+    ) -> None:  # fmt: skip
+        """One client and its callers. They all have this thread's number, and so its place."""
+        with (
+            opened(self._endpoint, timeout_s=self.shape.timeout_s, place=self.place) as client,
+            ThreadPoolExecutor(self.shape.callers, f"drill-{who}") as callers,
+        ):
+            for caller in range(self.shape.callers):
+                work = partial(self._call, client, f"{who}{caller}")
+                callers.submit(self._run, work, rng.getrandbits(64), number)
+
+    def _call(self, client: AnyClient, who: str, rng: random.Random, _: int) -> None:
+        while not self._stop.wait(self.shape.rest_s + rng.uniform(0, _CALLER_PAUSE_MAX_S)):
+            if self.is_full:
+                return
+            self._use_one_of(self.families, client, rng, who)
 
     def _note_served(self, client: dws.Client) -> None:
         with self._guard:
@@ -261,14 +298,17 @@ class Workload:
             self._stop.wait(_REST_S)
             return
         families = self.families if self.shape.shared else self.families[thread :: self.shape.threads]
+        self._use_one_of(families, client, rng, f"c{thread}")
+
+    def _use_one_of(self, families: list[list[str]], client: AnyClient, rng: random.Random, who: str) -> None:
         index = rng.randrange(len(families))
         family = families[index]
         # Names that are removed have gets of their own: of several, "not found" tells of one alone.
         if not self.shape.removes or index % 2:
-            rng.choice((self.get, self._put))(client, family, rng, f"c{thread}")
+            rng.choice((self.get, self._put))(client, family, rng, who)
             return
         one = [rng.choice(family)]
-        rng.choice((self.get, self._put, self._put_if_absent, self._remove))(client, one, rng, f"c{thread}")
+        rng.choice((self.get, self._put, self._put_if_absent, self._remove))(client, one, rng, who)
 
     def _read_steady(self, client: dws.Client, rng: random.Random) -> None:
         names = list(
@@ -312,7 +352,7 @@ class Workload:
 
     # -- requests that are recorded --------------------------------------------------------------
 
-    def get(self, client: dws.Client, names: list[str], rng: random.Random, who: str) -> None:
+    def get(self, client: AnyClient, names: list[str], rng: random.Random, who: str) -> None:
         """Look at all of these names at one moment."""
         began = self.now()
         found: dict[str, bytes] = {}
@@ -350,18 +390,18 @@ class Workload:
         """A request that no page's history tells of."""
         self._timed(kind, show, expected)
 
-    def _put(self, client: dws.Client, names: list[str], rng: random.Random, who: str) -> None:
+    def _put(self, client: AnyClient, names: list[str], rng: random.Random, who: str) -> None:
         some = rng.sample(names, rng.randint(1, len(names)))
         self._write("put", client, some, rng, who, absent=False)
 
-    def _put_if_absent(self, client: dws.Client, names: list[str], rng: random.Random, who: str) -> None:
+    def _put_if_absent(self, client: AnyClient, names: list[str], rng: random.Random, who: str) -> None:
         self._write("put", client, names, rng, who, absent=True)
 
-    def _remove(self, client: dws.Client, names: list[str], rng: random.Random, who: str) -> None:
+    def _remove(self, client: AnyClient, names: list[str], rng: random.Random, who: str) -> None:
         self._write("remove", client, names, rng, who, absent=False)
 
     def _write(
-        self, kind: str, client: dws.Client, names: list[str], rng: random.Random, who: str, *, absent: bool
+        self, kind: str, client: AnyClient, names: list[str], rng: random.Random, who: str, *, absent: bool
     ) -> None:
         if self._is_only_reading:
             return

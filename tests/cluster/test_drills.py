@@ -21,17 +21,19 @@ from loadgen.drill.line_cluster import LineCluster
 ROOT = Path(__file__).resolve().parent.parent.parent
 #: A hung server is dead after 5 s instead of 15.
 QUICK = "--set dead_s=5 --threads 3 --large 8MiB"
+#: Callers that share clients, in place of two that have their own.
+SHARING = "--threads 1 --callers 4"
 DRILL = [sys.executable, "-m", "loadgen", "drill"]
 
 
 #: Drills wait for most of their time: those of a group run side by side.
 GROUPS = {
-    "a server dies": ["kill", "wipe", "random --rounds 6"],
+    "a server dies": [f"kill {SHARING}", "wipe", "random --rounds 6"],
     "a server lives and fails": ["hang", "partition --rounds 3", "full-disk"],
     "disks": ["corrupt --set garbage_s=30", "power"],
     "the balancer": ["balancer --rounds 2", "balancer-crash", "balancer-disk"],
-    "one of several balancers is gone": ["leader --rounds 2", "leader-host", "split --rounds 2"],
-    "any process of several balancers' cluster dies": ["random --rounds 8 --balancers 3"],
+    "one of several balancers is gone": [f"leader --rounds 2 {SHARING}", "leader-host", "split --rounds 2"],
+    "any process of several balancers' cluster dies": [f"random --rounds 8 --balancers 3 {SHARING}"],
     "a host is switched off": ["hosts --rounds 3"],
     "two hosts cannot talk": ["pair"],
     "a gateway fails": ["gateways"],
@@ -74,8 +76,10 @@ def test_drills_pass(group: str, seed: int) -> None:
     """`random --rounds 200` by hand."""
     for flags in GROUPS[group]:
         skip_unless_possible(flags)
-    for report in drills(*(f"{flags} {QUICK} --seed {seed}" for flags in GROUPS[group])):
+    parts = [flags.partition(" ") for flags in GROUPS[group]]
+    for report in drills(*(f"{fault} {QUICK} {own} --seed {seed}" for fault, _, own in parts)):
         assert report["passed"]
+        assert all(report["shared_operations"].values()) == ("--callers" in report["command"])
         assert report["operations"] > 0 and report["read_back"]["pages"] >= 400
         assert all(each["failed_reads"] == 0 for each in report["rounds"])
 
