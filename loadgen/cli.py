@@ -187,6 +187,12 @@ def cli() -> None:
     help="Threads a client, each with connections of its own; of any HTTP server, connections a client.",
 )
 @click.option(
+    "--one-client",
+    is_flag=True,
+    help="The threads of a process share one dws client, which sends together what they ask at one time. "
+    "Not with --http, --scenario.",
+)
+@click.option(
     "--files",
     type=int,
     default=_DEFAULTS.files,
@@ -316,6 +322,7 @@ def run(
     Pages at random, 10 a request:      run --count 5000
     The rate of durable small puts:     run --request upload --files 100 --size 4KiB --count 50 --threads 4
     Response times at a given load:     run --rate 500 --files 1 --threads 16 --duration 30
+    Many callers in one program:        run --one-client --clients 1 --threads 16 --files 1
     Through the gateway, by HTTP:       run --http http://127.0.0.1:8080 --duration 10 --html report.html
     Any HTTP server:                    run --http 'http://127.0.0.1:8000/search?q=a' --duration 30s --rate 1k
     Whatever you can ask in Python:     run --scenario my.py --duration 30s
@@ -330,9 +337,10 @@ def run(
     if flags["count"] is None and flags["duration_s"] is None:
         flags["count"] = _DEFAULTS.count
     plan = Plan(**flags, size_bytes=parse_size(size))
-    if plan.max_stale_s and (http or scenario):
+    if (plan.max_stale_s or plan.one_client) and (http or scenario):
+        own = "--max-stale" if plan.max_stale_s else "--one-client"
         other = "--http" if http else "--scenario"
-        raise PlanError(f"--max-stale is for a cluster's own clients, and {other} for others")
+        raise PlanError(f"{own} is for a cluster's own clients, and {other} for others")
     begin = when(start_at, datetime.now().astimezone()) if start_at else None
     thresholds = [parse(text) for text in fail_if]
     base = read_report(baseline) if baseline else None

@@ -41,7 +41,7 @@ class PlanError(ValueError):
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """One run. Clients are processes; each has `threads` threads with sockets of their own."""
+    """One run. Clients are processes; each has `threads` threads."""
 
     request: Request = "download"
     count: int | None = 1000
@@ -71,6 +71,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     """How old a page may be that is read, by the clients of a cluster: see dws.connect."""
     place: str = ""
     """Where the clients of a cluster are: see dws.connect."""
+    one_client: bool = False
+    """Whether the threads of a process share one dws client; else each has sockets of its own."""
 
     @property
     def is_open(self) -> bool:

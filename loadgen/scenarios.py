@@ -6,6 +6,8 @@ requests are made and what is counted of them (threads).
 To load something other than pages, write another Scenario; the rest stays.
 """
 
+import threading
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -151,13 +153,86 @@ def open_pages(
     context: "zmq.Context[zmq.Socket[bytes]]", turns: Turns | None, work: Work, thread: int
 ) -> Scenario:
     """Connect one thread's client, with one question to the balancer, so that no request waits for that."""
-    client = connect(
-        work.endpoint, timeout_s=work.timeout_s, context=context, max_stale_s=work.plan.max_stale_s,
-        place=work.plan.place,
-    )  # fmt: skip
+    client = _connect(context, work)
     try:
         client.status()
         return PageScenario(client, work, thread, turns)
     except BaseException:
         client.close()
         raise
+
+
+class OneClient:
+    """The client that all threads of a process share: the first to come makes it, the last to go ends it."""
+
+    def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", turns: Turns | None) -> None:
+        self._context = context
+        self._turns = turns
+        self._lock = threading.Lock()
+        self._client: dws.Client
+        self._users = 0
+        self._taken: Counter[str] | None = None
+
+    def open(self, work: Work, thread: int) -> Scenario:
+        """As `open_pages`."""
+        with self._lock:
+            if not self._users:
+                self._client = _connect(self._context, work)
+            self._users += 1
+        try:
+            self._client.status()
+            return _SharingScenario(self, self._client, work, thread, self._turns)
+        except BaseException:
+            self.leave()
+            raise
+
+    def begin_counting(self) -> None:
+        """What was served before the first call is of the warm-up."""
+        with self._lock:
+            if self._taken is None:
+                self._taken = self._client.served.copy()
+
+    def take_served(self) -> Counter[str]:
+        """What servers have delivered, and no thread has counted yet."""
+        with self._lock:
+            before, self._taken = Counter(self._taken), self._client.served.copy()
+            return self._taken - before
+
+    def leave(self) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                self._client.close()
+
+
+class _SharingScenario(PageScenario):
+    """The client does not tell for which thread a page was served: `served` is right in the sum of all."""
+
+    def __init__(
+        self, shared: OneClient, client: "dws.Client", work: Work, thread: int, turns: Turns | None
+    ) -> None:
+        super().__init__(client, work, thread, turns)
+        self._shared = shared
+        self._is_counting = False
+        self._served: Counter[str] = Counter()
+
+    @property
+    def served(self) -> Mapping[str, int]:
+        if self._is_counting:
+            self._served += self._shared.take_served()
+        return self._served
+
+    def restart(self) -> None:
+        super().restart()
+        self._shared.begin_counting()
+        self._is_counting = True
+
+    def close(self) -> None:
+        self._shared.leave()
+
+
+def _connect(context: "zmq.Context[zmq.Socket[bytes]]", work: Work) -> "dws.Client":
+    return connect(
+        work.endpoint, timeout_s=work.timeout_s, context=context, max_stale_s=work.plan.max_stale_s,
+        place=work.plan.place,
+    )  # fmt: skip

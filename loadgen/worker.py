@@ -1,4 +1,4 @@
-"""One client process: its threads, each with a dws client of its own, and what they measured.
+"""One client process: its threads, and what they measured.
 
 What lives here: the team of threads, finding its scenario, and `main`, which the runner executes as
 `python -m loadgen worker`. What must not: choosing what to do (plan), a request
@@ -30,7 +30,7 @@ from loadgen.histogram import Histogram, merged
 from loadgen.http_scenario import open_http
 from loadgen.measured import ClientResult, Tally, merge_failures
 from loadgen.plan import Kind
-from loadgen.scenarios import Scenario, Turns, open_pages
+from loadgen.scenarios import OneClient, Scenario, Turns, open_pages
 from loadgen.shared import NAP_S, Shared
 from loadgen.talk import Fault, Finished, Lines, Progress, Ready, Said, Work
 from loadgen.threads import LoadThread
@@ -170,8 +170,8 @@ def main() -> int:
     line = commands.next(timeout_s=60.0)
     if line is None:
         return 1
-    # Every thread has sockets of its own. The context, and with it the I/O thread, is one for all: an I/O
-    # thread for each took a fifth more CPU a request.
+    # The context, and with it the I/O thread, is one for all threads: an I/O thread for each took a fifth
+    # more CPU a request.
     with zmq.Context() as context:
         work = msgspec.json.decode(line, type=Work)
         return _work(commands, _Pipe().say, Team(work, _scenario_of(work, context)))
@@ -187,7 +187,7 @@ def _scenario_of(work: Work, context: "zmq.Context[zmq.Socket[bytes]]") -> Calla
     if work.http:
         return partial(open_http, turns)
     if not work.scenario:
-        return partial(open_pages, context, turns)
+        return OneClient(context, turns).open if work.plan.one_client else partial(open_pages, context, turns)
 
     lock = threading.Lock()
     found: list[Callable[..., Scenario]] = []

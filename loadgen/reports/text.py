@@ -62,6 +62,8 @@ def headline(report: Report) -> str:
     plan = report.plan
     load = "closed load" if plan.rate is None else f"open load, {plan.rate:g} requests a second"
     each = f"{counted(plan.clients, 'client')} × {counted(plan.threads, waiters_of(report)[:-1])}"
+    if plan.one_client:
+        each += " with shared connections"
     if report.target == "cluster":
         parts = [f"{plan.request}, {load}: {each}", f"{counted(plan.files, 'page')} a request"]
         if plan.request != "upload":

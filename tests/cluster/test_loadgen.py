@@ -93,6 +93,16 @@ def test_downloads_are_counted_and_come_from_all_servers(report: Report) -> None
     assert all(one.pages for one in report.summary.servers)
 
 
+def test_pages_of_threads_with_one_client_are_counted_once(site: str, tmp_path: Path) -> None:
+    # No page twice: two callers who want the same one at once may share its delivery.
+    listed = tmp_path / "names"
+    listed.write_text("\n".join(PAGES), encoding="utf-8")
+    flags = f"--one-client --threads 16 --files 1 --count {len(PAGES)} --choice list:{listed}"
+    [client] = loaded(tmp_path, site, flags).clients
+    assert client.tallies["download"].bytes == sum(map(len, PAGES.values()))
+    assert sum(client.served.values()) == len(PAGES)
+
+
 def test_the_same_seed_asks_for_the_same_bytes(site: str, tmp_path: Path) -> None:
     reports = [loaded(tmp_path, site, f"--count 40 --seed {seed} --choice zipf:1") for seed in (1, 1, 2)]
     one, again, other = (report.clients[0].tallies["download"].bytes for report in reports)

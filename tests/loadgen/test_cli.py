@@ -137,6 +137,7 @@ def test_any_server_is_asked_without_the_balancer_of_the_environment(
         ("--scenario Name", "not of the form"),
         ("--scenario loadgen.a:B --http http://h:1", "--endpoint"),
         ("--http http://h:1 --max-stale 1s", "--max-stale is for a cluster's own clients"),
+        ("--scenario loadgen.a:B --one-client", "--one-client is for a cluster's own clients"),
         ("--max-stale=-1", "0 or more are possible"),
         ("--scenario loadgen.a:B --option x", "NAME=VALUE"),
     ],
