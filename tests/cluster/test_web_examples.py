@@ -1,0 +1,91 @@
+"""The FastAPI and Flask examples, started as they say, with many visitors at once and a real cluster."""
+
+import os
+import random
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from dws.limits import CHUNK_BYTES
+from tests.cluster.conftest import ClusterUnderTest, running_cluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).resolve().parents[2]
+COMMANDS = {
+    "fastapi": "uvicorn --app-dir examples files_fastapi:app",
+    "flask": "flask --app examples/files_flask.py run",
+}
+VISITORS = 16
+WITHIN_S = 120.0
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    with running_cluster(tmp_path_factory.mktemp("examples")) as running:
+        yield running
+
+
+@pytest.fixture(scope="module", params=COMMANDS)
+def address(
+    request: pytest.FixtureRequest, cluster: ClusterUnderTest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[str]:
+    log = tmp_path_factory.mktemp(request.param) / "log"
+    command = [sys.executable, "-m", *COMMANDS[request.param].split(), "--port", "0"]
+    environment = os.environ | {"DWS_BALANCER": cluster.endpoint}
+
+    def announced() -> re.Match[str] | None:
+        assert server.poll() is None, log.read_text("utf-8")
+        return re.search(r"http://(127\.0\.0\.1:\d+)\D", log.read_text("utf-8"))
+
+    with (
+        log.open("wb") as file,
+        subprocess.Popen(command, cwd=ROOT, env=environment, stdout=file, stderr=file) as server,
+    ):
+        try:
+            yield until(announced, "the example listens")[1]
+            server.terminate()
+            server.wait(WITHIN_S)
+        finally:
+            server.kill()
+    assert "Traceback" not in log.read_text("utf-8")
+
+
+def ask(address: str, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+    with closing(HTTPConnection(address, timeout=WITHIN_S)) as connection:
+        connection.request(method, path, body)
+        answer = connection.getresponse()
+        return answer.status, answer.read()
+
+
+def test_each_of_many_visitors_reads_what_it_wrote(address: str) -> None:
+    def visit(number: int) -> None:
+        path = f"/files/visitor/{number}"
+        for size_bytes in (0, 100, 4096):
+            body = random.Random(number).randbytes(size_bytes)
+            assert ask(address, "PUT", path, body) == (204, b"")
+            assert ask(address, "GET", path) == (200, body)
+        assert ask(address, "DELETE", path) == (204, b"")
+        assert ask(address, "GET", path)[0] == 404
+
+    with ThreadPoolExecutor(VISITORS) as visitors:
+        list(visitors.map(visit, range(VISITORS)))
+
+
+def test_a_large_file_is_a_page_of_the_cluster(address: str, cluster: ClusterUnderTest) -> None:
+    body = random.Random(address).randbytes(2 * CHUNK_BYTES + 5)
+    assert ask(address, "PUT", "/files/large", body) == (204, b"")
+    cluster.check_stored("/files/large", body)
+    assert ask(address, "GET", "/files/large") == (200, body)
+
+
+def test_a_bad_name_is_refused(address: str) -> None:
+    assert ask(address, "PUT", "/files/a%00b", b"x")[0] == 400
