@@ -27,8 +27,6 @@ HELD_UP_S: Final = 0.1
 BACK_S: Final = 0.010
 #: Larger ones are put alone: it is their bytes that take time.
 SMALL_MAX_BYTES: Final = DIRECT_MAX_BYTES
-#: Uploads that wait at most; their bytes have a bound of their own (uploads.py).
-WAITING_MAX: Final = BATCH_MAX_PAGES
 #: Of a batch.
 JOINED_MAX_BYTES: Final = MIB
 

@@ -18,7 +18,7 @@ To end a request with an error, raise HttpError. Apps get their requests unguard
 import asyncio
 import logging
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -31,14 +31,14 @@ from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import HttpError, Permission, send_refusal
 from dws.http.replays import Replays
 from dws.http.site import Site, send_page
+from dws.http.uploads import Uploads
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
+from dws.nodes.async_client import AsyncClient
 from dws.nodes.holding import lease_clock
 from dws.nodes.key_mismatch import RefusalLog
 from dws.nodes.keyring import Keyring
 from dws.nodes.leader_calls import LeaderCalls
-
-if TYPE_CHECKING:
-    from dws.http.uploads import Uploads
+from dws.nodes.loop_runner import LoopRunner
 
 _log = logging.getLogger(__name__)
 
@@ -51,6 +51,7 @@ class Application:
     pages may be."""
 
     calls: LeaderCalls
+    runner: LoopRunner
     site: Site
 
     def __init__(
@@ -69,7 +70,6 @@ class Application:
         self.replays = Replays(lease_clock)
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
-        self._uploads: Uploads | None = None
         self._keyring = keyring
         self._max_stale_s = max_stale_s
         self.place = place
@@ -106,6 +106,8 @@ class Application:
         self._loop = loop
         secure = self._keyring.secure if self._keyring else None
         self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s, self.place)
+        self.runner = LoopRunner(self.calls, key=self._keyring.key if self._keyring else None)
+        self._uploads = Uploads(AsyncClient(self.runner), self.name, permission=self.permission)
         self.apps = AppFront(loop, self.calls, self.balancer, self._own_hosts, self.replays.clear)
         self.start(loop)
         self.site.rest = self._by_app
@@ -115,16 +117,13 @@ class Application:
         """Before the server waits for all answers to end."""
         self.site.holding.release()
         self.apps.ending()
-        if self._uploads is not None:
-            self._uploads.ending()
+        self._uploads.ending()
 
     def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._timer.cancel()
         self.apps.close()
-        if self._uploads is not None:
-            self._uploads.close()
         self.stop()
-        self.calls.close()
+        self.runner.close()
 
     def _tick(self) -> None:
         now = monotonic()
@@ -190,7 +189,7 @@ class Application:
         elif method in ("GET", "HEAD"):
             await self.site.answer(scope, proto)
         elif method in ("PUT", "DELETE"):
-            await self._made_uploads().handle(scope, proto, self.site.root_of(scope) + path)
+            await self._uploads.handle(scope, proto, self.site.root_of(scope) + path)
         elif not await self._by_app(scope, proto, path):
             proto.response_str(405, [*TEXT_HEADERS, ALLOW], f"{method[:20]} is not known here\n")
 
@@ -209,22 +208,6 @@ class Application:
         if route is not None:
             await self.apps.answer(scope, proto, route)
         return route is not None
-
-    def _made_uploads(self) -> "Uploads":
-        if self._uploads is None:
-            # Late: many processes never store a page, and it takes threads and a context of its own.
-            from dws.http.uploads import Uploads
-
-            key = self._keyring.key if self._keyring else None
-            self._uploads = Uploads(
-                self.balancer,
-                self.name,
-                key=key,
-                place=self.place,
-                permission=self.permission,
-                changed=lambda name: self.calls.directory.changed([name]),
-            )
-        return self._uploads
 
     async def _admit(self, path: str, method: str, scope: Any) -> None:
         """Before every route below /_dws/, so that none can forget it. Raises HttpError."""

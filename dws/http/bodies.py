@@ -1,19 +1,15 @@
-"""Request bodies on their way from the event loop to a thread that reads them.
+"""Request bodies, within bounds.
 
-What lives here: a body's bounds in time and bytes, its end told apart from its
-breaking off, and the bounded queue between the loop and a thread. What must not:
-what a body is for (uploads.py).
+What lives here: a body's bounds in time and bytes, and its end told apart from its
+breaking off. What must not: what a body is for (uploads.py, apps.py).
 
 A body is read as it is asked for: what nobody asks for stays with the client.
 """
 
 import asyncio
-import threading
-from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
-from blake3 import blake3
 from msgspec import Struct
 
 from dws.http.outlet import ClientGone
@@ -150,82 +146,3 @@ class BodyReader:
             keep(len(chunk))
             parts.append(chunk)
         return parts
-
-
-class BodyPipe:
-    """Bytes from the loop to one thread. `feed` waits while enough of them wait for the thread."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, room_bytes: int) -> None:
-        self.hash = blake3()
-        self.size = 0
-        """Bytes that the thread has read so far."""
-        self._loop = loop
-        self._room_bytes = room_bytes
-        self._condition = threading.Condition()
-        self._chunks: deque[bytes] = deque()
-        self._waiting_bytes = 0
-        self._ended = False
-        self._failed: BodyFailed | None = None
-        self._has_room = asyncio.Event()
-
-    # -- the loop's side -------------------------------------------------------------------
-
-    async def feed(self, chunk: bytes) -> None:
-        with self._condition:
-            self._chunks.append(chunk)
-            self._waiting_bytes += len(chunk)
-            self._condition.notify()
-            if self._waiting_bytes < self._room_bytes:
-                return
-            self._has_room.clear()
-        await self._has_room.wait()
-
-    def end(self) -> None:
-        with self._condition:
-            self._ended = True
-            self._condition.notify()
-
-    def fail(self, error: BodyFailed) -> None:
-        """What was fed and not read is dropped; the thread's next read raises. Nothing once it has ended."""
-        with self._condition:
-            if self._ended or self._failed is not None:
-                return
-            self._failed = error
-            self._chunks.clear()
-            self._condition.notify()
-
-    # -- the thread's side -----------------------------------------------------------------
-
-    def read(self, length: int) -> bytes:
-        """So many bytes, fewer only at the end."""
-        parts = []
-        while length > 0:
-            chunk = self._take()
-            if not chunk:
-                break
-            if len(chunk) > length:
-                with self._condition:
-                    self._chunks.appendleft(chunk[length:])
-                    self._waiting_bytes += len(chunk) - length
-                chunk = chunk[:length]
-            parts.append(chunk)
-            length -= len(chunk)
-        data = parts[0] if len(parts) == 1 else b"".join(parts)
-        self.hash.update(data)
-        self.size += len(data)
-        return data
-
-    def _take(self) -> bytes:
-        with self._condition:
-            while not (self._chunks or self._ended or self._failed):
-                self._condition.wait()
-            if self._failed is not None:
-                raise self._failed
-            if not self._chunks:
-                return b""
-            chunk = self._chunks.popleft()
-            was_full = self._waiting_bytes >= self._room_bytes
-            self._waiting_bytes -= len(chunk)
-            if was_full and self._waiting_bytes < self._room_bytes:
-                self._loop.call_soon_threadsafe(self._has_room.set)
-            return chunk

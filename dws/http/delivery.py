@@ -43,7 +43,7 @@ from dws.messages import Record, Stat, Stated
 from dws.nodes.content_types import bare_type, content_type
 from dws.nodes.fetching import Fetching
 from dws.nodes.lookups import Lookups
-from dws.nodes.loop_calls import LoopCalls
+from dws.nodes.loop_runner import LoopRunner
 
 _log = logging.getLogger(__name__)
 
@@ -91,18 +91,17 @@ def way_of(scope: Any) -> Way:
 
 
 class Delivery:
-    """balancer: its clients' endpoint. local: the store beside this process, if there is one."""
+    """local: the store beside this process, if there is one."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        calls: LoopCalls,
-        balancer: str,
+        runner: LoopRunner,
         lookups: Lookups,
         local: LocalPages | None,
         broken_off: Callable[[], None],
     ) -> None:
-        self.fetching = Fetching(loop, calls, balancer, lookups.directory)
+        self.fetching = Fetching(loop, runner)
         self.memory = Memory(has_store=local is not None)
         self._loop = loop
         self._lookups = lookups

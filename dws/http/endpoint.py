@@ -70,6 +70,7 @@ class Endpoint(Application):
             loop,
             self.calls,
             self.balancer,
+            runner=self.runner,
             books=self,
             replays=self.replays,
             local=self._local,

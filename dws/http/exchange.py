@@ -81,6 +81,10 @@ class Exchange:
     def client(self) -> str:
         return f"{self.connection.host}:{self.connection.port}"
 
+    def is_awaited(self) -> bool:
+        """Whether the client's side of the connection is still open."""
+        return not self.connection.left.is_set()
+
     async def client_disconnect(self) -> None:
         """Until the client has closed its side of the connection."""
         await self.connection.left.wait()

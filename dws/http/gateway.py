@@ -83,6 +83,7 @@ class Gateway(Application):
             loop,
             self.calls,
             self.balancer,
+            runner=self.runner,
             books=self,
             replays=self.replays,
             leads=leads,

@@ -58,6 +58,7 @@ from dws.messages import Located
 from dws.nodes.holding import Holding
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.lookups import Lookups
+from dws.nodes.loop_runner import LoopRunner
 
 _log = logging.getLogger(__name__)
 
@@ -103,6 +104,7 @@ class Site:
         calls: LeaderCalls,
         balancer: str,
         *,
+        runner: LoopRunner,
         books: Books,
         replays: Replays,
         local: LocalPages | None = None,
@@ -124,7 +126,7 @@ class Site:
         self._url = url
         self._permission = permission or Permission()
         self._calls = calls
-        self._delivery = Delivery(loop, calls, balancer, self.lookups, local, books.failed)
+        self._delivery = Delivery(loop, runner, self.lookups, local, books.failed)
         self._passwords = SitePasswords(self.lookups, self._delivery.fetching)
         self._rules = SiteRules(self._passwords, self._delivery.fetching, self._begin_task, self._new_rules)
         self.rest: Callable[[Any, Any, str], Awaitable[bool]] = _nobody

@@ -3,12 +3,12 @@
 What lives here: what such a request must look like, its conditions, and the answer
 that each outcome gets. What must not: which server stores a page. For uploads every
 process is an ordinary client of the cluster, so 201 and 204 mean what the return of
-a put means. Small pages that come at one time share a batch (joining.py).
+a put means, and small pages that come at one time share a batch.
 
-A body of at most a chunk is collected first: it can be sent again if a server dies,
-and a slow client holds no thread. A longer one streams through a bounded pipe into
-the thread that puts it. Nothing of a body is asked for before the head was found
-right and its conditions hold, so a client that waits for 100 Continue sends none in vain.
+A body of at most a chunk is collected first, so that it can be sent again if a server
+dies. A longer one is streamed, as fast as the cluster takes it. Nothing of a body is
+asked for before the head was found right and its conditions hold, so a client that
+waits for 100 Continue sends none in vain.
 
 If a client leaves before the answer, what it sent never undoes what
 others stored or removed since (dws/balancer/batches.py).
@@ -16,15 +16,14 @@ others stored or removed since (dws/balancer/batches.py).
 
 import asyncio
 import logging
-import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any, Final, Self
 from urllib.parse import quote
 
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.client.joining import SMALL_MAX_BYTES, WAITING_MAX, Joining
 from dws.errors import (
     BadName,
     BadRequest,
@@ -42,23 +41,19 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
-from dws.http.bodies import BodyBounds, BodyFailed, BodyPipe, BodyReader, too_large
-from dws.http.client_threads import ClientThreads, Run, ThreadBounds
+from dws.http.bodies import BodyBounds, BodyFailed, BodyReader, too_large
 from dws.http.permission import HttpError, Permission
 from dws.http.serving import lists_page, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
 from dws.names import is_content_type, name_fault
+from dws.nodes.async_client import AsyncClient
 from dws.nodes.content_types import content_type
-from dws.nodes.runner import Key
 from dws.nodes.sources import SizedStream
 
 _log = logging.getLogger(__name__)
 
 _PUT_S: Final = 45.0
-#: What is left for a page that is put again, alone, if its batch took all the time.
-_LEAST_S: Final = 1.0
-_PIPE_BYTES: Final = 2 * MIB
 _RETRY_AFTER_S: Final = "2"
 
 _STATUS: Final[dict[type[DwsError], int]] = {
@@ -66,11 +61,20 @@ _STATUS: Final[dict[type[DwsError], int]] = {
     Unavailable: 503, NeverStored: 503, Unreachable: 503, TimedOut: 503, OutcomeUnknown: 504,
     BehindCatalog: 503, NotAllowed: 503,
 }  # fmt: skip
-#: What can be said of a batch though it holds of some of its pages alone.
-_OF_ONE: Final = (Full, NeverStored, OverBound)
 
 
-class UploadBounds(ThreadBounds, frozen=True, kw_only=True):
+class UploadBounds(Struct, frozen=True, kw_only=True):
+    """A request that is over one of them is told to come again."""
+
+    calls: int = 1000
+    """Requests that wait for the cluster. One whose sender has left counts until its call has ended."""
+
+    streams: int = 16
+    """Bodies of more than a chunk that are put at once."""
+
+    wait_s: float = 5.0
+    """How long another one waits for its turn, with its first chunk collected."""
+
     collected_bytes: int = 64 * MIB
     """Bytes of bodies that are collected in memory, over all requests."""
 
@@ -93,76 +97,61 @@ class _Head(Struct):
         return bool(self.if_match or self.if_none_match or self.if_unmodified_since)
 
 
-class _Put(Struct):
-    """What is to become of a body."""
+class _Room:
+    """A bounded amount that requests share. when_full: the text of the TryAgain for one that finds none."""
 
-    head: _Head
-    is_wanted: Callable[[], bool]
-    """Whether its sender still waits for the answer."""
-    condition: int = ANY
-    is_new: bool | None = None
-    """Whether there is no such page yet; None: not known."""
+    def __init__(self, amount: int, when_full: str) -> None:
+        self.free = amount
+        self.when_full = when_full
 
 
-class _Small(Struct):
-    """A put whose body is here."""
+class _Claim:
+    """What one request has of a room, until its `with` ends."""
 
-    put: _Put
-    body: bytes
-    until: float
-    done: "asyncio.Future[_Done | None]"
-    """None: it is to be put alone."""
+    def __init__(self, room: _Room, amount: int = 0) -> None:
+        self._room = room
+        self._amount = 0
+        self.add(amount)
 
+    def add(self, amount: int) -> None:
+        if amount > self._room.free:
+            raise TryAgain(self._room.when_full)
+        self._room.free -= amount
+        self._amount += amount
 
-class _Done(Struct):
-    """A page is stored."""
+    def __enter__(self) -> Self:
+        return self
 
-    digest: str
-    size: int
-    copies: int
-    is_new: bool
+    def __exit__(self, *exc: object) -> None:
+        self._room.free += self._amount
 
 
 class Uploads:
-    """balancer: where the cluster's balancer is for clients. name: of this process, for texts.
-    key: as a node connects, if there are keys.
-    permission: checks each request. changed: told the name of each page that was put or removed, or may
-    have been, before the request is answered. place: where this process runs.
-
-    Made and used in the event loop's thread; `close` joins the threads.
-    """
+    """name: of this process, for texts. permission: checks each request. Belongs to the loop's thread."""
 
     def __init__(
         self,
-        balancer: str,
+        client: AsyncClient,
         name: str,
         bounds: UploadBounds | None = None,
-        key: Key = None,
         permission: Permission | None = None,
-        changed: Callable[[str], None] = lambda name: None,
-        place: str = "",
     ) -> None:
-        self._name = name
+        self._client = client
         self._permission = permission or Permission()
-        self._changed = changed
         self._bounds = bounds or UploadBounds()
-        self._threads = ClientThreads(balancer, name, self._bounds, key, place)
-        self._joining: Joining[_Small] = Joining()
-        self._batches: set[asyncio.Task[None]] = set()
-        self._timer: asyncio.TimerHandle | None = None
-        self._collected_bytes = 0
+        self._busy_text = f"{name} has as many uploads under way as it takes: try again"
+        self._ending_text = f"{name} is shutting down"
+        self._calls = _Room(self._bounds.calls, self._busy_text)
+        self._collected_bytes = _Room(self._bounds.collected_bytes, self._busy_text)
+        self._streams = asyncio.Semaphore(self._bounds.streams)
         self._bodies: set[BodyReader] = set()
+        self._is_ending = False
 
     def ending(self) -> None:
         """Take no more, and wait for no body any longer: their senders are told to come again."""
-        self._threads.end()
+        self._is_ending = True
         for body in self._bodies:
-            body.interrupt(BodyFailed(503, f"{self._name} is shutting down"))
-
-    def close(self) -> None:
-        """End what is under way and join the threads. A put that waits for its outcome is waited for."""
-        self.ending()
-        self._threads.close()
+            body.interrupt(BodyFailed(503, self._ending_text))
 
     async def handle(self, scope: Any, proto: Any, name: str = "") -> None:
         """Answer one PUT or DELETE. name: the page's, where it is not the request's path."""
@@ -170,18 +159,18 @@ class Uploads:
         challenges: tuple[tuple[str, str], ...] = ()
         self._bodies.add(reader)
         try:
-            self._threads.check()
+            if self._is_ending:
+                raise TryAgain(self._ending_text)
             self._permission.check_write(scope, name or scope.path)
             head = _read_head(scope, name or scope.path, self._bounds.body)
             reader.length = head.length
-            left = asyncio.ensure_future(proto.client_disconnect())
             try:
                 if scope.method == "DELETE":
-                    await self._remove(head, lambda: not left.done(), proto)
+                    await self._remove(head, proto)
                 else:
-                    await self._put(_Put(head, lambda: not left.done()), reader, proto)
-            finally:
-                left.cancel()
+                    await self._put(head, reader, proto)
+            except Conflict:
+                raise _changed(head.name) from None
             return
         except BodyFailed as error:
             status, text = error.status, error.text
@@ -198,192 +187,80 @@ class Uploads:
             await reader.drain()
         _say(proto, status, text, challenges)
 
-    # -- DELETE ----------------------------------------------------------------------------
+    async def _visible(self, name: str) -> Record | None:
+        with _Claim(self._calls, 1):
+            [stat] = await self._client.stat([name])
+        return stat.record if stat is not None else None
 
-    async def _remove(self, head: _Head, is_wanted: Callable[[], bool], proto: Any) -> None:
-        try:
-            async with self._threads.one() as run:
-                removed = await run(self._remove_now, head, is_wanted)
-        finally:
-            self._changed(head.name)
-        if not removed:
+    async def _condition(self, head: _Head) -> int:
+        return _condition(head, await self._visible(head.name)) if head.is_conditional else ANY
+
+    async def _remove(self, head: _Head, proto: Any) -> None:
+        condition = await self._condition(head)
+        # A page that is not there is told from one that has changed: 404, not 412.
+        conditions = {} if condition == ABSENT else {head.name: condition}
+        with _Claim(self._calls, 1):
+            result = await self._client.remove(
+                [head.name], conditions=conditions, timeout_s=_PUT_S, is_wanted=proto.is_awaited
+            )
+        if not result.removed:
             raise HttpError(404, f"no such page: {head.name}")
         proto.response_empty(204, [("cache-control", "no-store")])
 
-    def _remove_now(self, head: _Head, is_wanted: Callable[[], bool]) -> int:
-        threads = self._threads
-        condition = _condition(head, *threads.stat([head.name])) if head.is_conditional else ANY
-        # A page that is not there is told from one that has changed: 404, not 412.
-        conditions = {} if condition == ABSENT else {head.name: condition}
-        try:
-            result = threads.client().remove(
-                [head.name], conditions=conditions, timeout_s=_PUT_S, is_wanted=is_wanted
-            )
-            return result.removed
-        except Conflict:
-            raise _changed(head.name) from None
-
-    # -- PUT -------------------------------------------------------------------------------
-
-    async def _put(self, put: _Put, reader: BodyReader, proto: Any) -> None:
-        head = put.head
-        if head.is_conditional:
-            async with self._threads.one() as run:
-                [record] = await run(self._threads.stat, [head.name])
-            put.condition, put.is_new = _condition(head, record), record is None
-        try:
-            done = await self._put_body(put, reader)
-        finally:
-            self._changed(head.name)
-        headers = [("cache-control", "no-store"), ("etag", f'"{done.digest}"')]
+    async def _put(self, head: _Head, reader: BodyReader, proto: Any) -> None:
+        condition = await self._condition(head)
+        hasher = blake3()
+        # As much as has come: requests that promise much and send little take nothing from others.
+        with _Claim(self._collected_bytes) as collected:
+            first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
+            hasher.update(first)
+            is_new = await self._visible(head.name) is None if condition == ANY else condition == ABSENT
+            if len(first) <= CHUNK_BYTES:
+                copies = await self._store(head, first, condition, proto)
+            else:
+                async with self._turn_to_stream():
+                    stream = SizedStream(_chunks(first, reader, hasher), head.length)
+                    copies = await self._store(head, stream, condition, proto)
+        headers = [("cache-control", "no-store"), ("etag", f'"{hasher.hexdigest()}"')]
         headers.append(("content-location", head.url))
-        if not done.is_new:
+        if not is_new:
             proto.response_empty(204, headers)
             return
         headers += [("location", head.url), *_TEXT_HEADERS]
-        text = f"stored {head.name}: {done.size:,} bytes on {done.copies} servers\n"
+        text = f"stored {head.name}: {reader.received:,} bytes on {copies} servers\n"
         proto.response_str(201, headers, text)
 
-    async def _put_body(self, put: _Put, reader: BodyReader) -> _Done:
-        with _Collected(self) as collected:
-            parts = await reader.up_to(CHUNK_BYTES, collected.keep)
-            if reader.received <= CHUNK_BYTES:
-                return await self._put_small(put, b"".join(parts))
-            async with self._threads.one() as run:
-                return await self._put_stream(run, put, reader, parts)
-
-    async def _put_stream(self, run: Run, put: _Put, reader: BodyReader, parts: list[bytes]) -> _Done:
-        pipe = BodyPipe(asyncio.get_running_loop(), _PIPE_BYTES)
-        feeding = asyncio.ensure_future(_feed(pipe, parts, reader))
-        putting = run(self._put_pipe, put, pipe)
-        try:
-            # One that cannot be stored is told so at once, not after its last byte.
-            await asyncio.wait((feeding, putting), return_when=asyncio.FIRST_COMPLETED)
-            streamed: _Done = await putting
-            return streamed
-        finally:
-            feeding.cancel()
-            await asyncio.gather(feeding, return_exceptions=True)
-            pipe.fail(BodyFailed(400, "the request was given up"))
-
-    # -- small ones, together ------------------------------------------------------------------
-
-    async def _put_small(self, put: _Put, body: bytes) -> _Done:
-        loop = asyncio.get_running_loop()
-        small = _Small(put, body, time.monotonic() + _PUT_S, loop.create_future())
-        if put.condition == ANY and len(body) <= SMALL_MAX_BYTES:
-            if len(self._joining) >= WAITING_MAX:
-                raise self._threads.busy()
-            self._joining.offer([put.head.name], len(body), small, loop.time())
-            self._begin_batches()
-            done = await small.done
-            if done is not None:
-                return done
-        async with self._threads.one() as run:
-            [alone] = await run(self._put_together, [small])
-        stored: _Done = alone
-        return stored
-
-    def _begin_batches(self) -> None:
-        loop, joining = asyncio.get_running_loop(), self._joining
-        while batch := joining.take(loop.time()):
-            task = loop.create_task(self._put_batch(batch))
-            self._batches.add(task)
-            task.add_done_callback(self._batches.discard)
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = loop.call_at(joining.wake_at(), self._begin_batches) if len(joining) else None
-
-    async def _put_batch(self, batch: list[_Small]) -> None:
-        """Tell each of them what became of it."""
-        results: list[Any] = [None] * len(batch)
-        try:
-            async with self._threads.one() as run:
-                results = await run(self._put_together, batch)
-        except Exception as error:
-            # One that was refused may have been so for a single page, or since its sender has left.
-            if len(batch) == 1 or not isinstance(error, _OF_ONE):
-                results = [error] * len(batch)
-        self._joining.ended(len(batch), asyncio.get_running_loop().time())
-        self._begin_batches()
-        for small, result in zip(batch, results, strict=True):
-            if small.done.done():
-                continue  # nobody waits for it any more
-            if isinstance(result, Exception):
-                small.done.set_exception(result)
-            else:
-                small.done.set_result(result)
-
-    # -- in a thread -------------------------------------------------------------------------
-
-    def _put_together(self, batch: list[_Small]) -> list[_Done]:
-        """All or none; no two are of one page."""
-        bodies = {small.put.head.name: small.body for small in batch}
-        copies, are_new = self._store([small.put for small in batch], bodies, batch[0].until)
-        return [
-            _Done(blake3(small.body).hexdigest(), len(small.body), copies, is_new)
-            for small, is_new in zip(batch, are_new, strict=True)
-        ]
-
-    def _put_pipe(self, put: _Put, pipe: BodyPipe) -> _Done:
-        source = SizedStream(pipe, put.head.length)
-        copies, [is_new] = self._store([put], {put.head.name: source}, time.monotonic() + _PUT_S)
-        return _Done(pipe.hash.hexdigest(), pipe.size, copies, is_new)
-
-    def _store(self, puts: list[_Put], sources: dict[str, Any], until: float) -> tuple[int, list[bool]]:
-        """Returns when the copies are durable: how many, and whether each name is new."""
-        threads, names = self._threads, list(sources)
-        if any(put.is_new is None for put in puts):
-            are_new = [record is None for record in threads.stat(names)]
-        else:
-            are_new = [bool(put.is_new) for put in puts]
-        now = time.time()
-        try:
-            result = threads.client().put(
-                sources,
-                conditions={put.head.name: put.condition for put in puts},
-                content_types={put.head.name: put.head.content_type for put in puts},
-                modified=dict.fromkeys(names, now),
-                timeout_s=max(_LEAST_S, until - time.monotonic()),
-                is_wanted=lambda: all(put.is_wanted() for put in puts),
+    async def _store(self, head: _Head, body: bytes | SizedStream, condition: int, proto: Any) -> int:
+        """Returns when the copies are durable: how many."""
+        with _Claim(self._calls, 1):
+            result = await self._client.put(
+                {head.name: body},
+                conditions=None if condition == ANY else {head.name: condition},
+                content_types={head.name: head.content_type},
+                timeout_s=_PUT_S,
+                is_wanted=proto.is_awaited,
             )
-        except Conflict:
-            raise _changed(names[0]) from None
-        return result.copies, are_new
+        return result.copies
+
+    @asynccontextmanager
+    async def _turn_to_stream(self) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(self._bounds.wait_s):
+                await self._streams.acquire()
+        except TimeoutError:
+            raise TryAgain(self._busy_text) from None
+        try:
+            yield
+        finally:
+            self._streams.release()
 
 
-class _Collected:
-    """What one request has of the memory for bodies that are collected: as much as came of its own, so
-    that requests that promise much and send little take nothing from others."""
-
-    def __init__(self, uploads: Uploads) -> None:
-        self._uploads = uploads
-        self._size_bytes = 0
-
-    def keep(self, size_bytes: int) -> None:
-        uploads = self._uploads
-        if uploads._collected_bytes + size_bytes > uploads._bounds.collected_bytes:
-            raise uploads._threads.busy()
-        uploads._collected_bytes += size_bytes
-        self._size_bytes += size_bytes
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._uploads._collected_bytes -= self._size_bytes
-
-
-async def _feed(pipe: BodyPipe, parts: list[bytes], reader: BodyReader) -> None:
-    try:
-        for part in parts:
-            await pipe.feed(part)
-        parts.clear()
-        while chunk := await reader.next():
-            await pipe.feed(chunk)
-        pipe.end()
-    except BodyFailed as error:
-        pipe.fail(error)
+async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIterator[bytes]:
+    """All of a body. hasher: has `first`, and is given the rest."""
+    yield first
+    while chunk := await reader.next():
+        hasher.update(chunk)
+        yield chunk
 
 
 # -- requests and answers --------------------------------------------------------------------

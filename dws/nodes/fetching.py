@@ -4,28 +4,22 @@ Each chunk is fetched once for all readers of the page at about the same time, c
 a moment. A reader holds one chunk, and one more is on its way to it: so a slow one costs little, and
 slows its source. Only a quick reader of a server that is far away has as many on the way as the line holds.
 
-What lives here: running the client's operations on the loop, and the chunks that were read of late.
+What lives here: which chunks are on their way, and those that were read of late.
 What must not: how a chunk is read and which holder is next (page_stream.py), HTTP.
 """
 
 import asyncio
 import time
-from collections import OrderedDict, deque
-from collections.abc import Callable
-from typing import Any, Final
+from collections import OrderedDict
+from typing import Final
 
 import msgspec
-import zmq
 from msgspec import Struct
 
-from dws import messages
 from dws.client.download import Page
-from dws.client.operation import Directory, Send
 from dws.client.page_stream import StreamPage
-from dws.errors import Unreachable
 from dws.limits import CHUNK_BYTES, KIB, MIB
-from dws.nodes.loop_calls import LoopCalls
-from patterns.line import Share
+from dws.nodes.loop_runner import LoopRunner
 from patterns.pieces import Chunk
 
 #: As many as their bytes, or a little more.
@@ -59,20 +53,13 @@ class _Coming(Struct):
 
 
 class Fetching:
-    """balancer: its clients' endpoint. directory: the servers, as lookups keep them."""
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, calls: LoopCalls, balancer: str, directory: Directory
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, runner: LoopRunner) -> None:
         self._loop = loop
-        self._calls = calls
-        self._balancer = balancer
-        self._directory = directory
+        self._runner = runner
+        self._directory = runner.directory
         self._known: OrderedDict[tuple[str, int], _Known] = OrderedDict()
         self._kept: OrderedDict[_Key, Chunk] = OrderedDict()
         self._coming: dict[_Key, _Coming] = {}
-        self.runs: dict[Share, _Run] = {}
-        """By the share that each has of a line."""
 
     def open(self, page: Page, start: int, end: int) -> "Reader":
         """The bytes start … end-1 of exactly this version."""
@@ -154,40 +141,15 @@ class Fetching:
             span=(offset, offset + 1), digests=known.digests,
         )  # fmt: skip
 
-        def asked() -> None:
-            known.digests = operation.digests
-            self._asked(page, offset)
+        def moved() -> None:
+            if operation.is_asked:
+                known.digests = operation.digests
+                self._asked(page, offset)
 
-        await _Run(self, operation, asked).end()
-        if operation.error is not None:
-            raise operation.error
+        await self._runner.result(operation, moved)
         assert operation.page is not None
         known.page, known.digests = operation.page, operation.digests
         return operation.ready[0] if operation.ready else b""
-
-    # -- for _Run ------------------------------------------------------------------------------------
-
-    def send(self, send: Send, replied: Any) -> bool:
-        """Whether it was sent at all."""
-        if send.server == 0:
-            endpoint = self._balancer
-        elif send.server in self._directory.servers:
-            endpoint = self._directory.servers[send.server].endpoint
-        else:
-            return False
-        try:
-            self._calls.send(endpoint, send.message, send.timeout_s, replied)
-        except Unreachable:
-            return False
-        return True
-
-    async def wait(self, waiter: "asyncio.Event", until: float) -> None:
-        """Until it is set, or the time has come."""
-        timer = self._loop.call_later(max(0.0, until - time.monotonic()), waiter.set)
-        try:
-            await waiter.wait()
-        finally:
-            timer.cancel()
 
 
 class Reader:
@@ -215,92 +177,3 @@ class Reader:
         if position == offset and following <= end:
             return chunk
         return chunk[position - offset : end - offset]
-
-
-class _Run:
-    """An operation on the loop, to its end. asked: called while all of it is under way."""
-
-    def __init__(self, fetching: Fetching, operation: StreamPage, asked: Callable[[], None]) -> None:
-        self._fetching = fetching
-        self._operation = operation
-        self._asked = asked
-        self._share: Share | None = None
-        self._arrived: deque[tuple[Any, memoryview | None, zmq.Frame | None]] = deque()
-        self._woken = asyncio.Event()
-
-    async def end(self) -> None:
-        operation = self._operation
-        try:
-            self._send(operation.start(time.monotonic()))
-            await self._go_on(operation)
-        finally:
-            self._leave_line()
-
-    async def _go_on(self, operation: StreamPage) -> None:
-        while not operation.finished:
-            self._woken.clear()
-            if not self._arrived:
-                await self._fetching.wait(self._woken, operation.wake_at())
-            if self._arrived:
-                self._take(*self._arrived.popleft())
-            else:
-                self._send(operation.tick(time.monotonic()))
-
-    def _take(self, tag: Any, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
-        now = time.monotonic()
-        try:
-            message = None if body is None else messages.decode_reply(body)
-        except messages.MalformedMessage:
-            message = None
-        if message is None:
-            self._send(self._operation.unanswered(tag, now))
-        else:
-            data = frame.buffer if frame is not None else b""
-            self._send(self._operation.answered(tag, message, data, now))
-        if self._share is not None:
-            # There may be room for others now.
-            for wanting in self._share.line.wanting & self._fetching.runs.keys():
-                self._fetching.runs[wanting].wake()
-
-    def wake(self) -> None:
-        self._woken.set()
-
-    def _leave_line(self) -> None:
-        if self._share is not None:
-            self._fetching.runs.pop(self._share, None)
-
-    def _send(self, sends: list[Send]) -> None:
-        for send in sends:
-            reply = _Reply(self, send.tag)
-            if not self._fetching.send(send, reply):
-                reply(None, None)
-        if self._operation.share is not self._share:
-            self._leave_line()
-            self._share = self._operation.share
-            if self._share is not None:
-                self._fetching.runs[self._share] = self
-        if self._operation.is_asked:
-            self._asked()
-
-    def came(self, tag: Any, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
-        self._arrived.append((tag, body, frame))
-        self._woken.set()
-
-    def hoped_until(self, tag: Any) -> float:
-        return self._operation.hoped_until(tag)
-
-
-class _Reply:
-    """Called with the reply to one request of an operation."""
-
-    __slots__ = ("_run", "_tag")
-
-    def __init__(self, run: _Run, tag: Any) -> None:
-        self._run = run
-        self._tag = tag
-
-    def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
-        self._run.came(self._tag, body, frame)
-
-    def hoped_until(self) -> float:
-        return self._run.hoped_until(self._tag)

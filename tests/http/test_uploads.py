@@ -29,14 +29,19 @@ import json, sys
 from dws.http.bodies import BodyBounds
 from dws.http.server import listen, run_http
 from dws.http.uploads import UploadBounds, Uploads
+from dws.nodes.async_client import AsyncClient
+from dws.nodes.leader_calls import LeaderCalls
+from dws.nodes.loop_runner import LoopRunner
 
 class App:
     def __rsgi_init__(self, loop):
         bounds = json.loads(sys.argv[2])
         body = BodyBounds(**bounds.pop("body", {}))
-        self.uploads = Uploads(sys.argv[1], "web-1", UploadBounds(body=body, **bounds))
+        self.runner = LoopRunner(LeaderCalls(loop, sys.argv[1]))
+        client = AsyncClient(self.runner, timeout_s=bounds.pop("ask_s", 10.0))
+        self.uploads = Uploads(client, "web-1", UploadBounds(body=body, **bounds))
     def ending(self): self.uploads.ending()
-    def __rsgi_del__(self, loop): self.uploads.close()
+    def __rsgi_del__(self, loop): self.runner.close()
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope, proto)
 
 run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True))
@@ -89,7 +94,7 @@ class Wire:
 
 
 class Front:
-    """A process that answers uploads. `bounds` are UploadBounds' fields."""
+    """A process that answers uploads. `bounds` are UploadBounds' fields, and ask_s, its client's time-out."""
 
     def __init__(self, balancer: str, **bounds: Any) -> None:
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
@@ -163,8 +168,8 @@ def front(running: ClusterUnderTest) -> Iterator[Front]:
 
 @pytest.fixture(scope="module")
 def narrow(running: ClusterUnderTest) -> Iterator[Front]:
-    """Puts one page at a time."""
-    front = Front(running.endpoint, threads=1, wait_s=0.2)
+    """Streams one page at a time."""
+    front = Front(running.endpoint, streams=1, wait_s=0.2)
     yield front
     front.stop()
 
@@ -501,15 +506,32 @@ def test_too_few_servers_and_no_room_are_said(
 
 
 def test_more_than_it_takes_at_once(running: ClusterUnderTest, narrow: Front) -> None:
+    other = BODIES["a chunk and a byte"]
     with narrow.wire() as wire:
         wire.head("PUT /long", f"Content-Length: {4 * MIB}")
         wire.send(bytes(3 * MIB))
         # Not before: a slow put of the other page would have it refused.
         until(lambda: running.status().open_batches, "it has begun")
-        until(lambda: narrow.put("/other", b"x").status == 503, "its thread is taken")
+        until(lambda: narrow.put("/other", other).status == 503, "the turn is taken")
+        assert narrow.put("/beside", b"x").status == 201, "small pages need none"
         wire.send(bytes(MIB))
         assert wire.answer().status == 201
-    assert narrow.put("/other", b"x").status in (201, 204)
+    assert narrow.put("/other", other).status in (201, 204)
+
+
+def test_calls_and_collected_bytes_are_bounded_and_given_back(
+    running: ClusterUnderTest, fronts: Callable[..., Front]
+) -> None:
+    front = fronts(running, calls=1, collected_bytes=4 * MIB)
+    until(lambda: not running.status().open_batches, "no batch is open")
+    with front.wire() as wire:
+        wire.head("PUT /one-call", f"Content-Length: {3 * MIB}")
+        wire.send(bytes(2 * MIB))
+        until(lambda: running.status().open_batches, "it has begun")
+        assert [front.put("/second", b"x").status, front.ask("DELETE /second").status] == [503, 503]
+        wire.send(bytes(MIB))
+        assert wire.answer().status == 201
+    assert [front.put("/one-call", bytes(MIB)).status for _ in range(5)] == [204] * 5
 
 
 def test_it_ends_at_once_though_an_upload_is_under_way(

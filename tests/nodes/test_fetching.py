@@ -12,13 +12,16 @@ from dws.errors import DwsError
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Digests, Locate, Read, encode
 from dws.nodes.fetching import Fetching, Reader
+from dws.nodes.leader_search import LeaderSearch
+from dws.nodes.loop_runner import LoopRunner
 from tests.client.download_by_hand import LARGE, SERVERS, Library, near
 
 
 @pytest.fixture
 def every_answer_comes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """However busy this machine is: the servers are near."""
-    monkeypatch.setattr("dws.nodes.fetching.time", Mock(monotonic=lambda: 100.0))
+    for module in ("fetching", "dispatcher", "loop_runner"):
+        monkeypatch.setattr(f"dws.nodes.{module}.time", Mock(monotonic=lambda: 100.0))
 
 
 class Frame:
@@ -32,25 +35,33 @@ class Calls:
     def __init__(self, library: Library) -> None:
         self.library = library
         self.asked: list[Any] = []
+        self.loop = asyncio.get_running_loop()
+        self.directory = near(Directory())
+        self.balancers = LeaderSearch("tcp://127.0.0.1:1", self.directory)
 
-    def send(self, endpoint: str, message: Any, timeout_s: float, replied: Any) -> None:
+    def send_once(self, endpoint: str, message: Any, timeout_s: float, replied: Any, data: None) -> None:
         self.asked.append(message)
         server = next((each.number for each in SERVERS if each.endpoint == endpoint), 0)
         answer = self.library.answer(Send(server, message, None, timeout_s))
         told = (None, None) if answer is None else (memoryview(encode(answer[0])), Frame(answer[1]))
-        asyncio.get_running_loop().call_soon(replied, *told)
+        self.loop.call_soon(replied, *told)
 
     def reads(self) -> list[int]:
         return [message.offset for message in self.asked if isinstance(message, Read)]
 
 
+class Runner(LoopRunner):
+    def _look_for_refusal(self, look: Any) -> None:
+        """There is no balancer to connect to."""
+
+
 def fetching(library: Library) -> tuple[Fetching, Calls, Page]:
     """Of a library with the page /a, which a lookup has found."""
-    calls, directory = Calls(library), near(Directory())
-    made = Fetching(asyncio.get_running_loop(), calls, "tcp://balancer:1", directory)  # type: ignore[arg-type]
+    calls = Calls(library)
+    made = Fetching(calls.loop, Runner(calls))  # type: ignore[arg-type]
     answer = library.answer(Send(0, Locate(["/a"], 0), None, 1.0))
     assert answer is not None
-    directory.learn(answer[0])
+    calls.directory.learn(answer[0])
     return made, calls, Page("/a", *answer[0].pages[0])
 
 
@@ -106,8 +117,8 @@ def test_a_holder_that_fails_is_left_once_for_all(fault: str) -> None:
         first = bytes(await reader.next())
         getattr(library, fault).add(1)
         assert first + await rest_of(reader) == LARGE
-        again = [offset for offset in calls.reads() if calls.reads().count(offset) > 1]
-        assert len(set(again)) <= 2, "later chunks are asked for where they came from"
+        again = {offset // CHUNK_BYTES for offset in calls.reads() if calls.reads().count(offset) > 1}
+        assert len(again) <= 2, "later chunks are asked for where they came from"
 
     asyncio.run(play())
 
