@@ -276,7 +276,8 @@ def test_make_targets_are_there() -> None:
 
 
 def test_the_python_example_uses_what_there_is() -> None:
-    [source] = re.findall(r"^```python\n(.*?)^```$", PYTHON.read_text("utf-8"), re.M | re.S)
+    source = "".join(re.findall(r"^```python\n(.*?)^```$", PYTHON.read_text("utf-8"), re.M | re.S))
+    assert source
     owners: dict[str, Callable[[str], object]] = {
         "dws": lambda name: getattr(dws, name),
         "client": lambda name: getattr(dws.Client, name),
