@@ -29,6 +29,14 @@ _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 RESERVED_PREFIX: Final = "/_dws/"
 
 
+def check_sendable(names: list[str]) -> None:
+    """Raises BadName for one that no message can carry. It costs less than `check_name`."""
+    for name in names:
+        is_utf8 = name.isascii() or not any("\ud800" <= letter <= "\udfff" for letter in name)
+        if not (is_utf8 and 0 < len(name) <= NAME_MAX_BYTES):
+            check_name(name)
+
+
 def check_name(name: str) -> None:
     """Raise BadName, saying which rule it breaks, unless `name` is a legal page name."""
     fault = name_fault(name)

@@ -43,10 +43,11 @@ from dws.messages import (
     Ping,
     Rebalance,
     Resume,
+    Stat,
     Status,
     Why,
 )
-from dws.names import check_name
+from dws.names import check_name, check_sendable
 from dws.nodes.arguments import (
     check_batch,
     check_ends,
@@ -101,7 +102,11 @@ class ClientCalls(ClientState):
     async def get(self, name: str) -> bytes:
         """The page's bytes, up to 64 MiB; NotFound if there is no such page."""
         check_is_name(name)
-        return (await self.get_many([name]))[name]
+        try:
+            return (await self._get_some([name], None))[name]
+        except NotFound:
+            check_name(name)
+            raise
 
     async def get_many(self, names: Sequence[str], on_progress: OnProgress = None) -> dict[str, bytes]:
         """Pages by name. Up to 1,000 names are one lookup, so one moment of the catalog."""
@@ -119,10 +124,17 @@ class ClientCalls(ClientState):
         return pages
 
     async def _get_some(self, names: list[str], on_progress: OnProgress) -> dict[str, bytes]:
-        if on_progress is None:
-            small, large = await self._runner.gathered(self._runner.gathering.get, names, self.timeout_s)
+        runner = self._runner
+        if on_progress is None and runner.has_company():
+            small, large = await runner.gathered(runner.gathering.get, names, self.timeout_s)
         else:
-            small, large = await self._get_watched(names, on_progress)
+            check_sendable(names)
+            reading = ReadPages(self._directory, self._deadline(), names)
+            if on_progress is None:
+                small, large = await runner.result(reading)
+            else:
+                small, large = await self._watched(reading, names, on_progress)
+            runner.count(reading.sources)
         pages: dict[str, bytes] = small
         for page in large:
             if page.size > GET_MAX_BYTES:
@@ -131,14 +143,16 @@ class ClientCalls(ClientState):
                     f"use download or open"
                 )
             chunks = []
-            with closing(PageReader(self._runner, self.timeout_s, page.name, page)) as reader:
+            with closing(PageReader(runner, self.timeout_s, page.name, page)) as reader:
                 while chunk := await reader.next():
                     chunks.append(chunk)
             pages[page.name] = b"".join(chunks)
         return pages
 
-    async def _get_watched(self, names: list[str], on_progress: Callable[[Progress], None]) -> Any:
-        runner, reading = self._runner, ReadPages(self._directory, self._deadline(), names)
+    async def _watched(
+        self, reading: ReadPages, names: list[str], on_progress: Callable[[Progress], None]
+    ) -> Any:
+        runner = self._runner
         told_bytes, is_over = 0, False
 
         def has_news() -> bool:
@@ -153,7 +167,6 @@ class ClientCalls(ClientState):
         finally:
             runner.forget(reading)
         runner.raise_if_failed(reading)
-        runner.count(reading.sources)
         return reading.result
 
     async def _open(self, name: str) -> PageReader:
@@ -234,7 +247,7 @@ class ClientCalls(ClientState):
                 item.modified = (modified or {}).get(item.name, time.time())
                 item.expires = ceil((expires or {}).get(item.name, 0))
             stored: Stored
-            if on_progress is None and can_share(items):
+            if on_progress is None and runner.has_company() and can_share(items):
                 join = partial(runner.gathering.put, is_wanted=wish)
                 deadline = put_deadline(items, timeout_s)
                 stored = await runner.gathered(join, items, copies, keep_s, deadline, timeout_s)
@@ -378,7 +391,11 @@ class ClientCalls(ClientState):
         stats: list[messages.PageStat | None] = []
         for start in range(0, len(wanted), LOCATE_MAX_NAMES):
             some = wanted[start : start + LOCATE_MAX_NAMES]
-            stats += await self._runner.gathered(self._runner.gathering.stat, some, self.timeout_s)
+            if self._runner.has_company():
+                stats += await self._runner.gathered(self._runner.gathering.stat, some, self.timeout_s)
+            else:
+                check_sendable(some)
+                stats += (await self._call(Stat(some))).pages
         return stats
 
     async def status(self) -> messages.ClusterStatus:

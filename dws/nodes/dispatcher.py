@@ -95,6 +95,8 @@ class Dispatcher(ABC):
         self.new_id = partial(rng.randbytes, 16)
         self._count = partial(_count, self.served, directory)
         self.gathering = Gathering(directory, self.new_id, self._count)
+        self._has_gathered = False
+        """Until then `gathering` need not be asked."""
         self._on_silence = on_silence
         self._key = key
         self._pid = os.getpid()
@@ -114,6 +116,11 @@ class Dispatcher(ABC):
         """The silence after which it is looked into."""
 
     # -- what threads and loops do differently -----------------------------------------------
+
+    @abstractmethod
+    def has_company(self) -> bool:
+        """Whether other calls may share messages with one that begins now. If not, an operation of its own
+        costs less. Either way is right."""
 
     @abstractmethod
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
@@ -173,8 +180,9 @@ class Dispatcher(ABC):
         try:
             self.begin(operation)
             await self.until((operation,), is_over)
-        finally:
+        except BaseException:
             self.forget(operation)
+            raise
         self.raise_if_failed(operation)
         return operation.result
 
@@ -185,6 +193,7 @@ class Dispatcher(ABC):
         with self.lock:
             if self.closed:
                 raise DwsError(_CLOSED)
+            self._has_gathered = True
             caller = join(*arguments, time.monotonic(), self._waiters.moved)
             self._reschedule()
         try:
@@ -219,10 +228,7 @@ class Dispatcher(ABC):
         if operation not in self._running or os.getpid() != self._pid:
             return
         with self.lock:
-            if not operation.finished:
-                operation.fail(DwsError("given up"))
-                if isinstance(operation, PutBatch):
-                    self._send(operation, operation.abort())
+            self._give_up(operation, DwsError("given up"))
             self._go_on(operation, ())
 
     def count(self, sources: dict[int, int]) -> None:
@@ -231,10 +237,11 @@ class Dispatcher(ABC):
             self._count(sources)
 
     def raise_if_failed(self, work: Work) -> None:
+        if work.error is None:
+            return
         if isinstance(work.error, Unreachable):
             raise Unreachable(self.balancers.no_answer(time.monotonic() - work.began))
-        if work.error is not None:
-            raise work.error
+        raise work.error
 
     # -- operations --------------------------------------------------------------------------
 
@@ -285,6 +292,16 @@ class Dispatcher(ABC):
                     operation.fail(ConfigError(f"cannot connect to {endpoint!r}: {error}"))
                     return
                 self._send(operation, operation.unanswered(send.tag, time.monotonic()))
+            except Exception as error:
+                # Such as an argument that cannot be encoded: for its caller, not whoever serves the sockets.
+                self._give_up(operation, error)
+                return
+
+    def _give_up(self, operation: Operation, error: Any) -> None:
+        if not operation.finished:
+            operation.fail(error)
+            if isinstance(operation, PutBatch):
+                self._send(operation, operation.abort())
 
     def _replied(self, asked: Asked, body: memoryview, frame: "zmq.Frame | None") -> None:
         operation, tag, endpoint = asked

@@ -73,6 +73,10 @@ class LoopRunner(Dispatcher):
 
     # -- waiting -----------------------------------------------------------------------------
 
+    def has_company(self) -> bool:
+        # Tasks that are ready in this turn of the loop cannot be seen.
+        return True
+
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
         if is_over():
             return

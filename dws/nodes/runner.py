@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 import warnings
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -89,6 +90,8 @@ class Runner(Dispatcher):
             self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
             None if key is None else lambda socket: key().secure(socket), readiness.used,
         )  # fmt: skip
+        self._owed: Counter[str] = Counter()
+        """Endpoint → replies that are awaited of it."""
         self._serving: int | None = None
         """The thread that serves the sockets."""
         self._sleeps_until = -inf
@@ -136,6 +139,9 @@ class Runner(Dispatcher):
     def run(self, operation: Operation) -> Any:
         return complete(self.result(operation))
 
+    def has_company(self) -> bool:
+        return self._serving is not None or bool(self._followers)
+
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         return function(*arguments)
 
@@ -153,8 +159,8 @@ class Runner(Dispatcher):
                         return
                     if self.closed:
                         self.check_usable()
-                    if self._serving is None:
-                        self._serving = thread
+                    if self._serving in (None, thread) and not is_nested:
+                        self._serving = None if self._leaves_it_to_others() else thread
                 if self._serving == thread:
                     self.pump()
                 else:
@@ -167,9 +173,16 @@ class Runner(Dispatcher):
                     self._serving, self._sleeps_until = None, -inf
                     if self.closed:
                         self._close_descriptors()
-                if self._serving is None and self._followers:
-                    # The latest is likely to stay longest.
-                    next(reversed(self._followers)).put(None)
+                self._hand_over()
+
+    def _leaves_it_to_others(self) -> bool:
+        """The main thread does if it can: a KeyboardInterrupt there would lose their replies."""
+        return bool(self._followers) and threading.current_thread() is threading.main_thread()
+
+    def _hand_over(self) -> None:
+        if self._serving is None and self._followers:
+            # The latest is likely to stay longest.
+            next(reversed(self._followers)).put(None)
 
     def _follow(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
         """Sleep until it is over, or no thread serves the sockets. Not for long: a KeyboardInterrupt may have
@@ -177,8 +190,9 @@ class Runner(Dispatcher):
         woken: SimpleQueue[None] = SimpleQueue()
         try:
             with self.lock:
-                if self._serving is None or is_over():
+                if is_over() or (self._serving is None and not self._leaves_it_to_others()):
                     return
+                self._hand_over()
                 self._followers[woken] = None
                 self._waiters.add(works, is_over, partial(woken.put, None))
             with suppress(Empty):
@@ -197,7 +211,8 @@ class Runner(Dispatcher):
             if now > self._look_at + _LONGEST_WAIT_S:
                 # The caller was elsewhere, and nobody listened: that was no silence.
                 self._look_at = now + self._patience_s
-            if now >= (gather_at := self.gathering.wake_at()):
+            gather_at = self.gathering.wake_at() if self._has_gathered else inf
+            if now >= gather_at:
                 # No wait yet: that may have been the end of this thread's own call.
                 self._begin_gathered(now)
                 return
@@ -223,6 +238,7 @@ class Runner(Dispatcher):
         now = time.monotonic()
         # Replies first, then silence: what waits in a queue is no silence.
         for _, asked in self._calls.requester.expire(now, self.hoped_until) if is_drained else ():
+            self._owed[asked[2]] -= 1
             self._unanswered(asked, now)
         self._mind_time(now)
 
@@ -235,8 +251,11 @@ class Runner(Dispatcher):
             received = self._calls.receive(socket)
             if received is None:
                 return True
+            endpoint = received[0][2]
+            self._owed[endpoint] -= 1
             self._replied(*received)
-            if not is_readable(socket):
+            # A socket that owes nothing need not be asked before its next request: two system calls less.
+            if not self._owed[endpoint] or not is_readable(socket):
                 self._readiness.seen_empty(socket)
                 return True
         return False
@@ -253,6 +272,7 @@ class Runner(Dispatcher):
             self._ring()
 
     def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
+        self._owed[asked[2]] += 1
         self._calls.call(asked[2], encode(message), asked, time.monotonic() + timeout_s, data)
         # A send may take along the news of a reply, for which another thread waits.
         self._ring()

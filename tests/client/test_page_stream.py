@@ -27,6 +27,21 @@ def test_a_page_of_any_size_comes_in_order(size: int) -> None:
     assert hand.most_open <= 8 + 1, "as much as may be under way, and the digests"
 
 
+def test_a_page_that_is_not_read_asks_for_no_more_and_has_time() -> None:
+    hand = stream(Library(a=(LARGE, [1, 2])), ready_max=1)
+    began, taken = hand.now, b""
+    while hand.now < began + 100 and not hand.operation.finished:
+        hand.step()
+    ready = hand.operation.ready  # type: ignore[attr-defined]
+    assert not hand.operation.finished and sum(map(len, ready)) < len(LARGE)
+    while ready or not hand.operation.finished:
+        if ready:
+            taken += ready.popleft()
+        else:
+            hand.step()
+    assert taken == LARGE
+
+
 def test_a_page_that_was_located_already_is_not_looked_up() -> None:
     library = Library(a=(LARGE[: 2 * MIB], [2]))
     located = read(library, "/a").run().operation.result[1][0]

@@ -1,5 +1,6 @@
 """Real clusters with keys: who gets in, what each may do, and what those hear who may not."""
 
+import asyncio
 import json
 import os
 import random
@@ -18,6 +19,7 @@ from typing import Any, Final, Self, get_args
 import pytest
 import zmq
 
+import dws
 from dws import messages
 from dws.errors import NotAllowed
 from dws.limits import FRAME_MAX_BYTES
@@ -134,6 +136,17 @@ def test_whoever_has_no_right_key_is_told(keyed: ClusterUnderTest) -> None:
         assert reader.get("/a") == b"a"
         with pytest.raises(NotAllowed, match="takes a key for write, and yours is for read"):
             reader.put({"/b": b"b"})
+
+
+@pytest.mark.slow
+def test_a_client_for_asyncio_has_a_key_or_is_told(keyed: ClusterUnderTest) -> None:
+    async def get(key: str | None) -> bytes:
+        async with dws.connect_async(keyed.endpoint, key=key, timeout_s=WITHIN_S) as client:
+            return await client.get("/a")
+
+    assert asyncio.run(get(key_for(keyed, "read").line())) == b"a"
+    with pytest.raises(NotAllowed, match="no key was given"):
+        asyncio.run(get(None))
 
 
 def test_a_client_without_dws_has_a_key(keyed: ClusterUnderTest) -> None:

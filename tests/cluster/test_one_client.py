@@ -89,10 +89,11 @@ async def test_tasks_share_messages_and_each_has_its_own_end(running: ClusterUnd
         ends = await asyncio.gather(
             client.put({"/small": b"other"}, conditions={"/small": ABSENT}),
             client.put({"/unwanted": b""}, is_wanted=lambda: 1 / 0 > 0),
+            client.put({"/odd": b""}, modified={"/odd": object()}),
             *(client.put({name: body}) for name, body in pages.items()),
             return_exceptions=True,
         )
-        assert [type(end) for end in ends[:2]] == [dws.Conflict, ZeroDivisionError]
+        assert [type(end) for end in ends[:3]] == [dws.Conflict, ZeroDivisionError, TypeError]
         assert max(len(fields[2]) for fields in sent(observer, "reserve")) > 1
 
         reads = [asyncio.create_task(client.get(name)) for name in ["/small", "/unwanted", *pages]]

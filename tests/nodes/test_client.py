@@ -1,9 +1,11 @@
 """What a client of no cluster refuses by itself: arguments of a wrong type, named, with nothing sent."""
 
+import asyncio
 import io
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,6 +22,8 @@ WRONG: list[tuple[Callable[[Any], Any], str]] = [
     (lambda client: client.download(5, Path("file")), "name: .* not int"),
     (lambda client: client.put({"/a": "text"}), "pages.'/a'.: expected bytes, .* not str"),
     (lambda client: client.put({"/a": io.StringIO("text")}), "binary stream, not StringIO"),
+    (lambda client: client.put({"/a": AsyncMock()}), "has to be awaited: use dws.connect_async"),
+    (lambda client: client.download("/a", AsyncMock()), "target: .* has to be awaited"),
     (lambda client: client.put({5: b""}), "name: .* not int"),
     (lambda client: client.put(["/a"]), "pages: expected a mapping .* not list"),
     (lambda client: client.upload("site"), "directory: expected a pathlib.Path, not str"),
@@ -35,6 +39,25 @@ def test_an_argument_of_a_wrong_type_is_a_type_error(call: Callable[[Any], Any],
     # Nobody listens there: what was sent would end in Unreachable.
     with dws.connect("tcp://127.0.0.1:9", timeout_s=0.05) as client, pytest.raises(TypeError, match=says):
         call(client)
+
+
+def test_both_clients_have_the_same_calls() -> None:
+    def calls(kind: type) -> set[str]:
+        return {name for name in dir(kind) if callable(getattr(kind, name)) and not name.startswith("_")}
+
+    assert calls(dws.Client) == calls(dws.AsyncClient)
+
+
+def test_a_client_for_asyncio_belongs_to_its_loop() -> None:
+    async def connect() -> dws.AsyncClient:
+        return dws.connect_async("tcp://127.0.0.1:9")
+
+    with pytest.raises(RuntimeError, match="no event loop is running"):
+        dws.connect_async("tcp://127.0.0.1:9")
+    client = asyncio.run(connect())
+    with pytest.raises(dws.WrongThread, match="another event loop"):
+        asyncio.run(client.get("/a"))
+    asyncio.run(client.close())
 
 
 @pytest.mark.usefixtures("silence")
