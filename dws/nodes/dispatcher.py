@@ -69,8 +69,8 @@ class _Waiters:
             self._of.pop(work, None)
 
     def moved(self, work: Work) -> None:
-        if work in self._of:
-            is_over, wake = self._of[work]
+        if waiter := self._of.get(work):
+            is_over, wake = waiter
             if is_over():
                 wake()
 

@@ -125,14 +125,14 @@ class Runner(Dispatcher):
             self._calls.close()
             if self._owns_context:
                 self._context.term()
-            if self._serving is None:
-                self._close_descriptors()
+            self._close_descriptors()
 
     def _close_descriptors(self) -> None:
         """Not while a thread may wait on them: then it does this as it leaves."""
-        self._readiness.close()
-        os.close(self._bell)
-        _held.discard((self._context, self._readiness))
+        if self._serving is None and (self._context, self._readiness) in _held:
+            _held.remove((self._context, self._readiness))
+            self._readiness.close()
+            os.close(self._bell)
 
     # -- waiting -----------------------------------------------------------------------------
 
@@ -166,13 +166,14 @@ class Runner(Dispatcher):
                 else:
                     self._follow(works, is_over)
         finally:
+            # Before the wait for the lock, which Ctrl-C may end.
+            if is_nested:
+                os.eventfd_write(self._bell, 1)
+            elif self._serving == thread:
+                self._serving = None
             with self.lock:
-                if is_nested:
-                    os.eventfd_write(self._bell, 1)
-                elif self._serving == thread:
-                    self._serving, self._sleeps_until = None, -inf
-                    if self.closed:
-                        self._close_descriptors()
+                if self.closed:
+                    self._close_descriptors()
                 self._hand_over()
 
     def _leaves_it_to_others(self) -> bool:
@@ -180,9 +181,9 @@ class Runner(Dispatcher):
         return bool(self._followers) and threading.current_thread() is threading.main_thread()
 
     def _hand_over(self) -> None:
-        if self._serving is None and self._followers:
+        if self._serving is None and (followers := list(self._followers)):
             # The latest is likely to stay longest.
-            next(reversed(self._followers)).put(None)
+            followers[-1].put(None)
 
     def _follow(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
         """Sleep until it is over, or no thread serves the sockets. Not for long: a KeyboardInterrupt may have
@@ -198,9 +199,9 @@ class Runner(Dispatcher):
             with suppress(Empty):
                 woken.get(timeout=_LONGEST_WAIT_S)
         finally:
-            with self.lock:
-                self._followers.pop(woken, None)
-                self._waiters.remove(works)
+            # Without the lock, the wait for which Ctrl-C may end.
+            self._followers.pop(woken, None)
+            self._waiters.remove(works)
 
     def pump(self) -> None:
         """Wait for something to happen, and let the operations know. By one thread at a time."""

@@ -211,6 +211,16 @@ def test_a_stream_that_blocks_holds_up_no_other_thread(running: ClusterUnderTest
         assert putting.result().pages == 1
 
 
+def test_after_ctrl_c_the_client_serves_all_threads(running: ClusterUnderTest) -> None:
+    observer = Mock()
+    with running.client(timeout_s=WITHIN_S, observer=observer) as client, ThreadPoolExecutor() as threads:
+        observer.received.side_effect = KeyboardInterrupt
+        with pytest.raises(KeyboardInterrupt):
+            client.get("/small")
+        observer.received.side_effect = None
+        assert threads.submit(client.get, "/small").result(WITHIN_S) == client.get("/small") == b"small"
+
+
 def test_close_ends_the_calls_of_other_threads(silent: str) -> None:
     asked = threading.Semaphore(0)
     observer = Mock(sent=lambda *_, **__: asked.release())
