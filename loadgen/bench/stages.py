@@ -74,7 +74,8 @@ _SMALL_CONNECTIONS: Final = 32
 #: What a key ends with → connections.
 _CROWDS: Final = {"": _SMALL_CONNECTIONS, "-256": 256, "-idle": 1}
 _WARM_UP_REQUESTS: Final = 8 * _HTTP_PAGES
-_WARM_UP_MAX_S: Final = 10
+#: Ever longer, since wrk begins at the first path each time.
+_WARM_UP_RUNS_S: Final = (1, 3, 8, 16)
 _VISIT_EVERY_S: Final = 0.05
 _LARGE_CONNECTIONS: Final = 4
 _LARGE: Final = "/large.bin"
@@ -363,10 +364,8 @@ def _asked(
 
 def _warm_up(wrk: Wrk, url: str, paths: Path, least: int = _WARM_UP_REQUESTS) -> None:
     """Until each worker has the pages in memory: by count, since a busy machine takes longer."""
-    requests = 0
-    for _ in range(_WARM_UP_MAX_S):
-        requests += wrk.ask(url, paths, 1, _WINDOW).requests
-        if requests >= least:
+    for seconds in _WARM_UP_RUNS_S:
+        if wrk.ask(url, paths, seconds, _WINDOW).requests >= least:
             return
 
 
