@@ -44,7 +44,7 @@ def test_a_small_run_measures_all_and_believes_nothing(tmp_path: Path) -> None:
     # Long enough for each to get something done on a machine that is busy.
     files = ["--json", str(made), "--html", str(tmp_path / "bench.html")]
     with running(*small(tmp_path, *only, *files, "--seconds", "2")) as process:
-        out, err = process.communicate(timeout=110)
+        out, err = process.communicate(timeout=300)
     assert process.returncode == 4, err
     assert "NOT TO BE BELIEVED" in out and "small: made with less" in out
     result = json.loads(made.read_text("utf-8"))
