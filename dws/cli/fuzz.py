@@ -63,6 +63,7 @@ _FLAGS: Final = (
     click.option("--servers", type=int, metavar="N", help="Web servers."),
     click.option("--balancers", type=int, metavar="N", help="One, or several that share a log."),
     click.option("--clients", type=int, metavar="N", help="Virtual clients."),
+    click.option("--callers", type=int, metavar="N", help="More callers, which share the first client."),
     click.option("--copies", type=int, metavar="N", help="Of each page."),
     click.option("--pages", type=int, metavar="N", help="Names that clients use."),
     click.option("--policy", metavar="NAME", help="How a holder is chosen."),

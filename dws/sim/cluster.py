@@ -26,6 +26,7 @@ from dws.sim.nodes import Node
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import Options
 from dws.sim.peer_node import PeerNode
+from dws.sim.program_node import ProgramNode
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
@@ -98,9 +99,12 @@ class Cluster:
         """Of all servers that ever were."""
         for number in range(1, options.servers + 1):
             self._add_server(number)
-        self.clients = [
+        self.program = ProgramNode(self, "client-1", self.topology.first_place(1))
+        """The first client, which faults hit: `options.callers` share it."""
+        self.clients: list[ClientNode] = [self.program]
+        self.clients += [
             ClientNode(self, f"client-{number}", place=self.topology.first_place(number))
-            for number in range(1, options.clients + 1)
+            for number in range(2, options.clients + 1)
         ]
         if options.clients > 1:
             # The first one reads everything at the end, as it is then.

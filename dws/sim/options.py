@@ -54,6 +54,7 @@ _PAIR_SHARE: Final = 0.15
 _HOT_SHARE: Final = 0.25
 _APPS_SHARE: Final = 0.1
 _HOLDERS_SHARE: Final = 0.2
+_CALLERS_SHARE: Final = 0.15
 
 NONE, HOSTS, REGIONS, ROOMS = "none", "hosts", "regions", "rooms"
 #: Each server on a host of its own; two on each host; in regions; in rooms of regions.
@@ -118,6 +119,8 @@ class Options(Struct, frozen=True, kw_only=True):
     """Processes of apps, which are drained, killed and cut off like web servers."""
     holders: int = 0
     """Processes that hold a lease, and read from memory; without any, leases are turned off."""
+    callers: int = 0
+    """So many more call through the first client, and share its messages."""
 
     def __post_init__(self) -> None:
         unknown = [fault for fault in self.faults if fault not in FAULTS]
@@ -131,6 +134,7 @@ class Options(Struct, frozen=True, kw_only=True):
             (1 <= self.clients <= 100, f"clients: {self.clients} is not within 1 and 100"),
             (0 <= self.apps <= 100, f"apps: {self.apps} is not within 0 and 100"),
             (0 <= self.holders <= 100, f"holders: {self.holders} is not within 0 and 100"),
+            (0 <= self.callers <= 100, f"callers: {self.callers} is not within 0 and 100"),
             (1 <= self.copies <= 16, f"copies: {self.copies} is not within 1 and 16"),
             (
                 self.copies <= self.servers,
@@ -236,6 +240,7 @@ def drawn(seed: int, **said: Any) -> Options:
         "hot": Random(f"hot {seed}").random() < _HOT_SHARE,
         "apps": 3 if Random(f"apps {seed}").random() < _APPS_SHARE else 0,
         "holders": 2 if Random(f"holders {seed}").random() < _HOLDERS_SHARE else 0,
+        "callers": 6 if Random(f"callers {seed}").random() < _CALLERS_SHARE else 0,
     }
     if "regions" in said and values["places"] != ROOMS:
         values["places"] = REGIONS

@@ -129,10 +129,15 @@ class Oracle(Observer):
 
     def handed(self, decision: Decision) -> None:
         """Enough disks have the batch before its decision is as much as begun."""
-        call = self._world.workload.calls.get(decision.batch)
-        self._check_abandoned(decision, call)
-        if call is None:
-            return
+        self._handed += 1
+        parts = self._world.workload.parts(decision)
+        if not parts:
+            self._check_abandoned(decision, None)
+        for part, call in parts:
+            self._check_abandoned(part, call)
+            self._check_copies(part, call)
+
+    def _check_copies(self, decision: Decision, call: Call) -> None:
         for record in decision.puts:
             disks = sum(self._has(disk, record) for disk in self._world.disks)
             text = f"{record.name} is decided on the word of {disks} disks, {call.copies} are promised"
@@ -140,7 +145,6 @@ class Oracle(Observer):
 
     def _check_abandoned(self, decision: Decision, call: Call | None) -> None:
         """What nobody waits for any more comes before all that was decided since, or not at all."""
-        self._handed += 1
         changed = [*(record.name for record in decision.puts), *decision.removes]
         if call in self._died:
             for name in changed:
@@ -162,9 +166,8 @@ class Oracle(Observer):
                 text = f"a balancer on an old copy of the catalog decides {decision.number}"
                 require(not decision.puts and not decision.removes, "wrong-catalog", text)
                 continue
-            call = self._world.workload.calls.get(decision.batch)
-            if call is not None:
-                self._check_decision(decision, call)
+            for part, call in self._world.workload.parts(decision):
+                self._check_decision(part, call)
             self._belief.decided(decision)
 
     def _check_decision(self, decision: Decision, call: Call) -> None:

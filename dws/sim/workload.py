@@ -10,7 +10,9 @@ from random import Random
 from typing import Final
 
 from blake3 import blake3
+from msgspec.structs import replace
 
+from dws.client.caller import Caller
 from dws.client.download import ReadPages
 from dws.client.operation import Call as Request
 from dws.client.operation import Operation
@@ -37,6 +39,7 @@ from dws.sim.observer import (
     UNKNOWN,
     Call,
 )  # fmt: skip
+from dws.stores.interface import Decision
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)
 _WEIGHTS: Final = (8, 2, 5, 2, 1)
@@ -52,6 +55,14 @@ _VISIT_S: Final = 0.15
 _VISITOR_WAITS_S: Final = 0.9
 #: Few contents, so that pages are put again with the bytes that they have.
 _CONTENTS: Final = 3
+#: Of the calls that share a client: how many are puts, and how many are cancelled, after about how long.
+_PUTS_SHARE: Final = 0.4
+_LEAVING_SHARE: Final = 0.15
+_LEAVES_S: Final = (0.003, 0.05, 1.0)
+
+
+#: What a client does after a call.
+_Then = Callable[[ClientNode], None]
 
 
 class Bytes:
@@ -73,6 +84,8 @@ class Workload:
         self._world = world
         self._rng = world.rng_work
         self._rng_visits = Random(f"visits {world.seed}")
+        self._rng_callers = Random(f"callers' work {world.seed}")
+        self._call_of: dict[Caller, Call] = {}
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
         self.calls: dict[bytes, Call] = {}
         """Batch id → the put or removal that used it."""
@@ -87,7 +100,24 @@ class Workload:
     def begin(self) -> None:
         self._working = True
         for client in [*self._world.clients, *self._world.gateways]:
-            self.go_on(client)
+            self.employ(client)
+
+    def employ(self, client: ClientNode) -> None:
+        """At the beginning of its life."""
+        self.go_on(client)
+        if client is self._world.program:
+            for _ in range(self._world.options.callers):
+                self._think(client)
+
+    def parts(self, decision: Decision) -> list[tuple[Decision, Call]]:
+        """The calls that a decision is of, each with its own part of it."""
+        if decision.batch in self.calls:
+            return [(decision, self.calls[decision.batch])]
+        calls = [self._call_of[caller] for caller in self._world.program.batches.get(decision.batch, ())]
+        return [
+            (replace(decision, puts=[each for each in decision.puts if each.name in call.pages]), call)
+            for call in calls
+        ]
 
     def stop(self) -> None:
         """No new calls; those that run go on."""
@@ -123,9 +153,7 @@ class Workload:
         self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _rest)
         self.go_on(holder)
 
-    def _run(
-        self, client: ClientNode, call: Call, operation: Operation, then: Callable[[ClientNode], None]
-    ) -> None:
+    def _run(self, client: ClientNode, call: Call, operation: Operation, then: _Then) -> None:
         self.open[call] = client
         self._world.observer.called(call)
         client.run(operation, lambda _: self._told(client, call, operation, then))
@@ -134,9 +162,7 @@ class Workload:
         now, stale_s = self._world.clock.now, client.max_stale_s
         return Call(client.name, kind, names, now, self._world.known_at(now - stale_s), max_stale_s=stale_s)
 
-    def _told(
-        self, client: ClientNode, call: Call, operation: Operation, then: Callable[[ClientNode], None]
-    ) -> None:
+    def _told(self, client: ClientNode, call: Call, operation: Operation | Caller, then: _Then) -> None:
         error = operation.error
         if error is None:
             self._note_result(call, operation)
@@ -151,7 +177,7 @@ class Workload:
             self._end(call, FAILED, repr(error))
         then(client)
 
-    def _note_result(self, call: Call, operation: Operation) -> None:
+    def _note_result(self, call: Call, operation: Operation | Caller) -> None:
         if call.kind == PUT:
             call.versions = dict.fromkeys(call.names, operation.result.version)
         elif isinstance(operation, Visit):
@@ -241,6 +267,45 @@ class Workload:
         call = self._new(client, ASK, [])
         deadline = self._world.clock.now + _ASK_S
         self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _rest)
+
+    # -- callers that share a client -------------------------------------------------------
+
+    def _think(self, client: ClientNode) -> None:
+        """Most come back on a common beat, and so together; others at any time, into what is under way."""
+        rng, beat_s = self._rng_callers, 2 * self._world.options.think_s
+        wait_s = rng.random() * beat_s if rng.random() < 0.4 else beat_s - self._world.now % beat_s
+        client.host.after(wait_s, self._share)
+
+    def _share(self) -> None:
+        if not self._working:
+            return
+        rng, program, now = self._rng_callers, self._world.program, self._world.now
+        kind = PUT if rng.random() < _PUTS_SHARE else GET
+        call = self._new(program, kind, rng.sample(self.names, rng.choice([1, 1, 2])))
+        told = partial(self._told, program, call, then=self._think)
+        timeout_s = rng.choice([rng.uniform(0, 2), rng.uniform(1, 10)])
+        if kind == GET:
+            caller = program.gathering.get(call.names, timeout_s, now, told)
+        else:
+            call.copies = self._world.options.copies
+            items = []
+            for name in call.names:
+                data = call.pages[name] = bytes([rng.randint(1, _CONTENTS)]) * rng.choice([5, 100, 9 * KIB])
+                items.append(PutItem(name, Bytes(data), len(data), blake3(data).digest()))
+            caller = program.gathering.put(items, call.copies, 0.0, now + timeout_s, timeout_s, now, told)
+            self._call_of[caller] = call
+        self.open[call] = program
+        self._world.observer.called(call)
+        if rng.random() < _LEAVING_SHARE:
+            program.host.after(rng.random() * rng.choice(_LEAVES_S), self._leave, caller, call)
+        program.arm()
+
+    def _leave(self, caller: Caller, call: Call) -> None:
+        """It is judged as one whose client died."""
+        if call in self.open:
+            self._world.program.leave(caller)
+            self._end(call, CRASHED, "the caller left")
+            self._think(self._world.program)
 
     # -- at the end ------------------------------------------------------------------------
 

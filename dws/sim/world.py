@@ -25,10 +25,10 @@ class World(Cluster):
         """The call that put a version knows its bytes."""
         for decision in decisions:
             super().decided([decision])
-            call = self.workload.calls.get(decision.batch)
-            for record in decision.puts:
-                if call is not None and record.name in call.pages:
-                    self.contents[record.name, record.version] = call.pages[record.name]
+            for part, call in self.workload.parts(decision):
+                for record in part.puts:
+                    if record.name in call.pages:
+                        self.contents[record.name, record.version] = call.pages[record.name]
 
     def opened(self) -> None:
         """An old copy of the catalog says nothing of what is durable."""
@@ -50,4 +50,4 @@ class World(Cluster):
             self.clock.after(ENDED_S, self.revive, node)
         else:
             super().revive(node)
-            self.workload.go_on(node)
+            self.workload.employ(node)

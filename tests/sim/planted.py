@@ -43,7 +43,9 @@ class Planted(Struct, kw_only=True):
 
 
 #: What a hunt does not leave to the seed, so that one bug is not found in many ways.
-PLAIN = {"balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False, "apps": 0, "holders": 0}
+PLAIN = {
+    "balancers": 1, "max_stale_s": 0.0, "places": "none", "hot": False, "apps": 0, "holders": 0, "callers": 0,
+}  # fmt: skip
 
 #: Clients that die in the middle of a put or removal, at a cluster where that takes long.
 DYING = {"faults": ("abandon",), "fault_s": 0.4, "fsync_s": 0.5, "think_s": 0.1}
@@ -56,6 +58,8 @@ MOVING = {"places": "regions", "places_change": True, "servers": 4, "faults": ("
 HOT = {"hot": True, "faults": (), "think_s": 0.1}
 #: Holders of leases, while pages change often.
 LEASED = {"holders": 2, "think_s": 0.1, "late_s": 0.0, "fsync_s": 0.02, "hwm": 1000, "large": 0.0}
+#: Many callers of one client, whose messages are late.
+SHARING = {"callers": 12, "think_s": 0.1, "late_s": 0.3, "hwm": 1000, "large": 0.0, "seconds": 8.0}
 
 PLANTED = [
     Planted(
@@ -736,6 +740,36 @@ PLANTED = [
         new="",
         found_by={"located", "linearizable", "version-reused", "presence"},
         said=SEVERAL,
+    ),
+    Planted(
+        name="joining-a-lookup-that-is-sent",
+        breaks="a name joins only a lookup that is not sent yet",
+        module="dws/client/gathering.py",
+        old="        self._waiting.append(reader)",
+        new="        for sent in self._sent:\n"
+        "            if sent.is_looking and sent.callers and set(reader.names) <= set(sent._names):\n"
+        "                return reader.move_to(sent)\n"
+        "        self._waiting.append(reader)",
+        found_by={"linearizable", "batch-whole", "history"},
+        said=SHARING,
+    ),
+    Planted(
+        name="a-batch-is-wanted-while-anybody-waits",
+        breaks="the pages of a caller who has left are not carried on by the others",
+        module="dws/client/shared_put.py",
+        old="all(writer.waits for writer in writers)",
+        new="any(writer.waits for writer in writers)",
+        found_by={"abandoned", "told-failed", "history"},
+        said=SHARING,
+    ),
+    Planted(
+        name="a-late-caller-is-told-that-it-failed",
+        breaks="a caller hears that its put failed only when the shared batch cannot be decided",
+        module="dws/client/shared_put.py",
+        old="        if not self._may_be_decided:",
+        new="        if len(self.callers) > 1 or not self._may_be_decided:",
+        found_by={"told-failed"},
+        said={**SHARING, "fsync_s": 0.5},
     ),
 ]  # fmt: skip
 

@@ -221,7 +221,7 @@ def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
 
 def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
     """In this run a client gave up a removal, whose request was so late that it came during the last read."""
-    found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf, apps=0, holders=0))
+    found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf, apps=0, holders=0, callers=0))
     assert found.kind == OK, found.text
     assert any("/page-5 removed" in line for line in found.log[:-1]) and "at rest" in found.log[-1]
 

@@ -75,6 +75,6 @@ def test_they_are_named_and_found_by_what_there_is() -> None:
 def test_a_scenario_does_no_harm_to_the_code_as_it_is(name: str) -> None:
     scenario = SCENARIOS[name]
     for seed in range(2):
-        options = drawn(seed, **{"balancers": 1, "apps": 0, "holders": 0, **scenario.said})
+        options = drawn(seed, **{"balancers": 1, "apps": 0, "holders": 0, "callers": 0, **scenario.said})
         verdict = run(seed, options, Oracle(), prepare=scenario.prepare)
         assert verdict.kind == OK, f"seed {seed}: {verdict.text}"

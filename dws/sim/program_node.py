@@ -1,0 +1,57 @@
+"""A program in virtual time, whose many callers share one client.
+
+What lives here: the production Gathering on a client's loop. What must not: which calls are made
+(workload.py), and whether what they are told is right (oracle.py).
+"""
+
+from collections.abc import Sequence
+from functools import partial
+from random import Random
+
+from dws.client.caller import Caller
+from dws.client.gathering import Gathering
+from dws.client.operation import Operation, Send
+from dws.client.shared_put import SharedPut
+from dws.errors import DwsError
+from dws.messages import Reserve
+from dws.sim.client_node import ClientNode
+from dws.sim.nodes import Surroundings
+
+
+class ProgramNode(ClientNode):
+    def __init__(self, world: Surroundings, name: str, place: str = "") -> None:
+        super().__init__(world, name, place=place)
+        self.batches: dict[bytes, Sequence[Caller]] = {}
+        """Batch id → whose pages are in it, of all lives."""
+        self._new_id = partial(Random(f"batches of {name}").randbytes, 16)
+
+    def begin(self) -> None:
+        super().begin()
+        self._gather()
+
+    def abandon(self) -> None:
+        super().abandon()
+        self._gather()
+
+    def _gather(self) -> None:
+        self.gathering = Gathering(self.directory, self._new_id, lambda sources: None)
+
+    def leave(self, caller: Caller) -> None:
+        if operation := self.gathering.leave(caller):
+            operation.fail(DwsError("given up"))
+            self._send(operation, operation.abort() if isinstance(operation, SharedPut) else [])
+        self.arm()
+
+    def wake_at(self) -> float:
+        return min(super().wake_at(), max(self.now, self.gathering.wake_at()))
+
+    def woken(self) -> None:
+        super().woken()
+        for operation in self.gathering.due(self.now):
+            self.run(operation, lambda _: None)
+
+    def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
+        for send in sends:
+            if isinstance(operation, SharedPut) and isinstance(send.message, Reserve):
+                self.batches[send.message.batch] = operation.writers
+        super()._send(operation, sends)
