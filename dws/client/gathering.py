@@ -37,6 +37,9 @@ _LOOKUPS: Final = 2
 #: … for so long at the most, and for no more than this share of a caller's time.
 LOOKUP_WAIT_S: Final = 0.02
 _WAIT_SHARE: Final = 0.1
+#: For so long after a lookup the next waits for its pages too: their callers are back at once, and with them
+#: in it a page takes a third less CPU time. Longer it would wait for a server that hangs, or is far.
+ROUND_S: Final = 0.003
 #: A put with less time goes alone: it cannot wait, and others' batch would be given up for it.
 _HURRIED_S: Final = 1.0
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
@@ -64,6 +67,8 @@ class _Lookups:
         self._waiting: deque[Reader] = deque()
         self._latest_at = inf
         self._sent: list[SharedRead | SharedStat] = []
+        """The last few."""
+        self._sent_at = -inf
 
     def offer(self, reader: Reader) -> None:
         self._waiting.append(reader)
@@ -73,8 +78,12 @@ class _Lookups:
     def wake_at(self) -> float:
         if not self._waiting:
             return inf
-        self._sent = [each for each in self._sent if each.is_looking and each.callers]
-        return self._waiting[0].began if len(self._sent) < _LOOKUPS else self._latest_at
+        sent = self._sent
+        if not sent or not sent[-1].callers:
+            return self._waiting[0].began
+        if len(sent) == _LOOKUPS and all(each.is_looking and each.callers for each in sent):
+            return self._latest_at
+        return min(self._latest_at, self._sent_at + ROUND_S)
 
     def take(self, now: float) -> list[SharedRead | SharedStat]:
         if now < self.wake_at():
@@ -89,7 +98,7 @@ class _Lookups:
                     room = LOCATE_MAX_NAMES
                 groups[-1].append(reader)
                 room -= len(reader.names)
-        self._latest_at = inf
+        self._latest_at, self._sent_at = inf, now
         lookups = [self._make(group) for group in groups]
         self._sent = (self._sent + lookups)[-_LOOKUPS:]
         return lookups

@@ -133,6 +133,12 @@ class SharedRead(Shared[Reader], ReadPages):
                         reader.finish((reader.small, reader.large))
         self._got.clear()
 
+    def let_go(self) -> None:
+        super().let_go()
+        if self.finished:
+            # It is remembered for a while, and must not keep their pages.
+            self._wanted_by = {}
+
     def _readers_of(self, page: Page) -> list[Reader]:
         return [reader for reader in self._wanted_by[page.name] if reader.operation is self]
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from dws.client import caller as bounds
 from dws.client.caller import Caller
-from dws.client.gathering import LOOKUP_WAIT_S, Gathering, can_share
+from dws.client.gathering import LOOKUP_WAIT_S, ROUND_S, Gathering, can_share
 from dws.client.operation import Directory, Operation, Send
 from dws.client.outbox import PutItem
 from dws.errors import (
@@ -170,11 +170,18 @@ def test_names_that_wait_are_one_lookup_and_pages_of_a_server_one_fetch(program:
     assert program.served == {1: 2, 2: 1}
 
 
-def test_two_lookups_go_at_once_and_the_third_waits_a_moment(program: Program) -> None:
+def test_who_comes_during_a_quick_read_goes_when_that_is_over(program: Program) -> None:
+    for name in ("/a", "/b", "/c"):
+        program.get(name)
+        program.run(0.0007)
+    assert [each.names for each in program.asked(Locate)] == [["/a"], ["/b", "/c"]]
+
+
+def test_two_lookups_are_under_way_and_the_third_waits_a_moment(program: Program) -> None:
     program.store.mute = (Locate,)
     for name in ("/a", "/a", "/b", "/c"):
         program.get(name)
-        program.run(0)
+        program.run(ROUND_S)
     assert len(program.sent) == 2
     program.run(LOOKUP_WAIT_S)
     assert [each.names for each in program.sent] == [["/a"], ["/a"], ["/b", "/c"]]
@@ -212,7 +219,7 @@ def test_a_server_that_hangs_holds_up_no_lookup(program: Program) -> None:
     program.store.silent.add(2)
     for name in ("/c", "/c", "/c", "/a"):
         last = program.get(name)
-        program.run(0.003)
+        program.run(ROUND_S)
     assert list(program.told_at) == [last]
 
 
