@@ -26,6 +26,9 @@ BATCH_MAX_BYTES: Final = 64 * MIB
 # it copied afterwards takes three messages and an fsync more, one after the other. Of larger ones a client
 # sends the bytes once, since its line may be the slow one.
 DIRECT_MAX_BYTES: Final = 64 * KIB
+# An upload is given time for its bytes at this rate, on top of its time-out. One that comes no further ends
+# sooner.
+SLOW_BYTES_S: Final = 8 * KIB
 
 # A larger page has a list of chunk digests and is read chunk by chunk.
 CHUNK_BYTES: Final = MIB

@@ -3,7 +3,7 @@
 Start with operation.py, the shape of all operations. download.py reads pages,
 page_stream.py one of any size, upload.py writes, gathering.py has many callers share
 them. `dws.connect` runs them over sockets
-(nodes/client.py), browsers' requests do over a loop (http), and the simulator in
+(nodes/dispatcher.py), browsers' requests do over a loop (http), and the simulator in
 virtual time.
 """
 

@@ -2,7 +2,7 @@
 cannot reach it.
 
 What lives here: what follows from how balancers answer, or do not. What must not: sockets, clocks and names
-(dws/nodes/runner.py and dws/nodes/leader_calls.py ask), and when an operation asks again.
+(dws/nodes/dispatcher.py and dws/nodes/leader_calls.py ask), and when an operation asks again.
 
 Everything is sent to `asked`, as `wrapped` has it. While that has been silent for SILENT_S, `looks` are sent
 every AGAIN_S. What comes of them is told to `answered`, and so is any other Error that names a leader, or

@@ -28,18 +28,18 @@ class Callers:
     def __init__(self) -> None:
         self.open: dict[Caller, int] = {}
         """Caller → the bytes that it puts."""
-        self._size_bytes = 0
+        self.size_bytes = 0
 
     def add(self, caller: "Caller", size_bytes: int) -> None:
         if len(self.open) >= CALLERS_MAX:
             raise TryAgain(f"{CALLERS_MAX:,} calls of this client are under way, the bound")
-        if self._size_bytes + size_bytes > CALLERS_MAX_BYTES:
+        if self.size_bytes + size_bytes > CALLERS_MAX_BYTES:
             raise TryAgain(f"this client has {CALLERS_MAX_BYTES:,} bytes of small pages to put, the bound")
         self.open[caller] = size_bytes
-        self._size_bytes += size_bytes
+        self.size_bytes += size_bytes
 
     def remove(self, caller: "Caller") -> None:
-        self._size_bytes -= self.open.pop(caller)
+        self.size_bytes -= self.open.pop(caller)
 
 
 class Caller:

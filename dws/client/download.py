@@ -3,7 +3,7 @@
 What lives here: lookups, and batches of small pages. A holder that is slow, gone
 or wrong is left for the other one; when no holder is left, the call looks up all
 its names again, so that it never mixes two decisions. What must not: one page of
-any size (page_stream.py), sockets and clocks (nodes/client.py runs operations).
+any size (page_stream.py), sockets and clocks (nodes/dispatcher.py runs operations).
 """
 
 from collections import deque

@@ -3,7 +3,7 @@
 What it promises:
 
 - A name joins only a lookup that is not sent yet. So a read gives what was visible after its call began.
-- While nothing is under way a call goes at once, and none waits long for what is.
+- While nothing is under way a call goes at once, and none waits long for calls about other pages.
 - Each caller has its own deadline and its own outcome; one that leaves takes nobody along.
 
 It stands beside whatever runs operations. Calls only wait here: `due` makes operations of them, which tell
@@ -13,7 +13,6 @@ What lives here: who goes with whom, and when. What must not: sockets, clocks, l
 do (shared_read.py, shared_put.py).
 """
 
-import re
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -27,10 +26,11 @@ from dws.client.operation import Directory, Operation
 from dws.client.outbox import PutItem
 from dws.client.shared_put import SharedPut, Writer
 from dws.client.shared_read import Reader, Served, SharedRead, SharedStat
+from dws.client.turns import Turns
 from dws.errors import DwsError
-from dws.limits import LOCATE_MAX_NAMES, NAME_MAX_BYTES
+from dws.limits import LOCATE_MAX_NAMES, SLOW_BYTES_S
 from dws.messages import ANY
-from dws.names import check_name
+from dws.names import check_sendable
 
 #: Lookups under way before the next one waits …
 _LOOKUPS: Final = 2
@@ -42,7 +42,6 @@ _WAIT_SHARE: Final = 0.1
 ROUND_S: Final = 0.003
 #: A put with less time goes alone: it cannot wait, and others' batch would be given up for it.
 _HURRIED_S: Final = 1.0
-_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 def can_share(items: list[PutItem]) -> bool:
@@ -118,6 +117,7 @@ class Gathering:
         self._stats = _Lookups(partial(SharedStat, directory))
         self._recalling: list[Reader] = []
         """Those whose pages' locations may be remembered."""
+        self._turns = Turns()
         self._puts: dict[tuple[int, float], Joining[Writer]] = {}
         """By what all pages of a batch have in common: copies, and how long they are kept."""
 
@@ -137,10 +137,8 @@ class Gathering:
         return reader
 
     def _reader(self, names: list[str], timeout_s: float, now: float, told: Told) -> Reader:
-        for name in names:
-            # One that no message can carry would fail all who share it.
-            if not 0 < len(name) <= NAME_MAX_BYTES or (not name.isascii() and _SURROGATE.search(name)):
-                check_name(name)
+        # One that no message can carry would fail all who share it.
+        check_sendable(names)
         return Reader(self._callers, names, timeout_s, now, told)
 
     def put(
@@ -160,12 +158,16 @@ class Gathering:
         writer.items, writer.deadline, writer.is_wanted = items, deadline, is_wanted
         if min(patience_s, deadline - now) < _HURRIED_S:
             self._ready.append(self._put([writer], copies, keep_s))
-            return writer
+        else:
+            writer.on_end = self._turns.leave
+            self._turns.enter(writer, partial(self._join, writer, size_bytes, copies, keep_s), now)
+        return writer
+
+    def _join(self, writer: Writer, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
         if (copies, keep_s) not in self._puts:
             self._puts = {kind: joining for kind, joining in self._puts.items() if not joining.is_idle}
             self._puts[copies, keep_s] = Joining()
         self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
-        return writer
 
     def leave(self, caller: Caller) -> Operation | None:
         """It is never told. Returns its operation if nobody else waits for that: it is to be abandoned."""
@@ -183,7 +185,7 @@ class Gathering:
         """From when on `due` has something to do."""
         if self._ready or self._recalling:
             return 0.0
-        wake_at = min(self._reads.wake_at(), self._stats.wake_at())
+        wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._turns.wake_at())
         for joining in self._puts.values():
             if len(joining):
                 wake_at = min(wake_at, joining.wake_at())
@@ -197,10 +199,14 @@ class Gathering:
         self._ready.clear()
         due += self._reads.take(now)
         due += self._stats.take(now)
+        self._turns.tick(now)
         for (copies, keep_s), joining in self._puts.items():
             while batch := joining.take(now):
                 ended = partial(joining.ended, len(batch))
                 if writers := [writer for writer in batch if not writer.finished]:
+                    for writer in writers:
+                        # All share one line. Where nothing moves, its patience ends it as soon as ever.
+                        writer.deadline += self._callers.size_bytes / SLOW_BYTES_S
                     due.append(self._put(writers, copies, keep_s, ended=ended))
                 else:
                     ended(now)

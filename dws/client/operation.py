@@ -1,7 +1,7 @@
 """What a client knows, and how it asks.
 
 What lives here: the client's picture of the cluster, and the shape of an
-operation. What must not: sockets and clocks (nodes/client.py runs operations),
+operation. What must not: sockets and clocks (nodes/dispatcher.py runs operations),
 what is read (download.py) or written (upload.py).
 
 An operation is a machine: `start`, then `answered`, `unanswered` and `tick`,

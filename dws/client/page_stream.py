@@ -2,7 +2,7 @@
 
 What lives here: the operation that reads a page, or a part of it, and goes on at the next
 holder where one fails, also in the middle. What must not: pieces and digests
-(page_reading.py), sockets and clocks (nodes/client.py and nodes/fetching.py run it).
+(page_reading.py), sockets and clocks (nodes/dispatcher.py and nodes/fetching.py run it).
 """
 
 from collections import deque

@@ -42,8 +42,14 @@ class Writer(Caller):
 
     items: list[PutItem]
     is_wanted: Callable[[], bool] | None
+    on_end: Callable[[Caller], None] | None = None
     is_overdue = False
     """Its time is over, and the balancer is asked what became of its batch."""
+
+    def leave(self) -> None:
+        super().leave()
+        if self.on_end is not None:
+            self.on_end(self)
 
     @property
     def waits(self) -> bool:

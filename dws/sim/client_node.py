@@ -1,4 +1,4 @@
-"""A client's process in virtual time: the loop of dws/nodes/runner.py around production operations.
+"""A client's process in virtual time: the loop of dws/nodes/dispatcher.py around production operations.
 
 What lives here: sending what operations want sent, and bringing them replies,
 silence and time. What must not: which operations there are (workload.py).

@@ -336,11 +336,35 @@ def test_a_writer_that_leaves_stores_nothing_and_takes_nobody_along(busy: Progra
 def test_each_writer_has_its_own_deadline(busy: Program, mute: tuple[type, ...], error: type) -> None:
     hasty, patient = busy.put("/x", timeout_s=1.0), busy.put("/y")
     busy.store.mute = mute
-    busy.run(3.0)
+    busy.run(3.1)
     assert type(hasty.error) is error and not patient.finished
     busy.store.mute = ()
     busy.run()
     assert busy.store.decided == [["/y"]] and patient.result.version == VERSION
+
+
+def test_puts_of_one_page_take_turns_and_hold_up_no_other(program: Program) -> None:
+    program.delay_s = lambda: 0.1
+    same, other = [program.put("/x") for _ in range(9)], program.put("/y")
+    program.leave(same.pop(1))
+    program.run(0.35)
+    assert list(program.told_at) == [same[0], other] and len(program.asked(Reserve)) == 3
+    program.run()
+    assert all(each.result for each in same)
+
+
+def test_a_turn_is_waited_for_half_of_the_time(busy: Program) -> None:
+    behind = busy.put("/slow-0", timeout_s=4.0)
+    busy.run()
+    assert behind.result and 2.0 < busy.told_at[behind] < 2.2
+
+
+def test_a_put_that_moves_is_given_time_for_the_bytes_of_others(program: Program) -> None:
+    program.delay_s = lambda: 0.6
+    small = program.put("/x", timeout_s=1.0)
+    program.gathering.put([item("/y", bytes(16 * KIB))], 2, 0.0, 9.0, 9.0, 0.0, program.told)
+    program.run()
+    assert small.result and not program.asked(Abort)
 
 
 def test_a_put_in_a_hurry_waits_for_nobody(busy: Program) -> None:
