@@ -93,7 +93,11 @@ class Directory:
         self.epoch = located.epoch
         if located.servers is not None:
             self.table = located.table
-            self.servers = {server.number: server for server in located.servers}
+            # A balancer that has just started knows none: that must not end what others have under way.
+            lines = [*self._lines.items(), *self._lines_up.items()]
+            in_use = {number for number, line in lines if line.users}
+            kept = [server for server in self.servers.values() if server.number in in_use]
+            self.servers = {server.number: server for server in (*kept, *located.servers)}
             for locations in self._remembered() if self.place else ():
                 locations.nearness = {s.number: nearness(s.place, self.place) for s in located.servers}
 

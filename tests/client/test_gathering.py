@@ -39,6 +39,7 @@ from dws.messages import (
     Fetch,
     Later,
     Locate,
+    Located,
     Outcome,
     Ping,
     Pong,
@@ -221,6 +222,13 @@ def test_a_server_that_hangs_holds_up_no_lookup(program: Program) -> None:
         last = program.get(name)
         program.run(ROUND_S)
     assert list(program.told_at) == [last]
+
+
+def test_anothers_lookup_takes_no_server_from_a_read_under_way(program: Program) -> None:
+    program.get("/c")
+    program.run(0.001)
+    program.directory.learn(Located(6, 10, [], []))
+    assert list(program.directory.servers) == [2]
 
 
 def test_each_reader_has_its_own_deadline_and_may_leave(program: Program) -> None:
