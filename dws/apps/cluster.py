@@ -1,11 +1,10 @@
 """The cluster, for the apps that it serves.
 
-What lives here: a client for each of an app's threads. What must not: what a client can do
+What lives here: one client for all of an app's threads. What must not: what a client can do
 (dws/nodes/client.py).
 """
 
 import os
-import threading
 from typing import Final
 
 from dws.nodes.client import Client, connect
@@ -25,7 +24,8 @@ class _Served:
     keyring: Keyring | None = None
 
 
-_own = threading.local()
+#: By process id: one that was forked cannot use its parent's.
+_clients: Final[dict[int, Client]] = {}
 
 
 def served_by(balancer: str, keyring: Keyring | None, place: str = "") -> None:
@@ -36,21 +36,22 @@ def served_by(balancer: str, keyring: Keyring | None, place: str = "") -> None:
 
 
 def client() -> Client:
-    """This thread's client of the cluster that serves the app: to be used, and not to be closed.
+    """This process's client of the cluster that serves the app: to be used, and not to be closed.
 
     Elsewhere, as in tests or under another server, it is that of DWS_BALANCER, DWS_KEY and DWS_PLACE, as
     for the command line.
     """
-    pid, known = getattr(_own, "client", (0, None))
-    if known is None or pid != os.getpid():
-        known = _connected()
-        _own.client = os.getpid(), known
-    return known
+    pid = os.getpid()
+    if pid not in _clients:
+        new = _connected()
+        if _clients.setdefault(pid, new) is not new:
+            new.close()  # another thread was quicker
+    return _clients[pid]
 
 
 def _connected() -> Client:
     if not _Served.balancer:
         balancer = os.environ.get(_BALANCER, "tcp://127.0.0.1:5600")
         return connect(balancer, key=os.environ.get(_KEY), place=os.environ.get(_PLACE, ""))
-    key = _Served.keyring.key() if _Served.keyring is not None else None
-    return connect(_Served.balancer, key=key, place=_Served.place)
+    key = _Served.keyring.key if _Served.keyring is not None else None
+    return Client(_Served.balancer, key=key, place=_Served.place)
