@@ -216,7 +216,7 @@ class Dispatcher(ABC):
             self._reschedule()
 
     def nudge(self, operation: Operation) -> None:
-        """Its caller has brought bytes, or has taken some."""
+        """Its caller is back, and may have brought bytes or taken some."""
         with self.lock:
             if operation in self._running:
                 self._go_on(operation, ())

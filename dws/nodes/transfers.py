@@ -157,6 +157,9 @@ class BatchWriter:
         elif self._fed is not None and self._fed.is_hungry:
             await self._runner.during(self.operation, self._fed.feed())
             self._runner.nudge(self.operation)
+        elif self._on_progress is not None:
+            # That may have taken long: a deadline is to be seen before the time counts as silence.
+            self._runner.nudge(self.operation)
         return is_over
 
     def _tell(self, on_progress: Callable[[Progress], None]) -> None:
