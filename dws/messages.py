@@ -271,6 +271,7 @@ class Reserved(_Message, tag="reserved"):
 
     `backups`: to be sent the bytes as the primary is; none if they are to copy the batch from it.
     `knows_ends`: a balancer that does not say so has passed over `keep_s` and `expires`.
+    `absent`: indexes of pages that have no visible version now; None: not told.
     """
 
     epoch: Epoch
@@ -281,6 +282,7 @@ class Reserved(_Message, tag="reserved"):
     copies: Count = 0
     backups: Annotated[list[ServerRef], Meta(max_length=16)] = []
     knows_ends: bool = False
+    absent: Annotated[list[Count], Meta(max_length=BATCH_MAX_PAGES)] | None = None
 
 
 class Await(_Message, tag="await"):

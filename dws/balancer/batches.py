@@ -457,9 +457,11 @@ class Batches:
         primary = self._members.by_number[batch.targets[0]].ref() if batch.targets else None
         left_s = max(0.0, batch.deadline - now)
         backups = self._placement.bring(batch, now) if request.direct else []
+        absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
         return Reserved(
-            self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True
-        )
+            self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
+            absent=absent,
+        )  # fmt: skip
 
     def _outcome(self, batch: Batch) -> Outcome:
         holders = self._placement.holders(batch)

@@ -105,10 +105,11 @@ class SharedPut(Shared[Writer], PutBatch):
     def finish(self, result: Stored) -> None:
         super().finish(result)
         self._end()
-        skipped = set(result.skipped)
+        skipped, new = set(result.skipped), set(result.new or ())
         for writer in list(self.callers):
             own = [name for name in writer.names if name in skipped]
-            writer.finish(Stored(result.version, own, result.copies))
+            own_new = None if result.new is None else [name for name in writer.names if name in new]
+            writer.finish(Stored(result.version, own, result.copies, own_new))
 
     def fail(self, error: DwsError) -> None:
         self._end()

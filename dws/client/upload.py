@@ -55,6 +55,8 @@ class Stored(Struct):
     version: int
     skipped: list[str]
     copies: int
+    new: list[str] | None = None
+    """Pages that were absent when the batch was placed; None: the balancer did not say."""
 
 
 class PutBatch(Decided):
@@ -91,6 +93,7 @@ class PutBatch(Decided):
         self._avoid: set[int] = set()
         self._primary: ServerRef | None = None
         self._reserved: Reserved | None = None
+        self._new: list[str] | None = None
         self._outbox: Outbox | None = None
         self._share: Share | None = None
         self._committed = False
@@ -228,6 +231,9 @@ class PutBatch(Decided):
         if not message.knows_ends and (self._keep_s or any(item.expires for item in self._items)):
             text = "the balancer is of an earlier release, in which no page expires: update it first"
             return self.give_up(Refused(text), now) or self.abort()
+        if self._reserved is None and message.absent is not None:
+            # By the first answer: at a later one this batch itself may be visible.
+            self._new = [self._items[index].name for index in message.absent]
         self._reserved = message
         self._primary = message.primary
         if message.primary is None:
@@ -425,7 +431,7 @@ class PutBatch(Decided):
         copies = outcome.copies or (reserved.copies if reserved is not None else 0) or self._copies
         if self._on_stored is not None:
             self._on_stored(copies, copies)
-        self.finish(Stored(outcome.version, [self._items[index].name for index in skip], copies))
+        self.finish(Stored(outcome.version, [self._items[index].name for index in skip], copies, self._new))
 
 
 class RemovePages(Decided):

@@ -16,6 +16,7 @@ others stored or removed since (dws/balancer/batches.py).
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Final, Self
@@ -54,6 +55,8 @@ from dws.nodes.sources import SizedStream
 _log = logging.getLogger(__name__)
 
 _PUT_S: Final = 45.0
+#: For so long after a put has told whether its page was new, the next ones are expected to.
+_TOLD_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
 
 _STATUS: Final[dict[type[DwsError], int]] = {
@@ -146,6 +149,7 @@ class Uploads:
         self._streams = asyncio.Semaphore(self._bounds.streams)
         self._bodies: set[BodyReader] = set()
         self._is_ending = False
+        self._told_until = 0.0
 
     def ending(self) -> None:
         """Take no more, and wait for no body any longer: their senders are told to come again."""
@@ -214,13 +218,12 @@ class Uploads:
         with _Claim(self._collected_bytes) as collected:
             first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
             hasher.update(first)
-            is_new = await self._visible(head.name) is None if condition == ANY else condition == ABSENT
             if len(first) <= CHUNK_BYTES:
-                copies = await self._store(head, first, condition, proto)
+                copies, is_new = await self._store(head, first, condition, proto)
             else:
                 async with self._turn_to_stream():
                     stream = SizedStream(_chunks(first, reader, hasher), head.length)
-                    copies = await self._store(head, stream, condition, proto)
+                    copies, is_new = await self._store(head, stream, condition, proto)
         headers = [("cache-control", "no-store"), ("etag", f'"{hasher.hexdigest()}"')]
         headers.append(("content-location", head.url))
         if not is_new:
@@ -230,8 +233,15 @@ class Uploads:
         text = f"stored {head.name}: {reader.received:,} bytes on {copies} servers\n"
         proto.response_str(201, headers, text)
 
-    async def _store(self, head: _Head, body: bytes | SizedStream, condition: int, proto: Any) -> int:
-        """Returns when the copies are durable: how many."""
+    async def _store(
+        self, head: _Head, body: bytes | SizedStream, condition: int, proto: Any
+    ) -> tuple[int, bool]:
+        """Returns when the copies are durable: how many, and whether the page is new."""
+        is_new = condition == ABSENT
+        if condition == ANY and time.monotonic() >= self._told_until:
+            # The balancer may be of an earlier release, which does not tell with the put. Or it is away,
+            # and a question gives up sooner than a put.
+            is_new = await self._visible(head.name) is None
         with _Claim(self._calls, 1):
             result = await self._client.put(
                 {head.name: body},
@@ -240,7 +250,9 @@ class Uploads:
                 timeout_s=_PUT_S,
                 is_wanted=proto.is_awaited,
             )
-        return result.copies
+        if condition == ANY and result.new is not None:
+            is_new, self._told_until = bool(result.new), time.monotonic() + _TOLD_S
+        return result.copies, is_new
 
     @asynccontextmanager
     async def _turn_to_stream(self) -> AsyncIterator[None]:

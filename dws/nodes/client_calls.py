@@ -262,7 +262,7 @@ class ClientCalls(ClientState):
                 while not await writer.attend():
                     await runner.until((operation,), writer.needs_caller)
                 stored, size_bytes = operation.result, writer.progress.bytes_done
-        return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies)
+        return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
 
     async def upload(
         self,

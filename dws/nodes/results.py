@@ -24,6 +24,8 @@ class PutResult(Struct):
     bytes: int
     skipped: list[str]
     copies: int
+    new: list[str] | None = None
+    """Pages that were absent when their batch began; None: the balancer did not say."""
 
 
 class UploadResult(Struct):

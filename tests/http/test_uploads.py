@@ -271,6 +271,17 @@ def test_small_pages_that_come_at_one_time_share_a_batch(running: ClusterUnderTe
     assert len(versions) < len(names) / 2
 
 
+def test_new_pages_are_told_from_old_ones_in_a_batch(front: Front) -> None:
+    for step in (3, 1):
+        with ExitStack() as stack:
+            wires = {number: stack.enter_context(front.wire()) for number in range(0, 12, step)}
+            for number, wire in wires.items():
+                wire.head(f"PUT /mixed/{number}", "Content-Length: 1")
+                wire.send(b"%d" % step)
+            statuses = [wire.answer().status for wire in wires.values()]
+    assert statuses == [204, 201, 201] * 4
+
+
 def test_who_leaves_takes_nobody_along(running: ClusterUnderTest, front: Front) -> None:
     with ExitStack() as stack:
         staying = [stack.enter_context(front.wire()) for _ in range(20)]
