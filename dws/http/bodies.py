@@ -85,7 +85,8 @@ class BodyReader:
         if self._chunks is None:
             # Only now is a client told to go on that waits for 100 Continue.
             self._chunks = aiter(self._proto)
-        chunk = await self._timed(self._chunks)
+        # Most small bodies come with their heads, and need no timer.
+        chunk = await (anext(self._chunks, b"") if self._proto.is_received else self._timed(self._chunks))
         if not chunk:
             self.ended = True
             return b""

@@ -83,6 +83,7 @@ class Visitor:
 
     def __init__(self, body: bytes = b"") -> None:
         self.answers: list[tuple[int, bytes | str]] = []
+        self.is_received = True
         self._parts = [body] if body else []
 
     def response_bytes(self, status: int, headers: Any, body: bytes) -> None:
