@@ -257,10 +257,7 @@ class ClientCalls(ClientState):
                 writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
                 operation = writer.operation
                 operation.is_wanted = wish or operation.is_wanted
-                held.callback(runner.forget, operation)
-                runner.begin(operation)
-                while not await writer.attend():
-                    await runner.until((operation,), writer.needs_caller)
+                await writer.run()
                 stored, size_bytes = operation.result, writer.progress.bytes_done
         return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
 

@@ -21,7 +21,7 @@ from dws.client.outbox import PutItem
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch
 from dws.errors import OverBound
-from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, KIB
+from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
 from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress
 from dws.nodes.sources import BytesSource, FedSource, Fetch, SizedStream, fetch_from
@@ -29,10 +29,7 @@ from patterns.pieces import Chunk
 
 Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes]
 
-#: What an upload is given on top of its time-out, however slow its line. One that comes no further ends
-#: sooner.
-_SLOW_BYTES_S: Final = 8 * KIB
-#: A stream, which comes at its sender's pace, has this long on top of that.
+#: A stream, which comes at its sender's pace, has this long on top of its time-out.
 _STREAM_S: Final = 3600.0
 #: With so many chunks that the reader has not taken, no more are asked for.
 _READY_MAX: Final = 8
@@ -112,7 +109,7 @@ class PageReader:
 
 
 class BatchWriter:
-    """A batch of one caller's, which begins `operation`, and calls `attend` whenever it `needs_caller`."""
+    """A batch of one caller's: `run` it, or begin `operation` and `attend` whenever it `needs_caller`."""
 
     def __init__(
         self, runner: Dispatcher, items: list[PutItem], copies: int, keep_s: float, timeout_s: float,
@@ -142,6 +139,19 @@ class BatchWriter:
             # Nobody watches: one answer at the end is enough.
             None if on_progress is None else on_stored, timeout_s, keep_s=keep_s,
         )  # fmt: skip
+
+    async def run(self) -> None:
+        """All of it, for a caller that has no other batch."""
+        runner, operation = self._runner, self.operation
+        if self._fed is None and self._on_progress is None:
+            await runner.result(operation)
+            return
+        try:
+            runner.begin(operation)
+            while not await self.attend():
+                await runner.until((operation,), self.needs_caller)
+        finally:
+            runner.forget(operation)
 
     def needs_caller(self) -> bool:
         has_news = bool(self._stored) or self.progress.bytes_done != self._told_bytes
@@ -173,7 +183,7 @@ class BatchWriter:
 
 
 def put_deadline(items: list[PutItem], timeout_s: float) -> float:
-    limit_s = timeout_s + sum(max(0, item.size) for item in items) / _SLOW_BYTES_S
+    limit_s = timeout_s + sum(max(0, item.size) for item in items) / SLOW_BYTES_S
     return time.monotonic() + limit_s + (0.0 if items[0].source.rereadable else _STREAM_S)
 
 
