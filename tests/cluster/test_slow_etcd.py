@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -26,6 +27,8 @@ STEADY_S = 60.0
 PATIENT_S = 120.0
 LINE_BYTES_S = 1e6
 LARGE_ENTRIES = 6
+MEMORY = "/dev/shm"
+MEMBERS_BYTES = 1 << 30
 
 
 class ClusterFarFromEtcd(DrillCluster):
@@ -77,9 +80,17 @@ def behind(client: dws.Client) -> dict[str, int]:
     return {each.name: each.behind for each in client.status().balancers if each.state == "following"}
 
 
+@pytest.fixture
+def in_memory(tmp_path: Path) -> Iterator[Path]:
+    """On a disk that other tests keep busy, etcd's syncs would add to the delay without a bound."""
+    has_room = shutil.disk_usage(MEMORY).free > MEMBERS_BYTES
+    with TemporaryDirectory(dir=MEMORY if has_room else tmp_path) as directory:
+        yield Path(directory)
+
+
 @pytest.mark.parametrize("delay_s", [0.25, 1.0])
-def test_one_balancer_leads_on_though_etcd_answers_late(tmp_path: Path, delay_s: float) -> None:
-    with started(tmp_path) as (cluster, client):
+def test_one_balancer_leads_on_though_etcd_answers_late(in_memory: Path, delay_s: float) -> None:
+    with started(in_memory) as (cluster, client):
         cluster.answers_late(delay_s)
         client.put({"/late": b"1"})
         lives, puts = cluster.lives(), 0
