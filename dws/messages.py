@@ -1085,6 +1085,7 @@ class AppRequest(_Message, tag="app-request"):
     call: its number, in all items that follow; never the same again on this connection.
     path: below the app's prefix, decoded. root: what comes before it in the URL.
     size: of the body; -1: not known. more: the rest of the body follows. hold: begin with an AppGo only.
+    raw_path: root and path as they came, not decoded; empty if that is not told.
     """
 
     call: U64
@@ -1100,6 +1101,7 @@ class AppRequest(_Message, tag="app-request"):
     data: bytes = b""
     more: bool = False
     hold: bool = False
+    raw_path: str = ""
 
 
 class AppGo(_Message, tag="app-go"):

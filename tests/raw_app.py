@@ -101,7 +101,7 @@ class RawApp:
 
     def _asked(self, tag: str, call: Call, fields: list[Any]) -> None:
         if tag == "app-request":
-            method, _, _, _, _, path, _, _, _, data, more, hold = fields
+            method, _, _, _, _, path, _, _, _, data, more, hold, *_ = fields
             self._answers[call] = f"{method} {path}\n".encode() + data
             if more:
                 self._incomplete.add(call)

@@ -18,7 +18,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as TooLong
 from contextvars import Context
 from typing import Any, Final, TypeVar
-from urllib.parse import quote
 
 from dws.addresses import split_netloc
 from dws.apps.exchange import Exchange, Gone
@@ -33,8 +32,6 @@ _Message = dict[str, Any]
 #: With 2.4 frameworks would notice that a visitor has left only when they send, and not while they wait.
 _HTTP: Final = {"version": "3.0", "spec_version": "2.3"}
 _LIFESPAN: Final = {"version": "3.0", "spec_version": "2.0"}
-#: What a path has unquoted (RFC 3986).
-_PATH_SAFE: Final = "/:@!$&'()*+,;=~"
 
 #: Parts that an app may send after the last that counts. More come from one that streams without end.
 _IGNORED_MAX: Final = 100
@@ -142,7 +139,6 @@ class Asgi:
 
     def _scope(self, exchange: Exchange) -> _Message:
         request = exchange.request
-        path = request.root + request.path
         headers = [
             (name.lower().encode("latin-1", "replace"), value.encode("latin-1", "replace"))
             for name, value in request.headers
@@ -156,14 +152,15 @@ class Asgi:
             "http_version": "1.1",
             "method": request.method,
             "scheme": request.scheme,
-            "path": path,
-            "raw_path": quote(path, _PATH_SAFE).encode(),
+            "path": request.root + request.path,
             "query_string": request.query.encode(),
             "root_path": request.root,
             "headers": headers,
             "client": (address, int(port or 0)) if address else None,
             "server": self._server,
         }
+        if request.raw_path:
+            scope["raw_path"] = request.raw_path.encode()
         if self._lifespan.is_there:
             scope["state"] = self._lifespan.state.copy()
         return scope

@@ -11,6 +11,7 @@ Guarantees
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from time import monotonic
 from typing import Final
 
 from dws.limits import KIB
@@ -38,7 +39,7 @@ class Exchange:
 
     __slots__ = (
         "_body", "_body_bytes", "_body_ended", "_changed", "_gone", "_lock", "_parts", "_parts_bytes",
-        "_wake", "broken", "ended", "headers", "request", "status",
+        "_wake", "broken", "ended", "headers", "moved_at", "request", "status",
     )  # fmt: skip
 
     def __init__(self, request: AppRequest, body: bytes, changed: "Callable[[Exchange], None]") -> None:
@@ -50,6 +51,8 @@ class Exchange:
         """Whether nothing follows the parts that wait."""
         self.broken = ""
         """Why the answer has no end, once it has broken off; the parts that wait are still good."""
+        self.moved_at = 0.0
+        """When bytes last came, were read by the app, or were passed on; 0 if none have."""
         self._changed = changed
         self._lock = threading.Lock()
         self._gone = False
@@ -59,6 +62,10 @@ class Exchange:
         self._body_ended = not request.more
         self._parts: deque[bytes] = deque()
         self._parts_bytes = 0
+
+    def note_progress(self) -> None:
+        """Time limits count from now."""
+        self.moved_at = monotonic()
 
     # -- the app's side ---------------------------------------------------------------------------
 
@@ -75,6 +82,7 @@ class Exchange:
             part = self._body.popleft()
             was_full = self._body_bytes >= ROOM_BYTES
             self._body_bytes -= len(part)
+        self.note_progress()
         if was_full:
             self._changed(self)
         return part
@@ -143,6 +151,7 @@ class Exchange:
                 self._body.append(part)
                 self._body_bytes += len(part)
             self._body_ended = not more
+        self.note_progress()
         self._woken()
 
     @property
@@ -164,6 +173,7 @@ class Exchange:
             was_full = self._parts_bytes >= ROOM_BYTES
             self._parts_bytes -= taken_bytes
             more = bool(self._parts) or not self.ended
+        self.note_progress()
         if was_full:
             self._woken()
         return parts[0] if len(parts) == 1 else b"".join(parts), more

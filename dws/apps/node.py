@@ -134,7 +134,7 @@ class _Visit(Exchange):
     """asked: what its asker waits for: the answer's beginning, or more of it. untaken: parts of the body
     for which there was no room yet."""
 
-    __slots__ = ("asked", "asker", "is_held", "since", "touched", "untaken")
+    __slots__ = ("asked", "asker", "is_held", "since", "untaken")
 
     def __init__(self, request: AppRequest, changed: Any, asker: _Asker, now: float) -> None:
         super().__init__(request, request.data, changed)
@@ -142,7 +142,7 @@ class _Visit(Exchange):
         self.is_held = request.hold
         self.asked = _NOTHING if request.hold else _HEAD
         self.untaken = 0
-        self.since = self.touched = now
+        self.since = now
 
 
 class AppNode:
@@ -307,7 +307,6 @@ class AppNode:
             # The app has answered without it.
             asker.ready.append(AppTaken(item.call))
             return
-        visit.touched = time.monotonic()
         visit.feed(item.data, item.more)
         visit.untaken += 1
         self._pass_on(visit)
@@ -358,7 +357,6 @@ class AppNode:
         else:
             return
         visit.asked = _NOTHING
-        visit.touched = time.monotonic()
         if not more:
             self._forget(visit)
         asker.ready.append(item)
@@ -459,10 +457,8 @@ class AppNode:
             if visit.is_held:
                 if now - visit.since >= _HELD_S:
                     self._drop(visit)
-            elif visit.asked == _HEAD:
-                # Since the last of the body came, if that was later.
-                if now - max(visit.since, visit.touched) >= late_s:
-                    self._give_up(visit)
+            elif visit.asked == _HEAD and now - max(visit.since, visit.moved_at) >= late_s:
+                self._give_up(visit)
         self._lost = self._running.lost()
         if self._running.is_stuck(now, late_s) and self._ends_at is None:
             _log.error("%s: nothing can begin, since the app lets go of nothing", self._settings.name)

@@ -73,7 +73,7 @@ class Threads:
     def is_stuck(self, now: float, late_s: float) -> bool:
         at_work = list(self._at_work.values())
         return len(at_work) == self._threads and all(
-            exchange.is_gone and now - since >= late_s for exchange, since in at_work
+            exchange.is_gone and now - max(since, exchange.moved_at) >= late_s for exchange, since in at_work
         )
 
     def where(self, exchange: Exchange) -> str:

@@ -18,11 +18,13 @@ from collections.abc import Callable, Iterable, Iterator
 from threading import Condition
 from types import TracebackType
 from typing import Any, Final, TypeVar
+from urllib.parse import unquote_to_bytes
 
 from dws.addresses import split_netloc
 from dws.apps.exchange import ROOM_BYTES, Exchange, Gone
 from dws.apps.reply import WAIT_MOST_S, BadAnswer, Reply, as_bytes, checked_headers, cut
 from dws.limits import KIB
+from dws.messages import AppRequest
 
 _log = logging.getLogger("dws.app")
 
@@ -101,9 +103,12 @@ class Wsgi:
         root = request.root
         environ["SCRIPT_NAME"] = root if root.isascii() else _native(root)
         path = request.path
-        environ["PATH_INFO"] = path if path.isascii() else _native(path)
+        environ["PATH_INFO"] = path if path.isascii() else _path_info(request)
         query = request.query
         environ["QUERY_STRING"] = query if query.isascii() else _native(query)
+        if raw_path := request.raw_path:
+            # The first is gunicorn's name, the second that of uWSGI and mod_wsgi.
+            environ["RAW_URI"] = environ["REQUEST_URI"] = f"{raw_path}?{query}" if query else raw_path
         environ["wsgi.url_scheme"] = scheme = request.scheme
         address, _, port = request.client.rpartition(":")
         if ":" in address or not address:
@@ -167,6 +172,12 @@ def _joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
 def _native(text: str) -> str:
     """Bytes of UTF-8 as characters of latin-1, which is how WSGI has all text."""
     return text if text.isascii() else text.encode().decode("latin-1")
+
+
+def _path_info(request: AppRequest) -> str:
+    """With the bytes that are no UTF-8, which only the raw path still has."""
+    came = unquote_to_bytes(request.raw_path).removeprefix(request.root.encode())
+    return came.decode("latin-1") if came.decode(errors="replace") == request.path else _native(request.path)
 
 
 def _status_number(status: Any) -> int:
@@ -291,6 +302,8 @@ class _Body(io.RawIOBase):
         size = min(len(buffer), len(self._left))
         buffer[:size] = self._left[:size]
         self._left = self._left[size:]
+        if size:
+            self._call.exchange.note_progress()
         return size
 
     def readall(self) -> bytes:

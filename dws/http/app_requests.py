@@ -50,7 +50,11 @@ def app_request(scope: Any, root: str, path: str, own_origins: frozenset[str]) -
     client = scope.client
     told = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
     kept += (_VIA, ("forwarded", f'for="{client}"{told};proto={scheme}'))
-    return AppRequest(0, scope.method, scheme, host, client, root, path, scope.query_string, kept, size)
+    request = AppRequest(0, scope.method, scheme, host, client, root, path, scope.query_string, kept, size)
+    # Access to /private/../open was judged as to /open: an app that routes by the raw path must not see it.
+    if "/../" not in f"{scope.path}/":
+        request.raw_path = scope.raw_path
+    return request
 
 
 def is_simple(request: AppRequest) -> bool:

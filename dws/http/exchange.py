@@ -45,7 +45,10 @@ class Channel(Protocol):
 
 
 class Exchange:
-    """path: percent-decoded once; what is no UTF-8 is U+FFFD. Belongs to the loop's thread."""
+    """raw_path: as it came. path: percent-decoded once; what is no UTF-8 is U+FFFD.
+
+    Belongs to the loop's thread.
+    """
 
     # Defaults of the class cost a request nothing.
     refusal: BadRequest | None = None
@@ -64,7 +67,7 @@ class Exchange:
         self.http_version = version
         self.headers = headers
         path, _, query = target.partition(b"#")[0].partition(b"?")
-        self.path = path.decode("utf-8", "replace")
+        self.path = self.raw_path = path.decode("utf-8", "replace")
         if "%" in self.path:
             self.path = unquote_to_bytes(path).decode("utf-8", "replace")
         self.query_string = query.decode("latin-1")

@@ -25,6 +25,15 @@ class Told:
         self.app += 1
 
 
+def test_time_counts_from_the_last_byte_that_moved(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.apps.exchange.monotonic", iter([1.0, 2.0]).__next__)
+    exchange = Told().exchange(more=True)
+    exchange.feed(b"one", more=True)
+    assert exchange.moved_at == 1.0
+    assert (exchange.receive(), exchange.moved_at) == (b"one", 2.0)
+    assert (exchange.receive(), exchange.moved_at) == (None, 2.0)
+
+
 def test_a_body_comes_part_by_part_and_ends() -> None:
     told = Told()
     exchange = told.exchange(b"one", more=True)

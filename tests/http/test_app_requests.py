@@ -2,17 +2,28 @@
 
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
 
 from dws.http.app_requests import answer_headers, app_request, is_simple
 
 
-def scope(*fields: tuple[str, str], method: str = "GET") -> Any:
+def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:
     headers = SimpleNamespace(items=lambda: list(fields))
     return SimpleNamespace(
-        headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2"
-    )
+        headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2",
+        raw_path=raw_path, path=unquote(raw_path),
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("raw_path", "is_told"),
+    [("/a%2Fb", True), ("/a//..b", True), ("/a/../b", False), ("/a%2f%2E.", False)],
+)
+def test_the_raw_path_is_told_unless_it_leads_elsewhere(raw_path: str, is_told: bool) -> None:
+    request = app_request(scope(raw_path=raw_path), "", "/", frozenset())
+    assert request.raw_path == (raw_path if is_told else "")
 
 
 def test_a_request_keeps_what_is_the_visitors() -> None:

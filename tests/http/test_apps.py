@@ -111,7 +111,7 @@ def scope(method: str = "GET", body: bytes = b"") -> Any:
     fields = [("host", "example.org"), ("content-length", str(len(body)))]
     return SimpleNamespace(
         headers=SimpleNamespace(items=lambda: fields), method=method, scheme="http",
-        client="192.0.2.7:5001", query_string="",
+        client="192.0.2.7:5001", query_string="", path="/shop/", raw_path="/shop/",
     )  # fmt: skip
 
 
