@@ -17,10 +17,8 @@ if TYPE_CHECKING:
     from patterns.easy.files import fetch as fetch
     from patterns.easy.files import fetch_async as fetch_async
     from patterns.easy.history import Update as Update
-    from patterns.easy.jobs import AsyncJob as AsyncJob
     from patterns.easy.jobs import AsyncProducer as AsyncProducer
     from patterns.easy.jobs import AsyncWorker as AsyncWorker
-    from patterns.easy.jobs import Job as Job
     from patterns.easy.jobs import JobQueue as JobQueue
     from patterns.easy.jobs import Producer as Producer
     from patterns.easy.jobs import Worker as Worker
@@ -36,21 +34,25 @@ if TYPE_CHECKING:
     from patterns.easy.publisher import AsyncSubscriber as AsyncSubscriber
     from patterns.easy.publisher import Publisher as Publisher
     from patterns.easy.publisher import Subscriber as Subscriber
+    from patterns.easy.results import AsyncJob as AsyncJob
+    from patterns.easy.results import Job as Job
     from patterns.easy.service import AsyncClient as AsyncClient
     from patterns.easy.service import AsyncService as AsyncService
     from patterns.easy.service import Client as Client
     from patterns.easy.service import Service as Service
+    from patterns.easy.values import GiveUp as GiveUp
     from patterns.easy.values import HandlerError as HandlerError
 
 _EXPORTS: Final = {
     "files": ("FileServer", "fetch", "fetch_async"),
     "history": ("Update",),
-    "jobs": ("AsyncJob", "AsyncProducer", "AsyncWorker", "Job", "JobQueue", "Producer", "Worker"),
+    "jobs": ("AsyncProducer", "AsyncWorker", "JobQueue", "Producer", "Worker"),
     "lock": ("AsyncLock", "Lock", "LockLost", "LockServer"),
     "presence": ("AsyncPresence", "Change", "Presence", "PresenceServer"),
     "publisher": ("AsyncPublisher", "AsyncSubscriber", "Publisher", "Subscriber"),
+    "results": ("AsyncJob", "Job"),
     "service": ("AsyncClient", "AsyncService", "Client", "Service"),
-    "values": ("HandlerError",),
+    "values": ("GiveUp", "HandlerError"),
 }
 
 

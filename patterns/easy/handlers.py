@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, Self
 
 from patterns.easy.arguments import at_least
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, Work
-from patterns.easy.values import Call, pack_error, pack_value, unpack_call
+from patterns.easy.values import Call, GiveUp, pack_error, pack_value, unpack_call
 
 _log: Final = logging.getLogger("patterns.easy")
 
@@ -39,6 +39,9 @@ class Handlers:
         if name in self._by_name:
             raise ValueError(f"there is a {self._what} {name!r} already")
         self._by_name[name] = handler
+
+    def names(self) -> list[str]:
+        return list(self._by_name)
 
     def find(self, call: Call) -> Callable[..., Any]:
         if call.method not in self._by_name:
@@ -69,7 +72,10 @@ class Handlers:
             return self._failed(error)
 
     def _failed(self, error: BaseException) -> bytes:
-        _log.error("a %s raised %s", self._what, type(error).__name__, exc_info=error)
+        if isinstance(error, GiveUp):
+            _log.info("a %s gave up: %r", self._what, error)  # on purpose, and its caller is told
+        else:
+            _log.error("a %s raised %s", self._what, type(error).__name__, exc_info=error)
         return pack_error(error)
 
 

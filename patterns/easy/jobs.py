@@ -16,8 +16,10 @@
 Guarantees
   - Once `submit` returns, the job is done, whichever dies and is started again: a worker; the producer; the
     queue, if it has a file, or if the producer lives.
-  - A job that raises is tried again, after growing pauses; producers log what it raised. After tries_max
-    `result` raises HandlerError.
+  - A job that raises is tried again, after growing pauses; producers log what it raised. After its last try,
+    or when it raises GiveUp, `result` raises HandlerError.
+  - A job goes to a worker which knows its task. If there are workers and none ever knew it, `result` raises
+    HandlerError within two seconds. A task whose workers are gone, while others stay, waits ten minutes.
   - A job with a name (`submit_as`) is one job, however often, by whomever and with whatever arguments it is
     submitted.
   - What waits is bounded. At a full queue `submit` waits for room, and at last raises TimeoutError.
@@ -25,7 +27,7 @@ What it cannot promise: that a job runs once. A worker may die when it has done 
 must be safe to repeat. Results are kept until results_max newer ones are there. A task that never ends keeps
 its worker's thread.
 
-Underneath: `patterns/easy/backlog.py`, made of `patterns/pool.py` and `patterns/heartbeat.py`.
+Underneath: `patterns/easy/backlog.py` and `patterns/heartbeat.py`.
 """
 
 import asyncio
@@ -35,23 +37,24 @@ import secrets
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
 from itertools import chain
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias, TypeVar, overload
 
 import zmq
 
 from patterns.easy.arguments import at_least, seconds, to_connect
-from patterns.easy.backlog import Backlog, Dismiss, Effect, End, Forget, Give, Retry
+from patterns.easy.backlog import Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry
 from patterns.easy.handlers import Crew, Handlers, TaskHost, ThreadHost
 from patterns.easy.links import Absences, Links, Promise, bound, earliest
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
+from patterns.easy.results import RESULT_S, AsyncJob, Job, finished, finished_async
 from patterns.easy.servers import Server
-from patterns.easy.values import HandlerError, pack_call, unpack_call, unpack_outcome
+from patterns.easy.values import HandlerError, Value, method_of, pack, pack_call, unpack, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.service import Service as Router
 
@@ -63,21 +66,26 @@ _log: Final = logging.getLogger("patterns.easy")
 #: A request's first byte. What follows, and what is answered:
 _SUBMIT: Final = b"s"
 """job, call: _YES when it is kept, _NO when there is no room"""
+_SUBMIT_TRIES: Final = b"S"
+"""job, u16 tries, call: _KEPT or _NO. A queue of an earlier release takes it for a beat, and says _YES."""
 _RESULT: Final = b"r"
 """job: its outcome, once there is one; _TRIED and that of a try that raised; _NO: the job is not known (any
 more)"""
 _ASK: Final = b"a"
-"""u16 how many jobs this worker does at once: job and call, once there is one for it; _NO: ask again"""
+"""u16 how many jobs this worker does at once, its tasks: job and call, once there is one; _NO: ask again"""
 _DONE: Final = b"d"
 """job, outcome: _YES"""
 _BEAT: Final = b"b"
-"""nothing: _YES"""
+"""its tasks, a packed list of names, which workers of earlier releases leave out: _YES"""
 
 _YES: Final = b"y"
+_KEPT: Final = b"Y"
 _NO: Final = b""
 #: No outcome begins so.
 _TRIED: Final = b"t"
 _ROOM: Final = struct.Struct(">H")
+_TRIES: Final = struct.Struct(">H")
+_TRIES_MAX: Final = 0xFFFF
 _JOB_BYTES: Final = 16
 
 #: Results that are awaited, and workers' questions.
@@ -86,10 +94,19 @@ _OWED_MAX: Final = 1 << 20
 _BEAT_S: Final = 0.5
 #: How soon a producer asks a full queue again.
 _AGAIN_S: Final = 0.2
-#: How long `result` waits unless it is told otherwise.
-RESULT_S: Final = 3600.0
 
 Task = TypeVar("Task", bound=Callable[..., Any])
+_Task: TypeAlias = str | Callable[..., Value]
+_AsyncTask: TypeAlias = Callable[..., Coroutine[Any, Any, Value]]
+
+
+def _tasks_in(frame: memoryview) -> frozenset[str] | None:
+    match unpack(frame):
+        case []:
+            return None
+        case [list(names), *_] if all(isinstance(name, str) for name in names):
+            return frozenset(names)
+    raise RemoteError("values that are no names of tasks")
 
 
 class _Queueing:
@@ -116,11 +133,11 @@ class _Queueing:
             from patterns.easy.journal import JobsFile  # no other process loads SQLite
 
             self._journal = JobsFile(self._path)
-            for job, call, outcome in self._journal.jobs():
-                self._backlog.restore(job, call, outcome, time.monotonic())
+            for job, call, outcome, tries in self._journal.jobs():
+                self._backlog.restore(job, call, outcome, time.monotonic(), tries)
 
     def tick(self, now: float) -> None:
-        self._carry_out(self._backlog.tick(now))
+        self._carry_out(self._backlog.tick(now, awaited=self._waiting))
         self._absences.tick(now)
         if self._journal is not None:
             self._journal.commit()
@@ -146,6 +163,7 @@ class _Queueing:
         job = bytes(rest[:_JOB_BYTES])
         if kind in (_ASK, _RESULT):
             room = _ROOM.unpack_from(rest)[0] if kind == _ASK else 0
+            tasks = _tasks_in(rest[_ROOM.size :]) if kind == _ASK else None
             try:
                 token = self._router.replier.defer(peer, frame)
             except RemoteError:
@@ -153,26 +171,30 @@ class _Queueing:
                 return
             if kind == _ASK:
                 self._questions.setdefault(peer, deque()).append(token)
-                self._carry_out(self._backlog.asks(peer, max(1, room), now))
+                self._carry_out(self._backlog.asks(peer, max(1, room), now, tasks))
             else:
                 self._wait(peer, job, token)
             return
         answer = _YES
         if kind == _SUBMIT:
-            if job in self._backlog or self._backlog.has_room():
-                self._submit(job, bytes(rest[_JOB_BYTES:]), now)
-            else:
-                answer = _NO
+            answer = _YES if self._keep(job, bytes(rest[_JOB_BYTES:]), None, now) else _NO
+        elif kind == _SUBMIT_TRIES:
+            (tries,) = _TRIES.unpack_from(rest, _JOB_BYTES)
+            answer = _KEPT if self._keep(job, bytes(rest[_JOB_BYTES + _TRIES.size :]), tries, now) else _NO
         elif kind == _DONE:
             self._carry_out(self._backlog.reported(peer, job, bytes(rest[_JOB_BYTES:]), now))
-        else:
-            self._backlog.heard(peer, now)
+        elif kind == _BEAT:
+            self._carry_out(self._backlog.heard(peer, now, _tasks_in(rest)))
+            self._questions.setdefault(peer, deque())  # so that its end is noticed
         self._to_say.append(partial(self._router.reply, peer, frame, answer))
 
-    def _submit(self, job: bytes, call: bytes, now: float) -> None:
-        if self._journal is not None and job not in self._backlog:
-            self._journal.add(job, call)
-        self._carry_out(self._backlog.add(job, call, now))
+    def _keep(self, job: bytes, call: bytes, tries: int | None, now: float) -> bool:
+        """False if there is no room."""
+        if job not in self._backlog and self._backlog.has_room():
+            self._carry_out(self._backlog.add(job, call, now, tries))
+            if self._journal is not None:
+                self._journal.add(job, call, tries)
+        return job in self._backlog
 
     def _wait(self, peer: bytes, job: bytes, token: int) -> None:
         outcome = self._backlog.outcome(job)
@@ -203,6 +225,10 @@ class _Queueing:
                 case Forget(job):
                     if self._journal is not None:
                         self._journal.forget(job)
+                case Refuse(job, task, outcome):
+                    if job not in self._waiting:
+                        _log.warning("a job is dropped: no worker knows its task %r", task)
+                    self._carry_out([End(job, outcome), Forget(job)])
 
     def _resolve(self, token: int, body: bytes) -> None:
         peer, frame = self._router.replier.resolve(token, body)
@@ -210,9 +236,11 @@ class _Queueing:
 
     def _forget(self, peer: bytes) -> None:
         """Its connection broke; a new one is a new peer."""
-        for waiting in self._waiting.values():
+        for job, waiting in list(self._waiting.items()):
             if peer in waiting:
                 self._router.replier.resolve(waiting.pop(peer), _NO)
+            if not waiting:
+                del self._waiting[job]
         if peer in self._questions:
             self._carry_out(self._backlog.gone(peer, time.monotonic()))
 
@@ -250,8 +278,9 @@ class JobQueue(Server):
 class _Working:
     """A worker's sockets."""
 
-    def __init__(self, endpoint: str, crew: Crew) -> None:
+    def __init__(self, endpoint: str, tasks: Handlers, crew: Crew) -> None:
         self._endpoint = endpoint
+        self._tasks = tasks
         self._crew = crew
         self._links: Links
         self._asked = 0
@@ -267,7 +296,7 @@ class _Working:
         self._links.tick(now)
         if now >= self._beat_at:
             self._beat_at = now + _BEAT_S
-            self._ask(_BEAT, lambda _body: None)
+            self._ask(_BEAT + pack([self._tasks.names()]), lambda _body: None)
             self._ask_for_jobs()
 
     def wake_at(self) -> float | None:
@@ -291,7 +320,8 @@ class _Working:
     def _ask_for_jobs(self) -> None:
         while self._links.stands(self._endpoint) and self._asked + len(self._at_work) < self._crew.room:
             self._asked += 1
-            self._ask(_ASK + _ROOM.pack(min(self._crew.room, 0xFFFF)), self._answered)
+            room = _ROOM.pack(min(self._crew.room, 0xFFFF))
+            self._ask(_ASK + room + pack([self._tasks.names()]), self._answered)
 
     def _answered(self, body: memoryview | None) -> None:
         if body is None:
@@ -325,7 +355,9 @@ class Worker(ThreadHost):
 
     def __init__(self, endpoint: str, *, threads: int = 1) -> None:
         self._tasks_by_name = Handlers("task")
-        super().__init__(self._tasks_by_name, threads, partial(_Working, to_connect(endpoint)))
+        super().__init__(
+            self._tasks_by_name, threads, partial(_Working, to_connect(endpoint), self._tasks_by_name)
+        )
 
     def task(self, handler: Task) -> Task:
         """Do jobs of this function's name with it. Arguments and result: bytes, or what json takes."""
@@ -338,7 +370,9 @@ class AsyncWorker(TaskHost):
 
     def __init__(self, endpoint: str, *, tasks: int = 100) -> None:
         self._tasks_by_name = Handlers("task")
-        super().__init__(self._tasks_by_name, tasks, partial(_Working, to_connect(endpoint)))
+        super().__init__(
+            self._tasks_by_name, tasks, partial(_Working, to_connect(endpoint), self._tasks_by_name)
+        )
 
     def task(self, handler: Task) -> Task:
         """Do jobs of this function's name with it. Arguments and result: bytes, or what json takes."""
@@ -349,12 +383,18 @@ class AsyncWorker(TaskHost):
 class _Submitted:
     """A producer's job, until its result is there."""
 
-    def __init__(self, job: bytes, call: bytes) -> None:
+    def __init__(self, job: bytes, call: bytes, tries: int | None) -> None:
         self.job = job
         self.call = call
+        self.tries = tries
         # More than one where the same job was submitted again meanwhile.
         self.accepted: list[Promise] = []
         self.outcomes: list[Promise] = []
+
+    def request(self) -> bytes:
+        if self.tries is None:
+            return _SUBMIT + self.job + self.call
+        return _SUBMIT_TRIES + self.job + _TRIES.pack(self.tries) + self.call
 
 
 class _Producing:
@@ -364,7 +404,7 @@ class _Producing:
         self._endpoint = endpoint
         self._jobs: dict[bytes, _Submitted] = {}
         self._again: deque[tuple[float, _Submitted]] = deque()
-        # The last error that was logged: many jobs may have it.
+        # The last warning that was logged: many jobs may have it.
         self._logged = ""
         self._links: Links
 
@@ -372,9 +412,9 @@ class _Producing:
         self._links = Links(loop, self._told)
         self._links.connect(self._endpoint)
 
-    def submit(self, job: bytes, call: bytes, accepted: Promise, outcome: Promise) -> None:
+    def submit(self, job: bytes, call: bytes, tries: int | None, accepted: Promise, outcome: Promise) -> None:
         """accepted: the queue has it. outcome: that of its worker."""
-        each = self._jobs.get(job) or _Submitted(job, call)
+        each = self._jobs.get(job) or _Submitted(job, call, tries)
         each.accepted.append(accepted)
         each.outcomes.append(outcome)
         self._jobs[job] = each
@@ -411,15 +451,20 @@ class _Producing:
         if self._jobs.get(each.job) is not each:
             return
         if self._links.has_room():
-            self._links.ask(self._endpoint, _SUBMIT + each.job + each.call, partial(self._offered, each), inf)
+            self._links.ask(self._endpoint, each.request(), partial(self._offered, each, each.tries), inf)
         else:
             self._again.append((time.monotonic() + _AGAIN_S, each))
 
-    def _offered(self, each: _Submitted, body: memoryview | None) -> None:
+    def _offered(self, each: _Submitted, tries: int | None, body: memoryview | None) -> None:
         if body is None:
             return
         if bytes(body) == _NO:
             self._again.append((time.monotonic() + _AGAIN_S, each))
+            return
+        if tries is not None and bytes(body) != _KEPT:
+            self._warn(f"the queue at {self._endpoint} is too old for tries=; its tries_max counts")
+            each.tries = None
+            self._offer(each)
             return
         _settle(each.accepted, None)
         self._await(each)
@@ -445,10 +490,12 @@ class _Producing:
         try:
             unpack_outcome(outcome)
         except HandlerError as error:
-            text = f"{unpack_call(each.call).method!r} raised {error}"
-            if text != self._logged:
-                self._logged = text
-                _log.warning("%s; it is tried again", text)
+            self._warn(f"{method_of(each.call)!r} raised {error}; it is tried again")
+
+    def _warn(self, text: str) -> None:
+        if text != self._logged:
+            self._logged = text
+            _log.warning("%s", text)
 
 
 def _settle(promises: list[Promise], result: object) -> None:
@@ -456,25 +503,6 @@ def _settle(promises: list[Promise], result: object) -> None:
         if not promise.done():
             promise.set_result(result)
     promises.clear()
-
-
-class Job:
-    """What `submit` returns. id: 16 bytes, which no other job has."""
-
-    def __init__(self, job: bytes, outcome: "Future[bytes]") -> None:
-        self.id = job
-        self._outcome = outcome
-
-    def done(self) -> bool:
-        return self._outcome.done()
-
-    def result(self, timeout_s: float = RESULT_S) -> Any:
-        """What the task returned; HandlerError if it raised each time, TimeoutError if there is none yet."""
-        try:
-            outcome = self._outcome.result(seconds("timeout_s", timeout_s))
-        except TimeoutError:
-            raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None
-        return unpack_outcome(outcome)
 
 
 class Producer:
@@ -489,13 +517,55 @@ class Producer:
         self._work = _Producing(endpoint)
         self._loop = ThreadLoop(self._work, "Producer")
 
-    def submit(self, task: str, /, *arguments: object, **keywords: object) -> Job:
-        """Have a worker call this task. Returns when the queue has the job; TimeoutError if it never does."""
-        return self._submit(secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords))
+    @overload
+    def submit(
+        self, task: _AsyncTask[Value], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> Job[Value]: ...
+    @overload
+    def submit(
+        self, task: _Task[Value], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> Job[Value]: ...
+    def submit(
+        self, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> Job:
+        """Have a worker call this task. Returns when the queue has the job; TimeoutError if it never does.
 
-    def submit_as(self, name: str, task: str, /, *arguments: object, **keywords: object) -> Job:
+        task: a name, or the function, by which a checker knows the result's type.
+        tries: how often it is tried if it raises, in place of the queue's tries_max.
+        """
+        return self._submit(
+            secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords), _checked(tries)
+        )
+
+    @overload
+    def submit_as(
+        self,
+        name: str,
+        task: _AsyncTask[Value],
+        /,
+        *arguments: object,
+        tries: int | None = None,
+        **keywords: object,
+    ) -> Job[Value]: ...
+    @overload
+    def submit_as(
+        self,
+        name: str,
+        task: _Task[Value],
+        /,
+        *arguments: object,
+        tries: int | None = None,
+        **keywords: object,
+    ) -> Job[Value]: ...
+    def submit_as(
+        self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> Job:
         """The same for a job with a name: submitted again, by whomever, it is not done again."""
-        return self._submit(_named(name), pack_call(task, arguments, keywords))
+        return self._submit(_named(name), pack_call(task, arguments, keywords), _checked(tries))
+
+    def finished(self, jobs: Iterable[Job[Value]], timeout_s: float = RESULT_S) -> Iterator[Job[Value]]:
+        """Each of these as soon as it has ended, well or not; TimeoutError if none does for timeout_s."""
+        return finished(jobs, seconds("timeout_s", timeout_s))
 
     def close(self) -> None:
         """The queue goes on with what it has."""
@@ -507,36 +577,16 @@ class Producer:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def _submit(self, job: bytes, call: bytes) -> Job:
+    def _submit(self, job: bytes, call: bytes, tries: int | None) -> Job:
         accepted: Future[None] = Future()
         outcome: Future[bytes] = Future()
-        self._loop.do(lambda: self._work.submit(job, call, accepted, outcome))
+        self._loop.do(lambda: self._work.submit(job, call, tries, accepted, outcome))
         try:
             accepted.result(self._timeout_s)
         except TimeoutError:
             self._loop.do(lambda: self._work.forget(job))
             raise _not_taken(self._endpoint, self._timeout_s) from None
         return Job(job, outcome)
-
-
-class AsyncJob:
-    """What `submit` of an AsyncProducer returns."""
-
-    def __init__(self, job: bytes, outcome: "asyncio.Future[bytes]") -> None:
-        self.id = job
-        self._outcome = outcome
-
-    def done(self) -> bool:
-        return self._outcome.done()
-
-    async def result(self, timeout_s: float = RESULT_S) -> Any:
-        """What the task returned; HandlerError if it raised each time, TimeoutError if there is none yet."""
-        try:
-            # Shielded: a caller that stops waiting may ask again.
-            outcome = await asyncio.wait_for(asyncio.shield(self._outcome), seconds("timeout_s", timeout_s))
-        except TimeoutError:
-            raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None
-        return unpack_outcome(outcome)
 
 
 class AsyncProducer:
@@ -548,13 +598,53 @@ class AsyncProducer:
         self._work = _Producing(endpoint)
         self._loop: AsyncioLoop | None = None
 
-    async def submit(self, task: str, /, *arguments: object, **keywords: object) -> AsyncJob:
-        """Have a worker call this task. Returns when the queue has the job; TimeoutError if it never does."""
-        return await self._submit(secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords))
+    @overload
+    async def submit(
+        self, task: _AsyncTask[Value], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> AsyncJob[Value]: ...
+    @overload
+    async def submit(
+        self, task: _Task[Value], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> AsyncJob[Value]: ...
+    async def submit(
+        self, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> AsyncJob:
+        """The same as `Producer.submit`."""
+        return await self._submit(
+            secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords), _checked(tries)
+        )
 
-    async def submit_as(self, name: str, task: str, /, *arguments: object, **keywords: object) -> AsyncJob:
+    @overload
+    async def submit_as(
+        self,
+        name: str,
+        task: _AsyncTask[Value],
+        /,
+        *arguments: object,
+        tries: int | None = None,
+        **keywords: object,
+    ) -> AsyncJob[Value]: ...
+    @overload
+    async def submit_as(
+        self,
+        name: str,
+        task: _Task[Value],
+        /,
+        *arguments: object,
+        tries: int | None = None,
+        **keywords: object,
+    ) -> AsyncJob[Value]: ...
+    async def submit_as(
+        self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
+    ) -> AsyncJob:
         """The same for a job with a name: submitted again, by whomever, it is not done again."""
-        return await self._submit(_named(name), pack_call(task, arguments, keywords))
+        return await self._submit(_named(name), pack_call(task, arguments, keywords), _checked(tries))
+
+    def finished(
+        self, jobs: Iterable[AsyncJob[Value]], timeout_s: float = RESULT_S
+    ) -> AsyncIterator[AsyncJob[Value]]:
+        """Each of these as soon as it has ended, well or not; TimeoutError if none does for timeout_s."""
+        return finished_async(jobs, seconds("timeout_s", timeout_s))
 
     async def close(self) -> None:
         """The queue goes on with what it has."""
@@ -567,12 +657,12 @@ class AsyncProducer:
     async def __aexit__(self, *_error: object) -> None:
         await self.close()
 
-    async def _submit(self, job: bytes, call: bytes) -> AsyncJob:
+    async def _submit(self, job: bytes, call: bytes, tries: int | None) -> AsyncJob:
         if self._loop is None:
             self._loop = AsyncioLoop(self._work)
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._loop.do(lambda: self._work.submit(job, call, accepted, outcome))
+        self._loop.do(lambda: self._work.submit(job, call, tries, accepted, outcome))
         try:
             await asyncio.wait_for(accepted, self._timeout_s)
         except TimeoutError:
@@ -585,6 +675,12 @@ def _named(name: object) -> bytes:
     if not isinstance(name, str) or not name:
         raise ValueError(f"wanted a name for the job, not {name!r}")
     return hashlib.sha256(name.encode()).digest()[:_JOB_BYTES]
+
+
+def _checked(tries: int | None) -> int | None:
+    if tries is not None and at_least("tries", tries, 1) > _TRIES_MAX:
+        raise ValueError(f"wanted for tries at most {_TRIES_MAX}, not {tries}")
+    return tries
 
 
 def _not_taken(endpoint: str, timeout_s: float) -> TimeoutError:

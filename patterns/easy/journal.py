@@ -58,7 +58,7 @@ class _File:
         """What was not committed is lost."""
         self._database.close()
 
-    def _execute(self, statement: str, *values: bytes | str | int) -> None:
+    def _execute(self, statement: str, *values: bytes | str | int | None) -> None:
         if not self._database.in_transaction:
             self._database.execute("BEGIN")
         self._database.execute(statement, values)
@@ -69,12 +69,18 @@ class JobsFile(_File):
     schema = "CREATE TABLE IF NOT EXISTS jobs (id BLOB PRIMARY KEY, call BLOB NOT NULL, outcome BLOB);"
     application_id = 0x4A6F6273
 
-    def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None]]:
-        """(job, call, outcome) of all, in the order in which they were added."""
-        yield from self._database.execute("SELECT id, call, outcome FROM jobs ORDER BY rowid")
+    def _open(self, path: str | Path) -> None:
+        super()._open(path)
+        # Files of earlier releases lack the column; those releases do not mind it.
+        if ("tries",) not in self._database.execute("SELECT name FROM pragma_table_info('jobs')").fetchall():
+            self._database.execute("ALTER TABLE jobs ADD COLUMN tries INTEGER")
 
-    def add(self, job: bytes, call: bytes) -> None:
-        self._execute("INSERT OR IGNORE INTO jobs (id, call) VALUES (?, ?)", job, call)
+    def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None, int | None]]:
+        """(job, call, outcome, tries) of all, in the order in which they were added."""
+        yield from self._database.execute("SELECT id, call, outcome, tries FROM jobs ORDER BY rowid")
+
+    def add(self, job: bytes, call: bytes, tries: int | None) -> None:
+        self._execute("INSERT OR IGNORE INTO jobs (id, call, tries) VALUES (?, ?, ?)", job, call, tries)
 
     def end(self, job: bytes, outcome: bytes) -> None:
         # The call is needed no longer.

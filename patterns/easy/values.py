@@ -14,9 +14,15 @@ the value, or "error", the exception's class and its text.
 import json
 import struct
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from patterns.errors import RemoteError
+
+if TYPE_CHECKING:
+    # Checkers know defaults; Python itself does from 3.13 on.
+    Value = TypeVar("Value", default=Any)
+else:
+    Value = TypeVar("Value")
 
 #: The most that one message has, its frame included: larger things are sent in parts.
 MESSAGE_MAX_BYTES: Final = 16 << 20
@@ -41,6 +47,10 @@ class HandlerError(Exception):
 
     def __str__(self) -> str:
         return f"{self.kind}: {self.text}" if self.text else self.kind
+
+
+class GiveUp(Exception):
+    """For a task to raise when no further try can succeed: its job ends with a HandlerError of this kind."""
 
 
 class Call(NamedTuple):
@@ -86,6 +96,9 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
 
 
 def pack_call(method: object, arguments: Sequence[object], keywords: Mapping[str, object]) -> bytes:
+    """method: a name, or a function, which stands for its name."""
+    if callable(method) and (name := getattr(method, "__name__", "")).isidentifier():
+        method = name
     if not isinstance(method, str) or not method:
         raise TypeError(f"wanted a name first, not {method!r:.80}")
     return pack([method, list(keywords), *arguments, *keywords.values()])
@@ -101,17 +114,31 @@ def unpack_call(frame: bytes | memoryview) -> Call:
     raise RemoteError("values that are no call")
 
 
+def method_of(call: bytes) -> str:
+    """The name alone, however large the arguments are."""
+    size = _PART.unpack_from(call)[1] if len(call) >= _PART.size else 0
+    match unpack(call[: _PART.size + size]):
+        case [str(method)]:
+            return method
+    raise RemoteError("values that are no call")
+
+
 def pack_value(value: object) -> bytes:
     return pack(["value", value])
 
 
 def pack_error(error: BaseException) -> bytes:
+    kind = GiveUp if isinstance(error, GiveUp) else type(error)
     # Cut, since it must fit whatever it says.
-    return pack(["error", type(error).__name__, str(error)[:10_000]])
+    return pack(["error", kind.__name__, str(error)[:10_000]])
 
 
 def is_error(outcome: bytes | memoryview) -> bool:
     return unpack(outcome)[:1] == ["error"]
+
+
+def is_given_up(outcome: bytes) -> bool:
+    return unpack(outcome)[:2] == ["error", GiveUp.__name__]
 
 
 def unpack_outcome(frame: bytes | memoryview) -> Any:

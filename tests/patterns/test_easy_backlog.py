@@ -9,11 +9,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from patterns.easy.backlog import Backlog, Dismiss, Effect, End, Forget, Give, Retry
-from patterns.easy.values import is_error, pack_error, pack_value
+from patterns.easy.backlog import (
+    ABSENT_S,
+    LOOK_S,
+    UNKNOWN_S,
+    Backlog,
+    Dismiss,
+    Effect,
+    End,
+    Forget,
+    Give,
+    Refuse,
+    Retry,
+)
+from patterns.easy.values import GiveUp, is_error, pack_call, pack_error, pack_value
 from patterns.errors import LocalError
 
 DONE, RAISED = pack_value("done"), pack_error(ValueError("no"))
+ONE, TWO = pack_call("one", (), {}), pack_call("two", (), {})
+KNOWS_ONE, KNOWS_TWO = frozenset({"one"}), frozenset({"two"})
 LOST_S, AGAIN_S = 10.0, 1.0
 
 
@@ -34,26 +48,26 @@ def pass_time(jobs: Backlog, until: float, *alive: bytes) -> list[Effect]:
 
 def test_a_job_goes_to_who_asks_and_ends_when_it_is_reported() -> None:
     jobs = backlog()
-    assert jobs.add(b"1", b"one", 0) == []
-    assert jobs.asks(b"A", 1, 0) == [Give(b"A", b"1", b"one")]
+    assert jobs.add(b"1", ONE, 0) == []
+    assert jobs.asks(b"A", 1, 0) == [Give(b"A", b"1", ONE)]
     assert jobs.asks(b"B", 1, 0) == []
-    assert jobs.add(b"2", b"two", 0) == [Give(b"B", b"2", b"two")]
+    assert jobs.add(b"2", TWO, 0) == [Give(b"B", b"2", TWO)]
     assert jobs.reported(b"A", b"1", DONE, 0) == [End(b"1", DONE)]
     assert jobs.outcome(b"1") == DONE
     assert jobs.reported(b"A", b"1", DONE, 0) == []
-    assert jobs.add(b"1", b"one", 0) == []
+    assert jobs.add(b"1", ONE, 0) == []
 
 
 def test_the_jobs_of_a_silent_worker_are_given_to_others_first() -> None:
     jobs = backlog()
     jobs.asks(b"A", 1, 0)
     for number in (b"1", b"2"):
-        jobs.add(number, b"", 0)
-    assert jobs.asks(b"B", 1, 0) == [Give(b"B", b"2", b"")]
+        jobs.add(number, ONE, 0)
+    assert jobs.asks(b"B", 1, 0) == [Give(b"B", b"2", ONE)]
     assert jobs.reported(b"B", b"2", DONE, 0) == [End(b"2", DONE)]
-    assert jobs.add(b"3", b"", 0) == []
+    assert jobs.add(b"3", ONE, 0) == []
     assert pass_time(jobs, LOST_S, b"B") == [Dismiss(b"A")]
-    assert jobs.asks(b"B", 1, LOST_S) == [Give(b"B", b"3", b"")]
+    assert jobs.asks(b"B", 1, LOST_S) == [Give(b"B", b"1", ONE)]
     # The worker was alive after all: the first report counts.
     assert jobs.reported(b"A", b"1", DONE, LOST_S) == [End(b"1", DONE)]
 
@@ -62,31 +76,31 @@ def test_a_broken_connection_is_noticed_at_once() -> None:
     jobs = backlog()
     jobs.asks(b"A", 1, 0)
     jobs.asks(b"B", 1, 0)
-    [given_to] = jobs.add(b"1", b"", 0)
+    [given_to] = jobs.add(b"1", ONE, 0)
     assert isinstance(given_to, Give)
     other = b"B" if given_to.worker == b"A" else b"A"
-    assert jobs.gone(given_to.worker, 0) == [Dismiss(given_to.worker), Give(other, b"1", b"")]
+    assert jobs.gone(given_to.worker, 0) == [Dismiss(given_to.worker), Give(other, b"1", ONE)]
 
 
 def test_a_job_that_raises_is_tried_again_after_growing_pauses_and_ends_with_the_error() -> None:
     jobs = backlog(tries_max=3)
     jobs.asks(b"A", 1, 0)
-    assert jobs.add(b"1", b"", 0) == [Give(b"A", b"1", b"")]
+    assert jobs.add(b"1", ONE, 0) == [Give(b"A", b"1", ONE)]
     now = 0.0
     for pause_s in (AGAIN_S, 2 * AGAIN_S):
         assert jobs.reported(b"A", b"1", RAISED, now) == [Retry(b"1", RAISED)]
         assert jobs.asks(b"A", 1, now) == []
         assert pass_time(jobs, now + 0.9 * pause_s, b"A") == []
         now += pause_s
-        assert pass_time(jobs, now, b"A") == [Give(b"A", b"1", b"")]
+        assert pass_time(jobs, now, b"A") == [Give(b"A", b"1", ONE)]
     assert jobs.reported(b"A", b"1", RAISED, now) == [End(b"1", RAISED)]
 
 
 def test_a_job_that_kills_its_workers_ends_before_it_has_killed_all() -> None:
     jobs = backlog(tries_max=3)
-    jobs.add(b"1", b"", 0)
+    jobs.add(b"1", ONE, 0)
     for worker in (b"A", b"B"):
-        assert jobs.asks(worker, 1, 0) == [Give(worker, b"1", b"")]
+        assert jobs.asks(worker, 1, 0) == [Give(worker, b"1", ONE)]
         assert jobs.gone(worker, 0) == [Dismiss(worker)]
     jobs.asks(b"C", 1, 0)
     [dismissed, ended] = jobs.gone(b"C", 0)
@@ -97,10 +111,10 @@ def test_a_job_that_kills_its_workers_ends_before_it_has_killed_all() -> None:
 def test_jobs_and_results_are_bounded() -> None:
     jobs = backlog(jobs_max=2, results_max=1)
     for number in (b"1", b"2"):
-        jobs.add(number, b"", 0)
+        jobs.add(number, ONE, 0)
     assert not jobs.has_room()
     with pytest.raises(LocalError, match="2 jobs have not ended"):
-        jobs.add(b"3", b"", 0)
+        jobs.add(b"3", ONE, 0)
     assert jobs.reported(b"A", b"1", DONE, 0) == [End(b"1", DONE)]
     assert jobs.reported(b"A", b"2", DONE, 0) == [End(b"2", DONE), Forget(b"1")]
     assert b"1" not in jobs and b"2" in jobs
@@ -108,10 +122,71 @@ def test_jobs_and_results_are_bounded() -> None:
 
 def test_an_earlier_life_is_gone_on_with() -> None:
     jobs = backlog()
-    jobs.restore(b"1", b"", DONE, 0)
-    jobs.restore(b"2", b"two", None, 0)
+    jobs.restore(b"1", ONE, DONE, 0)
+    jobs.restore(b"2", TWO, None, 0)
     assert jobs.outcome(b"1") == DONE
-    assert jobs.asks(b"A", 1, 0) == [Give(b"A", b"2", b"two")]
+    assert jobs.asks(b"A", 1, 0) == [Give(b"A", b"2", TWO)]
+
+
+class NoPicture(GiveUp):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("tries", "error", "tried"),
+    [(1, OSError(), 1), (5, OSError(), 5), (None, OSError(), 3), (5, GiveUp(), 1), (None, NoPicture(), 1)],
+)
+def test_how_often_a_job_is_tried(tries: int | None, error: Exception, tried: int) -> None:
+    jobs, outcome = backlog(tries_max=3), pack_error(error)
+    jobs.add(b"1", ONE, 0, tries)
+    jobs.asks(b"killed", 1, 0)
+    jobs.gone(b"killed", 0)
+    effects = []
+    for now in range(0, 10 * tried, 10):
+        pass_time(jobs, now, b"A")
+        assert jobs.asks(b"A", 1, now) == [Give(b"A", b"1", ONE)]
+        effects += jobs.reported(b"A", b"1", outcome, now)
+    assert [type(effect) for effect in effects] == [Retry] * (tried - 1) + [End]
+
+
+def test_a_job_waits_for_a_worker_which_knows_its_task_and_holds_up_no_other() -> None:
+    jobs = backlog()
+    jobs.asks(b"A", 1, 0, KNOWS_ONE)
+    assert jobs.add(b"2", TWO, 0) == []
+    assert jobs.add(b"1", ONE, 0) == [Give(b"A", b"1", ONE)]
+    assert jobs.asks(b"B", 1, 0, KNOWS_TWO) == [Give(b"B", b"2", TWO)]
+
+
+@pytest.mark.parametrize(
+    ("story", "workers", "refused_after_s"),
+    [
+        ("typed wrongly", {b"A": KNOWS_ONE}, UNKNOWN_S),
+        ("its producer left", {b"A": KNOWS_ONE}, ABSENT_S),
+        ("its worker was killed", {b"A": KNOWS_ONE}, ABSENT_S),
+        ("the queue was killed", {b"A": KNOWS_ONE}, ABSENT_S),
+        ("its worker is busy", {b"A": KNOWS_ONE, b"B": KNOWS_TWO}, None),
+        ("a worker does not say what it knows", {b"A": KNOWS_ONE, b"B": None}, None),
+        ("nobody works", {}, None),
+    ],
+)
+def test_when_a_task_is_refused(
+    story: str, workers: dict[bytes, frozenset[str] | None], refused_after_s: float | None
+) -> None:
+    jobs = backlog()
+    if story == "the queue was killed":
+        jobs.restore(b"2", TWO, None, 0)
+    jobs.add(b"2", TWO, 0)
+    if story == "its worker was killed":
+        jobs.asks(b"B", 1, 0, KNOWS_TWO)
+        jobs.gone(b"B", 0)
+    refusal = Refuse(b"2", "two", pack_error(LookupError("no task 'two'; there are: one")))
+    for after_s in (0, UNKNOWN_S - LOOK_S, UNKNOWN_S, ABSENT_S - LOOK_S, ABSENT_S):
+        for worker, tasks in workers.items():
+            jobs.heard(worker, LOOK_S + after_s, tasks)
+        effects = jobs.tick(LOOK_S + after_s, awaited=[] if story == "its producer left" else [b"2"])
+        assert effects == ([refusal] if after_s == refused_after_s else [])
+        jobs.check()
+    assert (b"2" in jobs) == (refused_after_s is None)
 
 
 WORKERS, JOBS = st.sampled_from([b"A", b"B", b"C"]), st.sampled_from([b"1", b"2", b"3", b"4", b"5"])
@@ -152,7 +227,7 @@ def test_whatever_happens_a_job_ends_once_and_no_worker_has_more_than_it_asked_f
             note(pass_time(jobs, now + what))
             now += what
         elif event == "add" and jobs.has_room():
-            note(jobs.add(what, b"", now))
+            note(jobs.add(what, ONE, now))
         elif event == "asks" and not asked[what] and not has[what]:
             asked[what] += 1
             note(jobs.asks(what, 1, now))

@@ -1,15 +1,27 @@
 """The job queue as users have it: over tcp, in threads and in asyncio. Its machine: test_easy_backlog.py."""
 
 import asyncio
+import sqlite3
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from patterns.easy import AsyncProducer, AsyncWorker, HandlerError, JobQueue, Producer, Publisher, Worker
+from patterns.easy import (
+    AsyncProducer,
+    AsyncWorker,
+    GiveUp,
+    HandlerError,
+    JobQueue,
+    Producer,
+    Publisher,
+    Worker,
+)
+from patterns.easy.journal import JobsFile
+from patterns.easy.values import pack_call
 
 ANY_PORT = "tcp://127.0.0.1:*"
 
@@ -154,6 +166,7 @@ def test_asyncio_has_the_same(queue: JobQueue) -> None:
         async with worker, AsyncProducer(queue.endpoint, timeout_s=60) as producer:
             jobs = await asyncio.gather(*(producer.submit("later", number) for number in range(50)))
             assert await asyncio.gather(*(job.result() for job in jobs)) == [*range(50)]
+            assert [job async for job in producer.finished(jobs)] == jobs
             with pytest.raises(HandlerError, match="there are: later"):
                 await (await producer.submit("sooner")).result()
             named = [await producer.submit_as("one", "later", 1) for _ in range(2)]
@@ -191,9 +204,50 @@ def test_wrong_arguments_are_refused_where_they_are_given(producer: Producer) ->
     with pytest.raises(ValueError, match="wanted a name for the job, not ''"):
         producer.submit_as("", "square", 1)
     with pytest.raises(TypeError, match="wanted a name first, not <function"):
-        producer.submit(square, 1)  # type: ignore[arg-type]
+        producer.submit(lambda: 1)
+    for tries in (0, 1 << 16):
+        with pytest.raises(ValueError, match=f"wanted for tries .*, not {tries}"):
+            producer.submit(square, 1, tries=tries)
     for nowhere in (ANY_PORT, "tcp://127.0.0.1:86686", "tcp://127.0.0.1:0"):
         with pytest.raises(ValueError, match="wanted an endpoint"):
             Worker(nowhere)
     with pytest.raises(ValueError, match="wanted an endpoint"):
         JobQueue("tcp://127.0.0.1:86686")
+
+
+def test_a_task_or_its_producer_says_how_often_it_is_tried(queue: JobQueue, producer: Producer) -> None:
+    calls: list[str] = []
+
+    def fail(kind: str) -> None:
+        calls.append(kind)
+        raise GiveUp("no") if kind == "GiveUp" else OSError("no")
+
+    with worker_of(queue, fail):
+        for kind in ("GiveUp", "OSError"):
+            with pytest.raises(HandlerError, match=f"{kind}: no"):
+                producer.submit(fail, kind, tries=2).result()
+    assert calls == ["GiveUp", "OSError", "OSError"]
+
+
+def test_jobs_come_as_they_finish(queue: JobQueue, producer: Producer) -> None:
+    may_end = threading.Event()
+    with worker_of(queue, may_end.wait, square, threads=2):
+        slow, quick = producer.submit("wait", 60), producer.submit(square, 2)
+        finished = producer.finished([slow, quick, quick])
+        assert next(finished) is quick
+        with pytest.raises(TimeoutError, match="jobs that go on: 1"):
+            list(producer.finished([slow, quick], timeout_s=0.01))
+        may_end.set()
+        assert list(finished) == [slow]
+
+
+def test_a_file_of_an_earlier_release_opens_and_keeps_tries_from_then_on(tmp_path: Path) -> None:
+    file = tmp_path / "jobs.sqlite"
+    with closing(sqlite3.connect(file, isolation_level=None)) as earlier:
+        earlier.execute("PRAGMA application_id = 0x4A6F6273")
+        earlier.execute("CREATE TABLE jobs (id BLOB PRIMARY KEY, call BLOB NOT NULL, outcome BLOB)")
+        earlier.execute("INSERT INTO jobs VALUES (?, ?, NULL)", (bytes(16), pack_call("square", [2], {})))
+    with JobQueue(ANY_PORT, file) as queue, Producer(queue.endpoint) as producer:
+        job = producer.submit(square, 3, tries=7)
+    with closing(JobsFile(file)) as kept:
+        assert {key: tries for key, _, _, tries in kept.jobs()} == {bytes(16): None, job.id: 7}

@@ -1,0 +1,85 @@
+"""Jobs as their producer has them: the result of one, and many in the order in which they end.
+
+What lives here: waiting for outcomes, always with a bound. What must not: sockets, and how outcomes come.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Iterator
+from concurrent.futures import Future
+from queue import Empty, SimpleQueue
+from typing import Final, Generic, cast
+
+from patterns.easy.arguments import seconds
+from patterns.easy.values import Value, unpack_outcome
+
+#: How long a result is waited for unless the caller says otherwise.
+RESULT_S: Final = 3600.0
+
+
+class Job(Generic[Value]):
+    """What `submit` returns. id: 16 bytes, which no other job has."""
+
+    def __init__(self, job: bytes, outcome: "Future[bytes]") -> None:
+        self.id = job
+        self._outcome = outcome
+
+    def done(self) -> bool:
+        return self._outcome.done()
+
+    def result(self, timeout_s: float = RESULT_S) -> Value:
+        """What the task returned; HandlerError if the job failed, TimeoutError if there is none yet."""
+        try:
+            outcome = self._outcome.result(seconds("timeout_s", timeout_s))
+        except TimeoutError:
+            raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None
+        return cast(Value, unpack_outcome(outcome))
+
+
+class AsyncJob(Generic[Value]):
+    """What `submit` of an AsyncProducer returns."""
+
+    def __init__(self, job: bytes, outcome: "asyncio.Future[bytes]") -> None:
+        self.id = job
+        self._outcome = outcome
+
+    def done(self) -> bool:
+        return self._outcome.done()
+
+    async def result(self, timeout_s: float = RESULT_S) -> Value:
+        """What the task returned; HandlerError if the job failed, TimeoutError if there is none yet."""
+        try:
+            # Shielded: a caller that stops waiting may ask again.
+            outcome = await asyncio.wait_for(asyncio.shield(self._outcome), seconds("timeout_s", timeout_s))
+        except TimeoutError:
+            raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None
+        return cast(Value, unpack_outcome(outcome))
+
+
+def finished(jobs: Iterable[Job[Value]], timeout_s: float) -> Iterator[Job[Value]]:
+    left = {job._outcome: job for job in jobs}
+    ended: SimpleQueue[Future[bytes]] = SimpleQueue()
+    for outcome in left:
+        outcome.add_done_callback(ended.put)
+    while left:
+        try:
+            outcome = ended.get(timeout=timeout_s)
+        except Empty:
+            raise _none_ended(len(left), timeout_s) from None
+        yield left.pop(outcome)
+
+
+async def finished_async(jobs: Iterable[AsyncJob[Value]], timeout_s: float) -> AsyncIterator[AsyncJob[Value]]:
+    left = {job._outcome: job for job in jobs}
+    ended: asyncio.Queue[asyncio.Future[bytes]] = asyncio.Queue()
+    for outcome in left:
+        outcome.add_done_callback(ended.put_nowait)
+    while left:
+        try:
+            outcome = await asyncio.wait_for(ended.get(), timeout_s)
+        except TimeoutError:
+            raise _none_ended(len(left), timeout_s) from None
+        yield left.pop(outcome)
+
+
+def _none_ended(left: int, timeout_s: float) -> TimeoutError:
+    return TimeoutError(f"no result within {timeout_s:g} s; jobs that go on: {left}")
