@@ -66,7 +66,7 @@ slow-machine: $(STAMPS)/collected ## the fast tests beside busy loops on all cor
 
 check: $(STAMPS)/check ## ruff on everything; mypy --strict on patterns/ and dws/
 	@$(BIN)/ruff check .
-	@$(BIN)/mypy --strict patterns dws
+	@$(BIN)/mypy --strict patterns dws tests/patterns/easy_types.py
 
 clean: ## remove .venv, caches and build products; the pages in dws-data stay
 	rm -rf $(VENV) build patterns/build dist bench.json bench.html *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

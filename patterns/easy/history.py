@@ -16,8 +16,9 @@ An update's frame is `pack([topic, value])`; None as the value ends the topic. T
 from collections import deque
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Final, Generic, NamedTuple
 
+from patterns.easy.values import Value
 from patterns.errors import RemoteError
 
 PARTS: Final = 64
@@ -25,12 +26,12 @@ DIGEST_BYTES: Final = 8
 NOTHING: Final = bytes(DIGEST_BYTES)
 
 
-class Update(NamedTuple):
+class Update(NamedTuple, Generic[Value]):
     """What is published. number: how many were before it, and one; of the newest values with which a
     subscriber begins, that of the last update."""
 
     topic: str
-    value: Any
+    value: Value
     number: int
 
 

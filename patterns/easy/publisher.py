@@ -9,6 +9,7 @@
 
 Guarantees
   - A subscriber gets the newest value of each topic first, and then every update, in order.
+  - Or it begins with `snapshot`: all topics at once, as the publisher had them at one moment.
   - One that has a file gets every update since the first, in order, and the file remembers how far it came.
   - One that was paused, cut off or slow gets what it missed. So does one that was killed, if it has a file.
   - If the publisher has a file, `publish` returns when the update is on the disk. Then all subscribers get
@@ -26,14 +27,14 @@ import secrets
 import struct
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Self
 
 import zmq
 
@@ -42,7 +43,7 @@ from patterns.easy.arguments import at_least, seconds, to_bind, to_connect
 from patterns.easy.history import DIGEST_BYTES, PARTS, Digests, History, Update
 from patterns.easy.links import Links, Promise, bound
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
-from patterns.easy.values import pack, unpack
+from patterns.easy.values import Value, pack, unpack
 from patterns.errors import RemoteError
 from patterns.zeromq.service import Service as Router
 
@@ -74,9 +75,18 @@ Position = tuple[bytes, int]
 class Publishing:
     """The publisher's sockets and its file."""
 
-    def __init__(self, endpoint: str, path: "str | Path | None", history_max_bytes: int) -> None:
+    def __init__(
+        self,
+        endpoint: str,
+        path: "str | Path | None",
+        history_max_bytes: int,
+        initial: Mapping[str, object] | None = None,
+    ) -> None:
         self.endpoint = endpoint
         self._path = path
+        self._initial = {
+            topic: frame_of(topic, value) for topic, value in (initial or {}).items() if value is not None
+        }
         self._history = History(history_max_bytes)
         self._feed = secrets.token_bytes(FEED_BYTES)
         self._file: UpdatesFile | None = None
@@ -94,6 +104,10 @@ class Publishing:
             self._file = UpdatesFile(self._path)
             self._feed = self._file.feed
             self._history.restore(self._file.topics(), self._file.updates())
+        if not self._history.number:
+            for topic, frame in self._initial.items():
+                self.publish(topic, frame, is_end=False)
+            self._commit()
 
     def publish(self, topic: str, frame: bytes, is_end: bool, promise: Promise | None = None) -> None:
         self._history.publish(topic, frame, is_end=is_end)
@@ -162,14 +176,20 @@ class Publisher:
     """endpoint: where it listens; with port * at any free one, which `endpoint` tells.
 
     path: a file that keeps what was published, and that a publisher which is started again goes on with.
+    initial: topics and values that are there before any subscriber is answered, unless the file has updates.
     history_max_bytes: updates that are kept for subscribers that are away.
     """
 
     def __init__(
-        self, endpoint: str, path: "str | Path | None" = None, *, history_max_bytes: int = 64 << 20
+        self,
+        endpoint: str,
+        path: "str | Path | None" = None,
+        *,
+        initial: Mapping[str, object] | None = None,
+        history_max_bytes: int = 64 << 20,
     ) -> None:
         at_least("history_max_bytes", history_max_bytes, 1)
-        self._work = Publishing(to_bind(endpoint), path, history_max_bytes)
+        self._work = Publishing(to_bind(endpoint), path, history_max_bytes, initial)
         self._loop = ThreadLoop(self._work, "Publisher")
         self.endpoint = self._work.endpoint
 
@@ -195,10 +215,15 @@ class AsyncPublisher:
     """The same in an asyncio loop, as a context manager."""
 
     def __init__(
-        self, endpoint: str, path: "str | Path | None" = None, *, history_max_bytes: int = 64 << 20
+        self,
+        endpoint: str,
+        path: "str | Path | None" = None,
+        *,
+        initial: Mapping[str, object] | None = None,
+        history_max_bytes: int = 64 << 20,
     ) -> None:
         at_least("history_max_bytes", history_max_bytes, 1)
-        self._work = Publishing(to_bind(endpoint), path, history_max_bytes)
+        self._work = Publishing(to_bind(endpoint), path, history_max_bytes, initial)
         self._loop: AsyncioLoop | None = None
         self.endpoint = endpoint
 
@@ -239,10 +264,17 @@ class Step(NamedTuple):
     position: Position | None
 
 
+class Whole(NamedTuple):
+    """The steps so far add up to what the publisher had at one moment, which were these topics."""
+
+    topics: list[str]
+
+
 class Subscribing:
     """A subscriber's sockets, and what it knows of the publisher's topics.
 
     wants_all: every update since a publisher's first, rather than its newest values.
+    whole: told once, which counts as a delivery.
     """
 
     def __init__(
@@ -252,10 +284,15 @@ class Subscribing:
         deliver: Callable[[list[Step]], object],
         *,
         wants_all: bool = False,
+        whole: Callable[[Whole], object] | None = None,
     ) -> None:
         self._endpoint = endpoint
         self._deliver = deliver
         self._wants_all = wants_all
+        self._whole = whole
+        # Parts are loaded at different moments. They fit together from this update on: the publisher's newest
+        # after the last part was loaded.
+        self._whole_at: int | None = None
         self._follower = snapshot.Follower(inf)
         self._feed = b""
         if position is not None:
@@ -298,16 +335,20 @@ class Subscribing:
             self._go_on()
 
     def _go_on(self) -> None:
-        if self._is_asking or not self._room or not self._links.stands(self._endpoint):
+        if self._is_asking or self._room <= 0 or not self._links.stands(self._endpoint):
             return
         self._is_asking = True
         part = self._follower.part
-        if self._follower.state == snapshot.LIVE:
+        is_live = self._follower.state == snapshot.LIVE
+        if is_live and self._whole is not None and self._whole_at is None:
+            self._ask(_COMPARE, self._compared_after_load)
+        elif is_live:
             self._ask(_NEXT + self._feed + _NUMBER.pack(self._follower.applied), self._updated)
         elif part is not None:
             self._ask(_LOAD + bytes([part]) + self._after.encode(), partial(self._loaded, part))
         else:
             self._follower.begin()
+            self._whole_at = None
             self._ask(_COMPARE, self._compared)
 
     def _ask(self, body: bytes, take: Callable[[memoryview], list[Step]]) -> None:
@@ -319,9 +360,27 @@ class Subscribing:
             if steps:
                 self._room -= 1
                 self._deliver(steps)
+            self._tell_if_whole()
             self._go_on()
 
         self._links.ask(self._endpoint, body, reply, inf)
+
+    def _compared_after_load(self, answer: memoryview) -> list[Step]:
+        if bytes(answer[:FEED_BYTES]) == self._feed:
+            (self._whole_at,) = _NUMBER.unpack_from(answer, FEED_BYTES)
+        else:
+            self._follower.begin()
+        return []
+
+    def _tell_if_whole(self) -> None:
+        if (
+            self._whole is not None
+            and self._whole_at is not None
+            and self._follower.applied >= self._whole_at
+        ):
+            self._room -= 1
+            self._whole(Whole(sorted(topic for part in range(PARTS) for topic in self._known.topics(part))))
+            self._whole = None
 
     def _compared(self, answer: memoryview) -> list[Step]:
         feed = bytes(answer[:FEED_BYTES])
@@ -397,6 +456,8 @@ class _Seen:
         self._path = None if path is None else Path(path)
         self._steps: deque[Step] = deque()
         self._position: Position | None = None
+        self._whole: Whole | None = None
+        self._has_begun = False
 
     def load(self) -> Position | None:
         if self._path is None or not self._path.exists():
@@ -406,8 +467,23 @@ class _Seen:
             raise ValueError(f"wanted the file of a subscriber, or none, not {self._path}")
         return content[:FEED_BYTES], _NUMBER.unpack_from(content, FEED_BYTES)[0]
 
-    def add(self, steps: list[Step]) -> None:
-        self._steps.extend(steps)
+    def add(self, delivery: list[Step] | Whole) -> None:
+        if isinstance(delivery, Whole):
+            self._whole = delivery
+        else:
+            self._steps.extend(delivery)
+
+    def snapshot(self) -> dict[str, Any] | None:
+        """All steps, taken as one; None: they are not the whole yet, and stay."""
+        if self._path is not None:
+            raise RuntimeError("a subscriber with a file goes on where it was, and has no snapshot")
+        if self._has_begun:
+            raise RuntimeError("wanted one snapshot, before the first update is taken")
+        if self._whole is None:
+            return None
+        self._has_begun = True
+        values = {update.topic: update.value for update in iter(self.next, None)}
+        return {topic: values[topic] for topic in self._whole.topics}
 
     def next(self) -> Update | None:
         """The next update; None: there is none at the moment. The one before is done with."""
@@ -415,6 +491,7 @@ class _Seen:
         while self._steps:
             update, self._position = self._steps.popleft()
             if update is not None:
+                self._has_begun = True
                 return update
             self.save()
         return None
@@ -429,48 +506,71 @@ class _Seen:
         self._position = None
 
 
-class Subscriber:
+class Subscriber(Generic[Value]):
     """Iterates over the updates of the publisher at this endpoint, for ever. For one thread.
 
     path: a file that remembers how far this subscriber came; started again with it, it goes on there. A new
         one begins with the first update, if all are still kept, else with the newest values.
+
+    `Subscriber[float](…)` tells a checker what values are; `float | None` if topics end.
     """
 
     def __init__(self, endpoint: str, path: "str | Path | None" = None) -> None:
         self._seen = _Seen(path)
-        self._deliveries: SimpleQueue[list[Step] | None] = SimpleQueue()
+        self._deliveries: SimpleQueue[list[Step] | Whole | None] = SimpleQueue()
         self._work = Subscribing(
-            to_connect(endpoint), self._seen.load(), self._deliveries.put, wants_all=path is not None
+            to_connect(endpoint),
+            self._seen.load(),
+            self._deliveries.put,
+            wants_all=path is not None,
+            whole=self._deliveries.put,
         )
         self._loop = ThreadLoop(self._work, "Subscriber", lambda: self._deliveries.put(None))
 
-    def get(self, timeout_s: float | None = None) -> Update:
+    def get(self, timeout_s: float | None = None) -> Update[Value]:
         """The next update; TimeoutError if there is none in time, and EOFError once this is closed."""
         give_up = inf if timeout_s is None else time.monotonic() + seconds("timeout_s", timeout_s)
         while (update := self._seen.next()) is None:
-            try:
-                steps = self._deliveries.get(
-                    timeout=None if give_up == inf else max(0.0, give_up - time.monotonic())
-                )
-            except Empty:
-                raise TimeoutError(f"no update within {timeout_s:g} s") from None
-            if steps is None:
-                self._deliveries.put(None)
-                self._loop.wait()
-                raise EOFError("the subscriber is closed")
-            self._seen.add(steps)
-            with suppress(RuntimeError):  # closed meanwhile: the next delivery says so
-                self._loop.do(self._work.taken)
+            if not self._receive(give_up):
+                raise TimeoutError(f"no update within {timeout_s:g} s")
         return update
+
+    def snapshot(self, timeout_s: float = 30.0) -> dict[str, Value]:
+        """All topics and their values, or TimeoutError; updates go on from there.
+
+        To begin with, and for a subscriber without a file: else RuntimeError.
+        """
+        give_up = time.monotonic() + seconds("timeout_s", timeout_s)
+        while (values := self._seen.snapshot()) is None:
+            if not self._receive(give_up):
+                raise TimeoutError(f"no snapshot within {timeout_s:g} s")
+        return values
+
+    def _receive(self, give_up: float) -> bool:
+        """Wait for one delivery; False if there is none by then."""
+        try:
+            delivery = self._deliveries.get(
+                timeout=None if give_up == inf else max(0.0, give_up - time.monotonic())
+            )
+        except Empty:
+            return False
+        if delivery is None:
+            self._deliveries.put(None)
+            self._loop.wait()
+            raise EOFError("the subscriber is closed")
+        self._seen.add(delivery)
+        with suppress(RuntimeError):  # closed meanwhile: the next delivery says so
+            self._loop.do(self._work.taken)
+        return True
 
     def close(self) -> None:
         """The last update counts as not seen, unless a `with` block ends without an error."""
         self._loop.close()
 
-    def __iter__(self) -> Iterator[Update]:
+    def __iter__(self) -> Iterator[Update[Value]]:
         return self
 
-    def __next__(self) -> Update:
+    def __next__(self) -> Update[Value]:
         try:
             return self.get()
         except EOFError:
@@ -485,31 +585,49 @@ class Subscriber:
         self.close()
 
 
-class AsyncSubscriber:
+class AsyncSubscriber(Generic[Value]):
     """The same for `async for`, in the asyncio loop that asks first."""
 
     def __init__(self, endpoint: str, path: "str | Path | None" = None) -> None:
         self._seen = _Seen(path)
-        self._deliveries: asyncio.Queue[list[Step] | None] = asyncio.Queue()
+        self._deliveries: asyncio.Queue[list[Step] | Whole | None] = asyncio.Queue()
         self._work = Subscribing(
-            to_connect(endpoint), self._seen.load(), self._deliveries.put_nowait, wants_all=path is not None
+            to_connect(endpoint),
+            self._seen.load(),
+            self._deliveries.put_nowait,
+            wants_all=path is not None,
+            whole=self._deliveries.put_nowait,
         )
         self._loop: AsyncioLoop | None = None
 
-    async def get(self) -> Update:
+    async def get(self) -> Update[Value]:
         """The next update; EOFError once this is closed. `asyncio.timeout` bounds it."""
+        while (update := self._seen.next()) is None:
+            await self._receive()
+        return update
+
+    async def snapshot(self, timeout_s: float = 30.0) -> dict[str, Value]:
+        """The same as `Subscriber.snapshot`."""
+        try:
+            async with asyncio.timeout(seconds("timeout_s", timeout_s)):
+                while (values := self._seen.snapshot()) is None:
+                    await self._receive()
+        except TimeoutError:
+            raise TimeoutError(f"no snapshot within {timeout_s:g} s") from None
+        return values
+
+    async def _receive(self) -> None:
+        """Wait for one delivery."""
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, lambda: self._deliveries.put_nowait(None))
-        while (update := self._seen.next()) is None:
-            steps = await self._deliveries.get()
-            if steps is None:
-                self._deliveries.put_nowait(None)
-                await self._loop.ended
-                raise EOFError("the subscriber is closed")
-            self._seen.add(steps)
-            with suppress(RuntimeError):  # closed meanwhile: the next delivery says so
-                self._loop.do(self._work.taken)
-        return update
+        delivery = await self._deliveries.get()
+        if delivery is None:
+            self._deliveries.put_nowait(None)
+            await self._loop.ended
+            raise EOFError("the subscriber is closed")
+        self._seen.add(delivery)
+        with suppress(RuntimeError):  # closed meanwhile: the next delivery says so
+            self._loop.do(self._work.taken)
 
     async def close(self) -> None:
         """The last update counts as not seen, unless an `async with` block ends without an error."""
@@ -519,7 +637,7 @@ class AsyncSubscriber:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Update:
+    async def __anext__(self) -> Update[Value]:
         try:
             return await self.get()
         except EOFError:

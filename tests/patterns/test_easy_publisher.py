@@ -133,3 +133,49 @@ def test_wrong_arguments_are_refused_where_they_are_given(publisher: Publisher, 
         Subscriber(publisher.endpoint, tmp_path / "letter")
     with pytest.raises(OSError, match="cannot listen"):
         Publisher(publisher.endpoint)
+
+
+def test_a_snapshot_is_of_one_moment_and_updates_go_on_from_there() -> None:
+    async def main() -> None:
+        initial = {str(number % 100): number for number in range(1, 101)}
+        async with (
+            AsyncPublisher(ANY_PORT, initial=initial) as publisher,
+            AsyncSubscriber[int](publisher.endpoint) as subscriber,
+        ):
+            loading, number = asyncio.create_task(subscriber.snapshot(120)), 100
+            while not loading.done():
+                number = await publisher.publish(str((number + 1) % 100), number + 1)
+            await publisher.publish("last", 0)
+            following = (await subscriber.get()).number
+            assert sorted(loading.result().values()) == [*range(following - 100, following)]
+
+    asyncio.run(main())
+
+
+def test_initial_values_do_not_replace_what_a_file_has(tmp_path: Path) -> None:
+    for expected in ({"a": 1, "b": 1}, {"a": 2}):
+        with (
+            Publisher(ANY_PORT, tmp_path / "updates", initial={"a": 1, "b": 1}) as publisher,
+            Subscriber(publisher.endpoint) as subscriber,
+        ):
+            assert subscriber.snapshot(60) == expected
+            publisher.publish("a", 2)
+            publisher.publish("b", None)
+
+
+def test_who_gets_no_snapshot_is_told_why(publisher: Publisher, tmp_path: Path) -> None:
+    with Subscriber(publisher.endpoint) as subscriber:
+        assert subscriber.snapshot(60) == {}
+        with pytest.raises(RuntimeError, match="wanted one snapshot"):
+            subscriber.snapshot()
+    with (
+        Subscriber(publisher.endpoint, tmp_path / "seen") as subscriber,
+        pytest.raises(RuntimeError, match="with a file"),
+    ):
+        subscriber.snapshot()
+    publisher.close()
+    with (
+        Subscriber(publisher.endpoint) as subscriber,
+        pytest.raises(TimeoutError, match="no snapshot within"),
+    ):
+        subscriber.snapshot(0.01)
