@@ -25,6 +25,14 @@ LINES_MAX = 30
 #: Programs whose figures are others each time.
 VARYING = ("send.py", "ticker.py")
 RUN_WITHIN_S = 120.0
+#: What is logged when a server is slow to start.
+WAITING = re.compile(r"nobody listens at \S+; waiting\n")
+#: Lines for a function: it notes its process in the file "begun", and stays until there is the file "go".
+HELD = """import os, time
+    open("begun", "a").write(f"{os.getpid()}\\n")
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+    """
 #: Below those that Linux and other tests' nodes choose from: nobody takes one while its server is down.
 PORTS = range(10_000, 20_000)
 
@@ -60,7 +68,7 @@ class Reader:
     def finish(self, process: subprocess.Popen[str]) -> str:
         """What it says until it ends by itself, without complaints."""
         said, complaints = process.communicate(timeout=RUN_WITHIN_S)
-        assert (process.returncode, complaints) == (0, "")
+        assert (process.returncode, WAITING.sub("", complaints)) == (0, "")
         return said
 
     def kill(self, process: subprocess.Popen[str]) -> None:
@@ -99,7 +107,7 @@ def test_a_program_does_what_the_book_shows(name: str, reader: Reader) -> None:
     for process in reader.started:
         if process.returncode is None:
             process.send_signal(signal.SIGINT)  # what Ctrl-C does
-            complaints = process.communicate(timeout=RUN_WITHIN_S)[1]
+            complaints = WAITING.sub("", process.communicate(timeout=RUN_WITHIN_S)[1])
             # A loop of the program's own ends as Python has it.
             assert complaints == "" or complaints.endswith("\nKeyboardInterrupt\n")
 
@@ -218,3 +226,64 @@ def test_a_file_arrives_whole_whoever_dies(reader: Reader) -> None:
     assert reader.finish(reader.start("python send.py large copy")) == f"{100 << 20} bytes\n"
     assert (reader.place / "copy").read_bytes() == (reader.place / "large").read_bytes()
     assert not [*reader.place.glob("*.part")]
+
+
+@pytest.mark.slow
+def test_a_call_is_repeated_when_its_service_is_killed(reader: Reader) -> None:
+    reader.save(
+        "ask.py", ("return ", HELD + "return "), ("Client(HERE)", "Client(HERE, retries=3, timeout_s=120)")
+    )
+    service, client = reader.start("python ask.py serve"), reader.start("python ask.py")
+    until(lambda: reader.lines("begun"), "the service has the call")
+    reader.kill(service)
+    (reader.place / "go").touch()
+    reader.start("python ask.py serve")
+    assert reader.finish(client) == "hello Ada, hello Ada\n"
+
+
+@pytest.mark.slow
+def test_all_pictures_are_made_small_whoever_dies(reader: Reader) -> None:
+    reader.save("shrink.py", ("width = ", HELD + "width = "))
+    for name in "abc":
+        (reader.place / name).write_bytes(b"P5\n# a comment\n3 3\n255\n%b.1...2.3" % name.encode())
+    running = {role: reader.start(f"python shrink.py {role}") for role in ("a b c", "work", "queue")}
+    for role, begun in (("a b c", 1), ("work", 1), ("queue", 2)):
+        until(lambda begun=begun: reader.lines("begun") >= begun, "a worker has a picture")
+        reader.kill(running[role])
+        running[role] = reader.start(f"python shrink.py {role}")
+    (reader.place / "go").touch()
+    assert re.findall(r"(\d) of 3", reader.finish(running["a b c"])) == ["1", "2", "3"]
+    for name in "abc":
+        assert (reader.place / f"{name}.small.pgm").read_bytes() == b"P5 2 2 255\n%b123" % name.encode()
+
+
+@pytest.mark.slow
+def test_a_nightly_job_is_done_once_whoever_dies(reader: Reader) -> None:
+    reader.save("nightly.py", ('print("making', HELD + 'print("making'))
+    queue = reader.start("python nightly.py queue")
+    hosts = {host.pid: host for host in (reader.start("python nightly.py Monday") for _ in range(3))}
+    until(lambda: reader.lines("begun"), "a host has begun")
+    reader.kill(hosts.pop(int((reader.place / "begun").read_text("utf-8"))))
+    (reader.place / "go").touch()
+    made = "the report of Monday is made\n"
+    assert sorted(map(reader.finish, hosts.values())) == [f"making the report\n{made}", made]
+    reader.kill(queue)
+    reader.start("python nightly.py queue")
+    assert reader.finish(reader.start("python nightly.py Monday")) == made
+
+
+@pytest.mark.slow
+def test_a_configuration_is_whole_whoever_dies(reader: Reader) -> None:
+    reader.save("config.py", ("print(config)", 'open("got", "a").write(f"{config}\\n")'))
+    server, follower = (reader.start(f"python config.py {role}") for role in ("serve", "follow"))
+    until(lambda: reader.lines("got") == 1, "it has the configuration")
+    reader.finish(reader.start("python config.py set log debug"))
+    reader.kill(server)
+    reader.start("python config.py serve")
+    reader.finish(reader.start("python config.py set host db2"))
+    until(lambda: reader.lines("got") == 3, "it has both changes")
+    reader.kill(follower)
+    reader.finish(reader.start("python config.py show"))
+    expected = [("db1", "info"), ("db1", "debug"), ("db2", "debug"), ("db2", "debug")]
+    got = (reader.place / "got").read_text("utf-8").splitlines()
+    assert got == [str({"host": host, "log": log}) for host, log in expected]
