@@ -35,7 +35,7 @@ SHELLS = (
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log",
-    "patterns.easy.backlog", "patterns.easy.history", "patterns.easy.values",
+    "patterns.easy.backlog", "patterns.easy.history", "patterns.easy.kinds", "patterns.easy.values",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (

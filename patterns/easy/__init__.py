@@ -3,8 +3,8 @@
     from patterns.easy import Client, Service
 
 `docs/cookbook.md` has whole programs. Each class that is waited for has a twin for asyncio, named Async…;
-servers run in a thread of their own, within a `with` block of any program. What each guarantees, and what it
-cannot, opens its module. Its imports lead to the machine below it.
+servers run in a thread of their own, within a `with` or `async with` block. What each guarantees, and what it
+cannot, opens its module. Its imports lead to the machine below it. All take `key`: see `keys.py`.
 
 Exports are lazy, so that importing a pure machine loads no sockets.
 """
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from patterns.easy.jobs import JobQueue as JobQueue
     from patterns.easy.jobs import Producer as Producer
     from patterns.easy.jobs import Worker as Worker
+    from patterns.easy.kinds import WrongServer as WrongServer
     from patterns.easy.lock import AsyncLock as AsyncLock
     from patterns.easy.lock import Lock as Lock
     from patterns.easy.lock import LockLost as LockLost
@@ -47,6 +48,7 @@ _EXPORTS: Final = {
     "files": ("FileServer", "fetch", "fetch_async"),
     "history": ("Update",),
     "jobs": ("AsyncProducer", "AsyncWorker", "JobQueue", "Producer", "Worker"),
+    "kinds": ("WrongServer",),
     "lock": ("AsyncLock", "Lock", "LockLost", "LockServer"),
     "presence": ("AsyncPresence", "Change", "Presence", "PresenceServer"),
     "publisher": ("AsyncPublisher", "AsyncSubscriber", "Publisher", "Subscriber"),

@@ -25,7 +25,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from patterns.easy.arguments import seconds
+from patterns.easy.keys import Key
+from patterns.easy.kinds import Kind
 from patterns.easy.service import AsyncClient, Service
 from patterns.line import Line, Share
 from patterns.pieces import Chunk, Pieces
@@ -43,8 +44,11 @@ class FileServer(Service):
     directory: whoever can connect may read all that is in it. threads: parts that are read at once.
     """
 
-    def __init__(self, endpoint: str, directory: str | Path, *, threads: int = 4) -> None:
-        super().__init__(endpoint, threads=threads)
+    _KIND = Kind.FILES
+    _METHOD = "FileServer method"
+
+    def __init__(self, endpoint: str, directory: str | Path, *, threads: int = 4, key: Key = None) -> None:
+        super().__init__(endpoint, threads=threads, key=key)
         self._directory = Path(directory).resolve()
         if not self._directory.is_dir():
             raise NotADirectoryError(f"wanted a directory, not {str(directory)!r}")
@@ -73,22 +77,28 @@ class FileServer(Service):
         return path
 
 
-def fetch(servers: str | Sequence[str], name: str, to: str | Path, *, timeout_s: float = 60.0) -> Path:
+class _FileClient(AsyncClient):
+    _WANTED = Kind.FILES
+
+
+def fetch(
+    servers: str | Sequence[str], name: str, to: str | Path, *, timeout_s: float = 60.0, key: Key = None
+) -> Path:
     """Have this file of the server, or of any of several, at this path.
 
     timeout_s: for each part; for a server that is started again, too. Raises HandlerError if there is no such
         file, and TimeoutError or ConnectionError if the servers are gone.
     """
-    return asyncio.run(fetch_async(servers, name, to, timeout_s=timeout_s))
+    return asyncio.run(fetch_async(servers, name, to, timeout_s=timeout_s, key=key))
 
 
 async def fetch_async(
-    servers: str | Sequence[str], name: str, to: str | Path, *, timeout_s: float = 60.0
+    servers: str | Sequence[str], name: str, to: str | Path, *, timeout_s: float = 60.0, key: Key = None
 ) -> Path:
     """The same in an asyncio loop."""
     endpoints = [servers] if isinstance(servers, str) else servers
     to = Path(to)
-    async with AsyncClient(*endpoints, timeout_s=seconds("timeout_s", timeout_s), retries=_RETRIES) as client:
+    async with _FileClient(*endpoints, timeout_s=timeout_s, retries=_RETRIES, key=key) as client:
         size, changed_ns = await client.call("look", name)
         # Parts of another version have another name.
         part = to.with_name(f"{to.name}.{changed_ns:x}-{size:x}.part")

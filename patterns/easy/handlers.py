@@ -15,7 +15,9 @@ from threading import Thread
 from typing import Any, Final, Protocol, Self
 
 from patterns.easy.arguments import at_least
+from patterns.easy.keys import Key, keys_of
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, Work
+from patterns.easy.servers import Threaded
 from patterns.easy.values import Call, GiveUp, pack_error, pack_value, unpack_call
 
 _log: Final = logging.getLogger("patterns.easy")
@@ -148,13 +150,14 @@ class _Tasks:
         _tell(self.loop, done, outcome)
 
 
-class ThreadHost:
+class ThreadHost(Threaded):
     """Executes handlers in threads: `run` in the caller's, a `with` block in others alone.
 
     work: made anew each time it starts.
     """
 
-    def __init__(self, handlers: Handlers, threads: int, work: Callable[[Crew], Work]) -> None:
+    def __init__(self, handlers: Handlers, threads: int, work: Callable[[Crew], Work], key: Key) -> None:
+        self._keys = keys_of(key)
         self._handlers = handlers
         self._threads = at_least("threads", threads, 1)
         self._make_work = work
@@ -165,6 +168,8 @@ class ThreadHost:
         crew = self._start(self._threads - 1)
         try:
             crew.work()
+            if (loop := self._loop) is not None:
+                loop.wait()
         except KeyboardInterrupt:
             pass  # the usual way to end it
         finally:
@@ -187,7 +192,8 @@ class ThreadHost:
         if self._loop is not None:
             raise RuntimeError("it runs already")
         crew = _Threads(self._handlers, self._threads)
-        crew.loop = self._loop = ThreadLoop(self._make_work(crew), type(self).__name__, crew.stop)
+        work = self._make_work(crew)
+        crew.loop = self._loop = ThreadLoop(work, type(self).__name__, crew.stop, keys=self._keys)
         crew.start(threads)
         return crew
 
@@ -195,7 +201,8 @@ class ThreadHost:
 class TaskHost:
     """Executes handlers, which may be coroutine functions, as tasks of the asyncio loop."""
 
-    def __init__(self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work]) -> None:
+    def __init__(self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key) -> None:
+        self._keys = keys_of(key)
         self._handlers = handlers
         self._tasks = at_least("tasks", tasks, 1)
         self._make_work = work
@@ -219,7 +226,7 @@ class TaskHost:
         if self._loop is not None:
             raise RuntimeError("it runs already")
         self._crew = _Tasks(self._handlers, self._tasks)
-        self._crew.loop = self._loop = AsyncioLoop(self._make_work(self._crew))
+        self._crew.loop = self._loop = AsyncioLoop(self._make_work(self._crew), keys=self._keys)
         return self
 
     async def __aexit__(self, *_error: object) -> None:

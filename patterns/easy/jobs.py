@@ -50,6 +50,8 @@ import zmq
 from patterns.easy.arguments import at_least, seconds, to_connect
 from patterns.easy.backlog import Backlog, Dismiss, Effect, End, Forget, Give, Refuse, Retry
 from patterns.easy.handlers import Crew, Handlers, TaskHost, ThreadHost
+from patterns.easy.keys import Key, keys_of
+from patterns.easy.kinds import Kind
 from patterns.easy.links import Absences, Links, Promise, bound, earliest
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.results import RESULT_S, AsyncJob, Job, finished, finished_async
@@ -126,7 +128,7 @@ class _Queueing:
         self._to_say: list[Callable[[], object]] = []
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self.endpoint, self._answer, _OWED_MAX)
+        self._router = bound(loop, self.endpoint, self._answer, _OWED_MAX, Kind.QUEUE)
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
         self._absences = Absences(loop, self._router, self._peers, self._forget)
         if self._path is not None:
@@ -263,6 +265,7 @@ class JobQueue(Server):
         tries_max: int = 10,
         retry_after_s: float = 1.0,
         lost_after_s: float = 10.0,
+        key: Key = None,
     ) -> None:
         make_backlog = partial(
             Backlog,
@@ -272,7 +275,7 @@ class JobQueue(Server):
             seconds("retry_after_s", retry_after_s),
             seconds("lost_after_s", lost_after_s),
         )
-        super().__init__(endpoint, lambda endpoint: _Queueing(endpoint, path, make_backlog()))
+        super().__init__(endpoint, lambda endpoint: _Queueing(endpoint, path, make_backlog()), key)
 
 
 class _Working:
@@ -289,7 +292,7 @@ class _Working:
         self._beat_at = inf
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told)
+        self._links = Links(loop, self._told, Kind.QUEUE)
         self._links.connect(self._endpoint)
 
     def tick(self, now: float) -> None:
@@ -353,10 +356,10 @@ class _Working:
 class Worker(ThreadHost):
     """Does jobs of the queue at this endpoint. threads: how many at once."""
 
-    def __init__(self, endpoint: str, *, threads: int = 1) -> None:
+    def __init__(self, endpoint: str, *, threads: int = 1, key: Key = None) -> None:
         self._tasks_by_name = Handlers("task")
         super().__init__(
-            self._tasks_by_name, threads, partial(_Working, to_connect(endpoint), self._tasks_by_name)
+            self._tasks_by_name, threads, partial(_Working, to_connect(endpoint), self._tasks_by_name), key
         )
 
     def task(self, handler: Task) -> Task:
@@ -368,10 +371,10 @@ class Worker(ThreadHost):
 class AsyncWorker(TaskHost):
     """The same in an asyncio loop, for coroutine functions as well. tasks: how many at once."""
 
-    def __init__(self, endpoint: str, *, tasks: int = 100) -> None:
+    def __init__(self, endpoint: str, *, tasks: int = 100, key: Key = None) -> None:
         self._tasks_by_name = Handlers("task")
         super().__init__(
-            self._tasks_by_name, tasks, partial(_Working, to_connect(endpoint), self._tasks_by_name)
+            self._tasks_by_name, tasks, partial(_Working, to_connect(endpoint), self._tasks_by_name), key
         )
 
     def task(self, handler: Task) -> Task:
@@ -409,7 +412,7 @@ class _Producing:
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told)
+        self._links = Links(loop, self._told, Kind.QUEUE)
         self._links.connect(self._endpoint)
 
     def submit(self, job: bytes, call: bytes, tries: int | None, accepted: Promise, outcome: Promise) -> None:
@@ -437,7 +440,7 @@ class _Producing:
         for each in self._jobs.values():
             for promise in (*each.accepted, *each.outcomes):
                 if not promise.done():
-                    promise.set_exception(ConnectionError("the producer was closed"))
+                    promise.set_exception(self._links.failure or ConnectionError("the producer was closed"))
                     # So that asyncio does not complain of futures that nobody awaits.
                     promise.exception()
 
@@ -511,11 +514,11 @@ class Producer:
     timeout_s: how long `submit` waits for a queue that is not there, or full.
     """
 
-    def __init__(self, endpoint: str, *, timeout_s: float = 30.0) -> None:
+    def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._endpoint = to_connect(endpoint)
         self._work = _Producing(endpoint)
-        self._loop = ThreadLoop(self._work, "Producer")
+        self._loop = ThreadLoop(self._work, "Producer", keys=keys_of(key))
 
     @overload
     def submit(
@@ -592,10 +595,11 @@ class Producer:
 class AsyncProducer:
     """The same in the asyncio loop that submits the first job."""
 
-    def __init__(self, endpoint: str, *, timeout_s: float = 30.0) -> None:
+    def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._endpoint = to_connect(endpoint)
         self._work = _Producing(endpoint)
+        self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
     @overload
@@ -659,7 +663,7 @@ class AsyncProducer:
 
     async def _submit(self, job: bytes, call: bytes, tries: int | None) -> AsyncJob:
         if self._loop is None:
-            self._loop = AsyncioLoop(self._work)
+            self._loop = AsyncioLoop(self._work, keys=self._keys)
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._loop.do(lambda: self._work.submit(job, call, tries, accepted, outcome))

@@ -5,6 +5,9 @@ what is said on it.
 
 Each connection has a socket of its own. When it breaks, the socket goes, with all that it had not sent: so
 nothing that was given up reaches the next server there, and what was asked is known to be unanswered.
+
+A connection stands once its server has said that it is of the wanted kind. One whose handshake fails or
+stalls is probed, and then made again.
 """
 
 import logging
@@ -12,18 +15,24 @@ import secrets
 import struct
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
 import zmq
 
+from patterns.easy.kinds import QUESTION, Kind, WrongServer, introduction, judge_answer, judge_greeting
 from patterns.easy.loops import Loop, Socket
+from patterns.easy.probe import Probe
 from patterns.easy.values import FRAMES_MAX_BYTES, MESSAGE_MAX_BYTES
 from patterns.errors import RemoteError
 from patterns.request_reply import HEADER_BYTES, Replier, Requester
 from patterns.zeromq.calls import Calls
+from patterns.zeromq.handshake import mechanism
 from patterns.zeromq.service import Answer, Service
-from patterns.zeromq.sockets import Monitor, make_socket
+from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor, make_socket
+from patterns.zeromq.zap import ZapHandler
 
 _log: Final = logging.getLogger("patterns.easy")
 
@@ -35,6 +44,13 @@ _HWM: Final = 2 * _ASKED_MAX
 
 #: Until it is logged that nobody listens at an endpoint.
 _AWAITED_S: Final = 3.0
+#: Until it is logged that what has taken a connection says nothing.
+_UNANSWERED_S: Final = 1.8
+#: Until a client's first handshake is given up for a probe, and until later ones are.
+_STALLED_S: Final = 0.5
+_HANDSHAKE_S: Final = HANDSHAKE_MS / 1000
+#: Until an endpoint with a wrong server is tried again.
+_REFUSED_S: Final = 1.0
 #: After a connection broke, until it is looked whose it was: its socket learns that last.
 _LOOK_S: Final = 0.05
 #: A reply that nobody awaits, which every requester drops.
@@ -44,18 +60,25 @@ _TO_NOTHING: Final = Replier().reply(bytes(HEADER_BYTES), b"")
 Reply = Callable[[memoryview | None], object]
 
 
-def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int) -> Service:
+def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) -> Service:
     """A ROUTER there, whose requests `answer` gets; OSError if it cannot be.
 
     owed_max: requests that await an answer, in all; over it `defer` refuses.
     """
     socket = make_socket(loop.context, zmq.ROUTER, frame_max_bytes=_FRAME_MAX_BYTES, hwm=_HWM)
+    if loop.keys is not None:
+        handler = ZapHandler(loop.context, loop.keys.admit)
+        loop.add(handler.socket, handler.drain)
+        loop.keys.listen(socket)
     try:
         socket.bind(endpoint)
     except zmq.ZMQError as error:
         raise OSError(error.errno, f"cannot listen at {endpoint}: {error.strerror}") from None
 
     def guarded(peer: bytes, frame: bytes, body: memoryview, data: zmq.Frame | None) -> None:
+        if body == QUESTION:
+            service.reply(peer, frame, introduction(kind))
+            return
         try:
             answer(peer, frame, body, data)
         except (RemoteError, struct.error, ValueError):
@@ -130,52 +153,127 @@ class _Asked(NamedTuple):
     reply: Reply
 
 
-class Links:
-    """told(endpoint, stands): a connection came up, or went down. Then all that was asked on it has had
-    its None."""
+@dataclass
+class _Link:
+    """What is known of an endpoint since its connection last stood."""
 
-    def __init__(self, loop: Loop, told: Callable[[str, bool], object]) -> None:
+    endpoint: str
+    log_at: float
+    """When it is logged that there is no connection."""
+    patience_s: float
+    """How long the next handshake may take before its peer is probed."""
+    stands: bool = False
+    is_reached: bool = False
+    """Something has taken a connection."""
+    found: str | None = None
+    """What is there in place of the server."""
+    hang_ups: int = 0
+    hang_up_until: float = 0.0
+    """A connection that ends before this was broken off by the peer, in the handshake."""
+    probe: Probe | None = None
+    probe_at: float = inf
+    dial_at: float = inf
+
+
+class Links:
+    """told(endpoint, stands): a connection to a server of the wanted kind came up, or went down. Then all
+    that was asked on it has had its None.
+
+    If something else is at every endpoint, and the right server never was at any, the loop ends with
+    WrongServer, which `failure` has then. Otherwise it is logged, and the right one is waited for.
+    """
+
+    def __init__(self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind) -> None:
+        self.failure: WrongServer | None = None
         self._loop = loop
         self._told = told
+        self._wanted = wanted
         self._requester: Requester[_Asked] = Requester(secrets.randbits(63), pending_max=_HWM)
-        self._calls = Calls(loop.context, self._requester, self._on_socket, frame_max_bytes=_FRAME_MAX_BYTES)
+        self._calls = Calls(
+            loop.context, self._requester, self._on_socket, frame_max_bytes=_FRAME_MAX_BYTES,
+            secure=loop.keys.dial if loop.keys else None,
+        )  # fmt: skip
         self._monitors: dict[Socket, Monitor] = {}
-        self._standing: set[str] = set()
-        # Those that do not stand, and when that is logged; inf: it was.
-        self._awaited: dict[str, float] = {}
+        self._links: dict[str, _Link] = {}
+        self._has_stood = False
 
     def connect(self, endpoint: str) -> None:
         """And again whenever the connection breaks."""
-        self._awaited[endpoint] = time.monotonic() + _AWAITED_S
-        monitors: list[Monitor] = []
-
-        def prepare(socket: Socket) -> None:
-            socket.set_hwm(_HWM)
-            monitors.append(Monitor(socket))
-
-        socket = self._calls.link(endpoint, prepare)
-        self._monitors[socket] = monitor = monitors[0]
-        self._loop.add(monitor.socket, lambda _limit: self._watch(endpoint, monitor))
+        patience_s = _HANDSHAKE_S if self._has_stood else _STALLED_S
+        self._links[endpoint] = link = _Link(endpoint, time.monotonic() + _AWAITED_S, patience_s)
+        self._dial(link)
 
     def stands(self, endpoint: str) -> bool:
-        return endpoint in self._standing
+        return self._links[endpoint].stands
+
+    def absence(self, endpoint: str) -> str:
+        """Why a connection does not stand."""
+        link = self._links[endpoint]
+        if link.found:
+            return f"wanted a {self._wanted} at {endpoint}, but found {link.found}"
+        if link.is_reached:
+            return f"wanted a {self._wanted} at {endpoint}; what took the connection has not answered yet"
+        return f"nobody listens at {endpoint}"
 
     def has_room(self) -> bool:
         return len(self._requester) < _ASKED_MAX
 
     def ask(self, endpoint: str, body: bytes, reply: Reply, deadline: float) -> None:
-        self._calls.call(endpoint, body, _Asked(endpoint, reply), deadline)
+        """Without a connection that stands nothing is sent, and the next `tick` replies None."""
+        if self.stands(endpoint):
+            self._calls.call(endpoint, body, _Asked(endpoint, reply), deadline)
+        else:
+            self._requester.request(b"", _Asked(endpoint, reply), 0.0)
 
     def tick(self, now: float) -> None:
-        for _, asked in self._requester.expire(now):
-            asked.reply(None)
-        for endpoint, tell_at in self._awaited.items():
-            if now >= tell_at:
-                self._awaited[endpoint] = inf
-                _log.warning("nobody listens at %s; waiting", endpoint)
+        self._expire(now)
+        for link in self._links.values():
+            if not link.stands:
+                self._pursue(link, now)
 
     def wake_at(self) -> float | None:
-        return earliest(self._requester.wake_at(), *self._awaited.values())
+        times = [self._requester.wake_at()]
+        for link in self._links.values():
+            if not link.stands:
+                times += link.log_at, link.probe_at, link.dial_at, link.probe.wake_at() if link.probe else inf
+        return earliest(*times)
+
+    def _expire(self, now: float) -> None:
+        for _, asked in self._requester.expire(now):
+            asked.reply(None)
+
+    def _pursue(self, link: _Link, now: float) -> None:
+        if now >= link.probe_at:
+            self._probe(link)
+        if link.probe is not None:
+            link.probe.tick(now)
+            if link.probe.is_over(now):
+                link.probe.close()
+                said, link.probe = link.probe.said, None
+                self._probed(link, said)
+        if now >= link.dial_at:
+            self._dial(link)
+        if now >= link.log_at:
+            link.log_at = inf
+            _log.warning("%s; waiting", self.absence(link.endpoint))
+
+    def _dial(self, link: _Link) -> None:
+        link.dial_at = inf
+        # Well before either side gives up a handshake that is only slow.
+        link.hang_up_until = time.monotonic() + _HANDSHAKE_S / 2
+
+        def prepare(socket: Socket) -> None:
+            socket.set_hwm(_HWM)
+            self._monitors[socket] = Monitor(socket, also=zmq.EVENT_CONNECTED)
+
+        monitor = self._monitors[self._calls.link(link.endpoint, prepare)]
+        self._loop.add(monitor.socket, lambda _limit: self._watch(link, monitor))
+
+    def _drop(self, link: _Link) -> None:
+        link.stands = False
+        self._calls.drop(link.endpoint)
+        self._requester.hasten(lambda asked: asked.endpoint == link.endpoint)
+        self._expire(time.monotonic())
 
     def _on_socket(self, socket: Socket, added: bool) -> None:
         if added:
@@ -188,24 +286,68 @@ class Links:
 
     def _receive(self, socket: Socket, limit: int) -> int:
         for handled in range(limit):
-            received = self._calls.receive(socket)
+            received = None if socket.closed else self._calls.receive(socket)
             if received is None:
                 return handled
             received[0].reply(received[1])
         return limit
 
-    def _watch(self, endpoint: str, monitor: Monitor) -> int:
-        for stands in monitor.drain():
-            if stands:
-                self._standing.add(endpoint)
-                self._awaited.pop(endpoint, None)
+    def _watch(self, link: _Link, monitor: Monitor) -> int:
+        now = time.monotonic()
+        for event in monitor.events():
+            if event == zmq.EVENT_CONNECTED:
+                link.probe_at = now + link.patience_s
+                if not link.is_reached:
+                    link.is_reached, link.log_at = True, now + _UNANSWERED_S
+            elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                link.probe_at, link.hang_up_until = inf, 0.0
+                asked = _Asked(link.endpoint, partial(self._introduced, link))
+                self._calls.call(link.endpoint, QUESTION, asked, inf)
             else:
-                self._standing.discard(endpoint)
-                self._calls.drop(endpoint)
-                self._requester.hasten(lambda asked: asked.endpoint == endpoint)
-                self.tick(time.monotonic())
-                self.connect(endpoint)
-            self._told(endpoint, stands)
-            if not stands:
+                self._broke(link, now)
                 break
         return 0
+
+    def _broke(self, link: _Link, now: float) -> None:
+        if link.stands:
+            self._drop(link)
+            self.connect(link.endpoint)
+            self._told(link.endpoint, False)
+        else:
+            link.hang_ups = link.hang_ups + 1 if now < link.hang_up_until else 0
+            self._probe(link)
+
+    def _introduced(self, link: _Link, answer: memoryview | None) -> None:
+        if answer is None:
+            return  # the connection broke
+        if found := judge_answer(bytes(answer), self._wanted):
+            self._drop(link)
+            self._refuse(link, found)
+        else:
+            link.stands = self._has_stood = True
+            self._told(link.endpoint, True)
+
+    def _probe(self, link: _Link) -> None:
+        # The peer may serve one connection at a time. If it is only slow, the next handshake has its time.
+        self._drop(link)
+        link.probe_at, link.patience_s = inf, _HANDSHAKE_S
+        link.probe = Probe(self._loop, link.endpoint)
+
+    def _probed(self, link: _Link, said: bytes) -> None:
+        named = mechanism(said)
+        if found := judge_greeting(said, named, link.hang_ups, has_key=self._loop.keys is not None):
+            self._refuse(link, found)
+        elif named:
+            link.dial_at = time.monotonic() + RECONNECT_MS / 1000
+        else:
+            # A proxy hangs up, too, while its server is down.
+            link.hang_ups, link.dial_at = 0, time.monotonic() + RECONNECT_MAX_MS / 1000
+
+    def _refuse(self, link: _Link, found: str) -> None:
+        link.log_at, link.dial_at = inf, time.monotonic() + _REFUSED_S
+        if found != link.found:
+            link.found = found
+            _log.warning("%s", self.absence(link.endpoint))
+        if not self._has_stood and all(each.found for each in self._links.values()):
+            self.failure = WrongServer("; ".join(map(self.absence, self._links)))
+            raise self.failure

@@ -33,6 +33,8 @@ from typing import Final
 import zmq
 
 from patterns.easy.arguments import seconds, to_connect
+from patterns.easy.keys import Key, keys_of
+from patterns.easy.kinds import Kind, WrongServer
 from patterns.easy.links import Links, Promise, Reply, bound, earliest
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.servers import Server
@@ -91,7 +93,7 @@ class _Coordinating:
         self._tokens: dict[tuple[bytes, int], int] = {}
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self.endpoint, self._answer, _OWED_MAX)
+        self._router = bound(loop, self.endpoint, self._answer, _OWED_MAX, Kind.LOCKS)
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def tick(self, now: float) -> None:
@@ -176,12 +178,14 @@ class LockServer(Server):
     held_max_s: the longest that one entry lasts.
     """
 
-    def __init__(self, endpoint: str, *, lease_s: float = 5.0, held_max_s: float = 3600.0) -> None:
+    def __init__(
+        self, endpoint: str, *, lease_s: float = 5.0, held_max_s: float = 3600.0, key: Key = None
+    ) -> None:
         if seconds("lease_s", lease_s) < _LEASE_MIN_S or seconds("held_max_s", held_max_s) < lease_s:
             raise ValueError(
                 f"wanted {_LEASE_MIN_S:g} <= lease_s <= held_max_s, not {lease_s} and {held_max_s}"
             )
-        super().__init__(endpoint, lambda endpoint: _Coordinating(endpoint, lease_s, held_max_s))
+        super().__init__(endpoint, lambda endpoint: _Coordinating(endpoint, lease_s, held_max_s), key)
 
 
 class _Locking:
@@ -198,7 +202,7 @@ class _Locking:
         self._unsent: Message | None = None
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told)
+        self._links = Links(loop, self._told, Kind.LOCKS)
         self._links.connect(self._endpoint)
 
     def request(self, entered: Promise) -> None:
@@ -226,7 +230,7 @@ class _Locking:
     def reason(self) -> str:
         """Why there was no entry in time."""
         if not self._links.stands(self._endpoint):
-            return f"nobody listens at {self._endpoint}"
+            return self._links.absence(self._endpoint)
         return "somebody else has it, or its server was just started"
 
     def is_held(self) -> bool:
@@ -242,7 +246,7 @@ class _Locking:
 
     def end(self) -> None:
         if self._entered is not None and not self._entered.done():
-            self._entered.set_exception(ConnectionError("the lock was closed"))
+            self._entered.set_exception(self._links.failure or ConnectionError("the lock was closed"))
 
     def _told(self, _endpoint: str, stands: bool) -> None:
         if stands and self._unsent is not None:
@@ -277,11 +281,11 @@ class Lock:
     timeout_s: how long to wait for it, unless `acquire` is told otherwise.
     """
 
-    def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0) -> None:
+    def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._work = _Locking(to_connect(endpoint), name)
-        self._loop = ThreadLoop(self._work, "Lock")
+        self._loop = ThreadLoop(self._work, "Lock", keys=keys_of(key))
         self._turn = threading.Lock()
 
     def acquire(self, timeout_s: float | None = None) -> int:
@@ -326,7 +330,7 @@ class Lock:
 
     def _give_up(self) -> None:
         """The server need not be waited for."""
-        with suppress(RuntimeError):  # it was closed meanwhile
+        with suppress(RuntimeError, WrongServer):  # it has ended meanwhile
             self._loop.do(lambda: self._work.release(Future()))
         self._turn.release()
 
@@ -344,10 +348,11 @@ class Lock:
 class AsyncLock:
     """The same in the asyncio loop that acquires it first. Tasks that share it take turns."""
 
-    def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0) -> None:
+    def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._work = _Locking(to_connect(endpoint), name)
+        self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
         self._turn = asyncio.Lock()
 
@@ -384,7 +389,7 @@ class AsyncLock:
 
     async def _acquire(self) -> int:
         if self._loop is None:
-            self._loop = AsyncioLoop(self._work)
+            self._loop = AsyncioLoop(self._work, keys=self._keys)
         await self._turn.acquire()
         entered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
@@ -393,7 +398,8 @@ class AsyncLock:
         except BaseException:
             # Also when the time is over, which cancels it. The server need not be waited for.
             self._turn.release()
-            self._loop.do(lambda: self._work.release(asyncio.get_running_loop().create_future()))
+            with suppress(RuntimeError, WrongServer):  # it has ended meanwhile
+                self._loop.do(lambda: self._work.release(asyncio.get_running_loop().create_future()))
             raise
 
     async def _release(self) -> bool:

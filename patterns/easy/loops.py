@@ -4,6 +4,7 @@ What lives here: both loops, which look alike to what they work. What must not: 
 
 One thread owns the sockets: all methods of `Work` are called in it, and others have it do things by `do`. A
 `Work` that raises ends its loop: whatever waits for it fails, and `close` raises what it raised.
+WrongServer is raised by each later use instead, and not by `close`.
 """
 
 import asyncio
@@ -12,10 +13,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
 from typing import Final, Protocol
 
 import zmq
 
+from patterns.easy.keys import Keys
+from patterns.easy.kinds import WrongServer
 from patterns.zeromq.reactor import Handler, Reactor
 from patterns.zeromq.sockets import is_readable
 
@@ -27,6 +32,8 @@ Socket = zmq.Socket[bytes]
 
 class Loop(Protocol):
     context: "zmq.Context[Socket]"
+    keys: Keys | None
+    """Of all its connections: a context has one handler that admits peers."""
 
     def add(self, socket: Socket, handler: Handler) -> None:
         """Call handler(at most so many messages) whenever the socket is readable."""
@@ -35,7 +42,7 @@ class Loop(Protocol):
         """Before it is closed."""
 
     def do(self, action: Callable[[], object]) -> None:
-        """Have the loop call this; RuntimeError if it has ended."""
+        """Have the loop call this; RuntimeError if it has ended, or the WrongServer that ended it."""
 
 
 class Work(Protocol):
@@ -54,10 +61,18 @@ class Work(Protocol):
         """The loop ends: fail whatever waits. Sockets close by themselves."""
 
 
+def _closed(failure: BaseException | None) -> Exception:
+    # A new one each time: the traceback of one that is raised again grows.
+    return WrongServer(*failure.args) if isinstance(failure, WrongServer) else RuntimeError("it is closed")
+
+
 class ThreadLoop:
     """A daemon thread: a program that ends does not wait for it. on_end: called in it when it ends."""
 
-    def __init__(self, work: Work, name: str, on_end: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None
+    ) -> None:
+        self.keys = keys
         self.context: zmq.Context[Socket] = zmq.Context()
         self._work = work
         self._on_end = on_end
@@ -66,6 +81,9 @@ class ThreadLoop:
         self._lock = threading.Lock()
         self._pid = os.getpid()
         self._ended = False
+        self._released: Future[None] = Future()
+        # So that a task which is cancelled while it waits does not cancel this, too.
+        self._released.set_running_or_notify_cancel()
         self._failure: BaseException | None = None
         self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._reactor.add(self._bell, self._act, 1)
@@ -88,24 +106,32 @@ class ThreadLoop:
             raise RuntimeError("wanted in the process that made it: its thread was not forked with you")
         with self._lock:
             if self._ended:
-                raise RuntimeError("it is closed")
+                raise _closed(self._failure)
             self._actions.append(action)
             os.eventfd_write(self._bell, 1)
 
     def wait(self) -> None:
         """Until the loop has ended; raises what ended it."""
         self._thread.join()
+        if isinstance(self._failure, WrongServer):
+            raise _closed(self._failure)
         failure, self._failure = self._failure, None
         if failure is not None:
             raise failure
+
+    async def wait_async(self) -> None:
+        """The same for a task."""
+        await asyncio.wrap_future(self._released)
+        self.wait()
 
     def close(self) -> None:
         """Any number of times, from any thread but the loop's."""
         try:
             self.do(self._reactor.stop)
-        except RuntimeError:
+        except (RuntimeError, WrongServer):
             pass  # it has ended by itself
-        self.wait()
+        with suppress(WrongServer):  # it was logged, and raised to all that waited
+            self.wait()
 
     def _act(self, _limit: int) -> int:
         os.eventfd_read(self._bell)
@@ -128,6 +154,7 @@ class ThreadLoop:
             self._work.end()
             self._release()
             self._on_end()
+            self._released.set_result(None)
 
     def _release(self) -> None:
         self._reactor.close()
@@ -141,7 +168,8 @@ class AsyncioLoop:
     on_end: called when it ends.
     """
 
-    def __init__(self, work: Work, on_end: Callable[[], object] = lambda: None) -> None:
+    def __init__(self, work: Work, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None) -> None:
+        self.keys = keys
         self.context: zmq.Context[Socket] = zmq.Context()
         self.ended: asyncio.Future[None]
         """Done when it has ended, with what ended it."""
@@ -150,6 +178,8 @@ class AsyncioLoop:
         self._loop = asyncio.get_running_loop()
         self.ended = self._loop.create_future()
         self._handlers: dict[Socket, tuple[int, Handler]] = {}
+        self._failure: Exception | None = None
+        self._has_ended = False
         self._soon: asyncio.Handle | None = None
         self._later: asyncio.TimerHandle | None = None
         try:
@@ -168,8 +198,8 @@ class AsyncioLoop:
         self._loop.remove_reader(self._handlers.pop(socket)[0])
 
     def do(self, action: Callable[[], object]) -> None:
-        if self.ended.done():
-            raise RuntimeError("it is closed")
+        if self._has_ended:
+            raise _closed(self._failure)
         action()
         self._wake()
 
@@ -178,7 +208,7 @@ class AsyncioLoop:
         self._end(None)
 
     def _wake(self) -> None:
-        if self._soon is None and not self.ended.done():
+        if self._soon is None and not self._has_ended:
             self._soon = self._loop.call_soon(self._round)
 
     def _round(self) -> None:
@@ -202,12 +232,18 @@ class AsyncioLoop:
             self._later = self._loop.call_later(max(0.0, wake_at - time.monotonic()), self._wake)
 
     def _end(self, failure: Exception | None) -> None:
-        if self.ended.done():
+        if self._has_ended:
             return
+        self._has_ended, self._failure = True, failure
+        # A task that is cancelled while it awaits `ended` cancels it, and the sockets must still be closed.
+        if self.ended.cancelled():
+            self.ended = self._loop.create_future()
         if failure is None:
             self.ended.set_result(None)
         else:
             self.ended.set_exception(failure)
+        if isinstance(failure, WrongServer):
+            self.ended.exception()  # it was logged: asyncio need not, if nobody awaits the end
         self._work.end()
         self._release()
         self._on_end()
@@ -218,4 +254,5 @@ class AsyncioLoop:
                 handle.cancel()
         for socket in list(self._handlers):
             self.remove(socket)
+            socket.close(0)
         self.context.destroy(linger=0)

@@ -30,6 +30,8 @@ from typing import Any, Final, NamedTuple, Self
 
 from patterns import heartbeat
 from patterns.easy.arguments import seconds, to_connect
+from patterns.easy.keys import Key, keys_of
+from patterns.easy.kinds import Kind, WrongServer
 from patterns.easy.links import Absences, Promise, earliest
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.publisher import Publishing, Step, Subscribing, frame_of
@@ -63,6 +65,8 @@ class Change(NamedTuple):
 
 class _Presiding(Publishing):
     """A publisher of members."""
+
+    _KIND = Kind.PRESENCE
 
     def __init__(self, endpoint: str) -> None:
         super().__init__(endpoint, None, _HISTORY_BYTES)
@@ -128,12 +132,14 @@ class _Presiding(Publishing):
 
 
 class PresenceServer(Server):
-    def __init__(self, endpoint: str) -> None:
-        super().__init__(endpoint, _Presiding)
+    def __init__(self, endpoint: str, *, key: Key = None) -> None:
+        super().__init__(endpoint, _Presiding, key)
 
 
 class _Attending(Subscribing):
     """A member's sockets. changed: told of each change; knows: once it is known who is there."""
+
+    _WANTED = Kind.PRESENCE
 
     def __init__(
         self, endpoint: str, frame: bytes, changed: Callable[[Change], object], knows: Callable[[], object]
@@ -148,6 +154,11 @@ class _Attending(Subscribing):
         # Members that a restarted server has not heard of yet, and when they are taken for gone.
         self._missing: set[str] = set()
         self._missing_until = inf
+
+    def check(self) -> None:
+        """WrongServer if that has ended it."""
+        if self._links.failure is not None:
+            raise WrongServer(*self._links.failure.args)
 
     def leave(self, left: Promise) -> None:
         def reply(_body: object = None) -> None:
@@ -227,16 +238,21 @@ class _Attendance:
 class Presence:
     """A member of this name, which says this value of itself; without a name, one that only looks."""
 
-    def __init__(self, endpoint: str, name: str | None = None, value: object = True) -> None:
+    def __init__(
+        self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
+    ) -> None:
         self._all = _Attendance()
         self._news = threading.Condition()
         self._work = _Attending(to_connect(endpoint), _said(name, value), self._note, self._know)
-        self._loop = ThreadLoop(self._work, "Presence", self._end)
+        self._loop = ThreadLoop(self._work, "Presence", self._end, keys=keys_of(key))
 
     def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
         """Names and values of all members; TimeoutError if the server does not tell in time."""
         with self._news:
-            if not self._news.wait_for(lambda: self._all.is_known, seconds("timeout_s", timeout_s)):
+            limit = seconds("timeout_s", timeout_s)
+            self._news.wait_for(lambda: self._all.is_known or self._all.is_closed, limit)
+            if not self._all.is_known:
+                self._work.check()
                 raise _untold(timeout_s)
             return dict(self._all.there)
 
@@ -248,6 +264,7 @@ class Presence:
             self._news.wait_for(lambda: self._all.changes or self._all.is_closed, limit)
             change = self._all.take()
             if change is None and self._all.is_closed:
+                self._work.check()
                 raise EOFError("it is closed")
             if change is None:
                 raise TimeoutError(f"nobody came or went within {timeout_s:g} s")
@@ -259,7 +276,7 @@ class Presence:
         try:
             self._loop.do(lambda: self._work.leave(left))
             left.result()
-        except RuntimeError:
+        except (RuntimeError, WrongServer):
             pass  # it is closed already
         self._loop.close()
 
@@ -297,10 +314,13 @@ class Presence:
 class AsyncPresence:
     """The same in an asyncio loop, as a context manager."""
 
-    def __init__(self, endpoint: str, name: str | None = None, value: object = True) -> None:
+    def __init__(
+        self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
+    ) -> None:
         self._all = _Attendance()
         self._news = asyncio.Event()
         self._work = _Attending(to_connect(endpoint), _said(name, value), self._note, self._know)
+        self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
     async def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
@@ -308,6 +328,8 @@ class AsyncPresence:
         try:
             async with asyncio.timeout(seconds("timeout_s", timeout_s)):
                 while not self._all.is_known:
+                    if self._all.is_closed:
+                        self._work.check()
                     await self._wait()
         except TimeoutError:
             raise _untold(timeout_s) from None
@@ -317,6 +339,7 @@ class AsyncPresence:
         """The next change, at first one for each member; EOFError once this is closed."""
         while (change := self._all.take()) is None:
             if self._all.is_closed:
+                self._work.check()
                 raise EOFError("it is closed")
             await self._wait()
         return change
@@ -339,7 +362,7 @@ class AsyncPresence:
             raise StopAsyncIteration from None
 
     async def __aenter__(self) -> Self:
-        self._loop = AsyncioLoop(self._work, self._end)
+        self._loop = AsyncioLoop(self._work, self._end, keys=self._keys)
         return self
 
     async def __aexit__(self, *_error: object) -> None:

@@ -41,6 +41,8 @@ import zmq
 from patterns import snapshot
 from patterns.easy.arguments import at_least, seconds, to_bind, to_connect
 from patterns.easy.history import DIGEST_BYTES, PARTS, Digests, History, Update
+from patterns.easy.keys import Key, keys_of
+from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise, bound
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.values import Value, pack, unpack
@@ -75,6 +77,8 @@ Position = tuple[bytes, int]
 class Publishing:
     """The publisher's sockets and its file."""
 
+    _KIND = Kind.PUBLISHER
+
     def __init__(
         self,
         endpoint: str,
@@ -96,7 +100,7 @@ class Publishing:
         self._published: list[tuple[Promise | None, int]] = []
 
     def open(self, loop: Loop) -> None:
-        self.router = bound(loop, self.endpoint, self._answer, _OWED_MAX)
+        self.router = bound(loop, self.endpoint, self._answer, _OWED_MAX, self._KIND)
         self.endpoint = self.router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
         if self._path is not None:
             from patterns.easy.journal import UpdatesFile  # no other process loads SQLite
@@ -187,10 +191,11 @@ class Publisher:
         *,
         initial: Mapping[str, object] | None = None,
         history_max_bytes: int = 64 << 20,
+        key: Key = None,
     ) -> None:
         at_least("history_max_bytes", history_max_bytes, 1)
         self._work = Publishing(to_bind(endpoint), path, history_max_bytes, initial)
-        self._loop = ThreadLoop(self._work, "Publisher")
+        self._loop = ThreadLoop(self._work, "Publisher", keys=keys_of(key))
         self.endpoint = self._work.endpoint
 
     def publish(self, topic: str, value: object) -> int:
@@ -221,9 +226,11 @@ class AsyncPublisher:
         *,
         initial: Mapping[str, object] | None = None,
         history_max_bytes: int = 64 << 20,
+        key: Key = None,
     ) -> None:
         at_least("history_max_bytes", history_max_bytes, 1)
         self._work = Publishing(to_bind(endpoint), path, history_max_bytes, initial)
+        self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
         self.endpoint = endpoint
 
@@ -242,7 +249,7 @@ class AsyncPublisher:
             self._loop.close()
 
     async def __aenter__(self) -> Self:
-        self._loop = AsyncioLoop(self._work)
+        self._loop = AsyncioLoop(self._work, keys=self._keys)
         self.endpoint = self._work.endpoint
         return self
 
@@ -277,6 +284,8 @@ class Subscribing:
     whole: told once, which counts as a delivery.
     """
 
+    _WANTED = Kind.PUBLISHER
+
     def __init__(
         self,
         endpoint: str,
@@ -309,7 +318,7 @@ class Subscribing:
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told)
+        self._links = Links(loop, self._told, self._WANTED)
         self._links.connect(self._endpoint)
 
     def taken(self) -> None:
@@ -515,7 +524,7 @@ class Subscriber(Generic[Value]):
     `Subscriber[float](…)` tells a checker what values are; `float | None` if topics end.
     """
 
-    def __init__(self, endpoint: str, path: "str | Path | None" = None) -> None:
+    def __init__(self, endpoint: str, path: "str | Path | None" = None, *, key: Key = None) -> None:
         self._seen = _Seen(path)
         self._deliveries: SimpleQueue[list[Step] | Whole | None] = SimpleQueue()
         self._work = Subscribing(
@@ -525,7 +534,8 @@ class Subscriber(Generic[Value]):
             wants_all=path is not None,
             whole=self._deliveries.put,
         )
-        self._loop = ThreadLoop(self._work, "Subscriber", lambda: self._deliveries.put(None))
+        on_end = partial(self._deliveries.put, None)
+        self._loop = ThreadLoop(self._work, "Subscriber", on_end, keys=keys_of(key))
 
     def get(self, timeout_s: float | None = None) -> Update[Value]:
         """The next update; TimeoutError if there is none in time, and EOFError once this is closed."""
@@ -588,7 +598,7 @@ class Subscriber(Generic[Value]):
 class AsyncSubscriber(Generic[Value]):
     """The same for `async for`, in the asyncio loop that asks first."""
 
-    def __init__(self, endpoint: str, path: "str | Path | None" = None) -> None:
+    def __init__(self, endpoint: str, path: "str | Path | None" = None, *, key: Key = None) -> None:
         self._seen = _Seen(path)
         self._deliveries: asyncio.Queue[list[Step] | Whole | None] = asyncio.Queue()
         self._work = Subscribing(
@@ -598,6 +608,7 @@ class AsyncSubscriber(Generic[Value]):
             wants_all=path is not None,
             whole=self._deliveries.put_nowait,
         )
+        self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
     async def get(self) -> Update[Value]:
@@ -619,7 +630,7 @@ class AsyncSubscriber(Generic[Value]):
     async def _receive(self) -> None:
         """Wait for one delivery."""
         if self._loop is None:
-            self._loop = AsyncioLoop(self._work, lambda: self._deliveries.put_nowait(None))
+            self._loop = AsyncioLoop(self._work, lambda: self._deliveries.put_nowait(None), keys=self._keys)
         delivery = await self._deliveries.get()
         if delivery is None:
             self._deliveries.put_nowait(None)

@@ -13,7 +13,7 @@
 Guarantees
   - A call ends once, in time: with the method's value; with HandlerError, if it raised an exception; with
     TimeoutError; with ConnectionError, if the service died while it had the call; with
-    ConnectionRefusedError, if too many wait.
+    ConnectionRefusedError, if too many wait; with WrongServer, if something else is there.
   - Services and clients may be started in any order, and started again.
   - A call is executed at most once, unless the client was given `retries`.
   - Of several services a call goes to the least loaded one that is there, by `patterns/pool.py`.
@@ -29,19 +29,21 @@ import itertools
 import struct
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, overload
 
 import zmq
 
 from patterns import pool
 from patterns.easy.arguments import at_least, seconds, to_bind, to_connect
 from patterns.easy.handlers import Crew, Handlers, TaskHost, ThreadHost
+from patterns.easy.keys import Key, keys_of
+from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise, bound, earliest
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
-from patterns.easy.values import pack_call, unpack_outcome
+from patterns.easy.values import Value, pack_call, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.service import Service as Router
 
@@ -68,8 +70,9 @@ class _Serving:
     """The service's sockets."""
 
     def __init__(
-        self, endpoint: str, waiting_max: int, on_bound: Callable[[str], object], crew: Crew
+        self, endpoint: str, kind: Kind, waiting_max: int, on_bound: Callable[[str], object], crew: Crew
     ) -> None:
+        self._kind = kind
         self._endpoint = endpoint
         self._owed_max = crew.room + waiting_max
         self._on_bound = on_bound
@@ -78,7 +81,7 @@ class _Serving:
         self._calls: Counter[bytes] = Counter()
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self._endpoint, self._answer, self._owed_max)
+        self._router = bound(loop, self._endpoint, self._answer, self._owed_max, self._kind)
         self._on_bound(self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT))
 
     def tick(self, now: float) -> None:
@@ -120,11 +123,16 @@ class Service(ThreadHost):
     threads: handlers executed at once. waiting_max: calls that wait for one; over it they are refused.
     """
 
-    def __init__(self, endpoint: str, *, threads: int = 1, waiting_max: int = 1000) -> None:
+    _KIND = Kind.SERVICE
+    #: What errors call its methods.
+    _METHOD = "method"
+
+    def __init__(self, endpoint: str, *, threads: int = 1, waiting_max: int = 1000, key: Key = None) -> None:
         self.endpoint = to_bind(endpoint)
-        self._methods = Handlers("method")
+        self._methods = Handlers(self._METHOD)
         at_least("waiting_max", waiting_max, 0)
-        super().__init__(self._methods, threads, partial(_Serving, endpoint, waiting_max, self._bound))
+        work = partial(_Serving, endpoint, self._KIND, waiting_max, self._bound)
+        super().__init__(self._methods, threads, work, key)
 
     def method(self, handler: Method) -> Method:
         """Have clients call this function by its name. Arguments and result: bytes, or what json takes."""
@@ -138,11 +146,12 @@ class Service(ThreadHost):
 class AsyncService(TaskHost):
     """The same in an asyncio loop, for coroutine functions as well. tasks: handlers executed at once."""
 
-    def __init__(self, endpoint: str, *, tasks: int = 100, waiting_max: int = 1000) -> None:
+    def __init__(self, endpoint: str, *, tasks: int = 100, waiting_max: int = 1000, key: Key = None) -> None:
         self.endpoint = to_bind(endpoint)
         self._methods = Handlers("method")
         at_least("waiting_max", waiting_max, 0)
-        super().__init__(self._methods, tasks, partial(_Serving, endpoint, waiting_max, self._bound))
+        work = partial(_Serving, endpoint, Kind.SERVICE, waiting_max, self._bound)
+        super().__init__(self._methods, tasks, work, key)
 
     def method(self, handler: Method) -> Method:
         """Have clients call this function by its name. Arguments and result: bytes, or what json takes."""
@@ -165,14 +174,15 @@ class _Call:
 class _Calling:
     """The client's sockets, and the pool of services behind them."""
 
-    def __init__(self, endpoints: Iterable[str], retries: int) -> None:
+    def __init__(self, endpoints: Iterable[str], retries: int, wanted: Kind) -> None:
+        self._wanted = wanted
         self._endpoints = tuple(endpoints)
         self._pool: pool.Pool[int, str] = pool.Pool(_WAITING_MAX, _SILENT_S, _LOST_S, retries + 1)
         self._calls: dict[int, _Call] = {}
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told)
+        self._links = Links(loop, self._told, self._wanted)
         for endpoint in self._endpoints:
             self._links.connect(endpoint)
 
@@ -194,7 +204,7 @@ class _Calling:
 
     def end(self) -> None:
         for number in list(self._calls):
-            self._fail(number, ConnectionError("the client was closed"))
+            self._fail(number, self._links.failure or ConnectionError("the client was closed"))
 
     def _told(self, endpoint: str, stands: bool) -> None:
         if stands:
@@ -279,14 +289,36 @@ class Client:
         there is another service, when its service died over it or refused it. 0: it is executed once at most.
     """
 
-    def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0) -> None:
+    def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _Calling(_checked(endpoints), at_least("retries", retries, 0))
+        self._work = _Calling(_checked(endpoints), at_least("retries", retries, 0), Kind.SERVICE)
         self._numbers = itertools.count()
-        self._loop = ThreadLoop(self._work, "Client")
+        self._loop = ThreadLoop(self._work, "Client", keys=keys_of(key))
 
+    @overload
+    def call(
+        self,
+        method: Callable[..., Coroutine[Any, Any, Value]],
+        /,
+        *arguments: object,
+        timeout_s: float | None = None,
+        **keywords: object,
+    ) -> Value: ...
+    @overload
+    def call(
+        self,
+        method: Callable[..., Value],
+        /,
+        *arguments: object,
+        timeout_s: float | None = None,
+        **keywords: object,
+    ) -> Value: ...
+    @overload
     def call(
         self, method: str, /, *arguments: object, timeout_s: float | None = None, **keywords: object
+    ) -> Any: ...
+    def call(
+        self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
         """What the method returns. Raises HandlerError, TimeoutError or ConnectionError: see this module."""
         frame = pack_call(method, arguments, keywords)
@@ -314,19 +346,44 @@ class Client:
 class AsyncClient:
     """The same in the asyncio loop that makes the first call. As many calls at once as you like."""
 
-    def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0) -> None:
+    _WANTED = Kind.SERVICE
+
+    def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _Calling(_checked(endpoints), at_least("retries", retries, 0))
+        self._work = _Calling(_checked(endpoints), at_least("retries", retries, 0), self._WANTED)
         self._numbers = itertools.count()
+        self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
+    @overload
+    async def call(
+        self,
+        method: Callable[..., Coroutine[Any, Any, Value]],
+        /,
+        *arguments: object,
+        timeout_s: float | None = None,
+        **keywords: object,
+    ) -> Value: ...
+    @overload
+    async def call(
+        self,
+        method: Callable[..., Value],
+        /,
+        *arguments: object,
+        timeout_s: float | None = None,
+        **keywords: object,
+    ) -> Value: ...
+    @overload
     async def call(
         self, method: str, /, *arguments: object, timeout_s: float | None = None, **keywords: object
+    ) -> Any: ...
+    async def call(
+        self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
         """What the method returns. Raises HandlerError, TimeoutError or ConnectionError: see this module."""
         frame = pack_call(method, arguments, keywords)
         if self._loop is None:
-            self._loop = AsyncioLoop(self._work)
+            self._loop = AsyncioLoop(self._work, keys=self._keys)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         call = _Call(frame, self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s), future)
         number = next(self._numbers)

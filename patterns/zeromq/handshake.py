@@ -36,8 +36,8 @@ class Handshake(Enum):
 
 #: A greeting of ZMTP 3 (RFC 23) up to its version. With more of it a peer that wants another mechanism would
 #: hang up before it says which.
-_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x00"
-_GREETING_BYTES: Final = 64
+GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x00"
+GREETING_BYTES: Final = 64
 _MECHANISM: Final = slice(12, 32)
 _EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -47,7 +47,7 @@ _EVENTS: Final = (
 
 def mechanism(greeting: bytes) -> str:
     """What a peer's greeting names, as NULL or CURVE; empty if it is none."""
-    if len(greeting) < _GREETING_BYTES or greeting[:1] != b"\xff" or greeting[9] != 0x7F:
+    if len(greeting) < GREETING_BYTES or greeting[:1] != b"\xff" or greeting[9] != 0x7F:
         return ""
     return greeting[_MECHANISM].rstrip(b"\0").decode("ascii", "replace")
 
@@ -78,10 +78,10 @@ def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: 
 def _greeting(host: str, port: int, until: float) -> bytes:
     told = b""
     with suppress(OSError), socket.create_connection((host, port), _left_s(until)) as peer:
-        peer.sendall(_GREETING)
-        while len(told) < _GREETING_BYTES:
+        peer.sendall(GREETING)
+        while len(told) < GREETING_BYTES:
             peer.settimeout(_left_s(until))
-            more = peer.recv(_GREETING_BYTES - len(told))
+            more = peer.recv(GREETING_BYTES - len(told))
             if not more:
                 break
             told += more

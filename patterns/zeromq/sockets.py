@@ -72,21 +72,25 @@ def is_readable(socket: "zmq.Socket[bytes]") -> bool:
 
 
 class Monitor:
-    """Tells when a socket's connection came up or went down."""
+    """Tells when a socket's connection came up or went down. also: further events, for `events`."""
 
-    def __init__(self, socket: "zmq.Socket[bytes]") -> None:
+    def __init__(self, socket: "zmq.Socket[bytes]", also: int = 0) -> None:
         self._watched = socket
         self.socket: zmq.Socket[bytes] = socket.get_monitor_socket(
-            zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+            zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | also
         )
 
     def drain(self) -> list[bool]:
         """Events since the last call, in order: True came up, False went down."""
+        return [event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event in self.events()]
+
+    def events(self) -> list[int]:
+        """The same by ZeroMQ's numbers."""
         events = []
         while is_readable(self.socket):
             # As zmq_socket_monitor(3) has it. zmq.utils.monitor would load all of asyncio to read it.
             told, _endpoint = self.socket.recv_multipart(zmq.NOBLOCK)
-            events.append(int.from_bytes(told[:2], sys.byteorder) == zmq.EVENT_HANDSHAKE_SUCCEEDED)
+            events.append(int.from_bytes(told[:2], sys.byteorder))
         return events
 
     def close(self) -> None:

@@ -2,7 +2,7 @@
 
 from typing import Any, assert_type
 
-from patterns.easy import AsyncProducer, AsyncSubscriber, Job, Producer, Subscriber
+from patterns.easy import AsyncClient, AsyncProducer, AsyncSubscriber, Client, Job, Producer, Subscriber
 
 
 def square(number: int) -> int:
@@ -30,3 +30,9 @@ async def in_asyncio(producer: AsyncProducer, endpoint: str) -> None:
         assert_type(await job.result(), str)
     async for update in AsyncSubscriber[int | None](endpoint):
         assert_type(update.value, int | None)
+
+
+async def calls(client: Client, twin: AsyncClient) -> None:
+    assert_type(client.call("square", 2), Any)
+    assert_type(client.call(square, 2), int)
+    assert_type(await twin.call(greet), str)
