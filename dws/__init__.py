@@ -8,12 +8,15 @@
 Exports are lazy, so that importing a pure machine loads no sockets.
 """
 
+import sys
 from importlib import import_module
+from importlib.machinery import ModuleSpec
 
 # As in typing, which takes longer to load than all else here. Type checkers know it by its name.
 TYPE_CHECKING = False
 
 if TYPE_CHECKING:
+    from types import ModuleType
     from typing import Any
 
     from dws.nodes.async_client import AsyncClient as AsyncClient
@@ -39,3 +42,29 @@ def __getattr__(name: str) -> "Any":
     if isinstance(kind, type) and issubclass(kind, errors.DwsError):
         return kind
     raise AttributeError(f"module 'dws' has no attribute {name!r}")
+
+
+class _MovedModules:
+    """Finds and loads the modules of moved.py. Python asks it last, for what is nowhere else."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if not name.startswith("dws."):
+            return None
+        from dws.moved import MOVED
+
+        # It is a Loader in all but its base: importlib.abc takes longer to load than all else here.
+        loader: Any = self
+        return ModuleSpec(name, loader, loader_state=MOVED[name]) if name in MOVED else None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """An ordinary one."""
+
+    def exec_module(self, module: "ModuleType") -> None:
+        assert module.__spec__
+        for home in module.__spec__.loader_state:
+            for name, value in vars(import_module(home)).items():
+                if not name.startswith("_"):
+                    vars(module).setdefault(name, value)
+
+
+sys.meta_path.append(_MovedModules())

@@ -4,6 +4,7 @@ import subprocess
 import sys
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
@@ -54,6 +55,27 @@ SHOWN = {
 def test_a_path_that_was_shown_is_there(path: str) -> None:
     module = import_module(path)
     assert [name for name in SHOWN[path].split() if not hasattr(module, name)] == []
+
+
+def is_there(name: str) -> bool:
+    try:
+        resolve_name(name)
+    except (ImportError, AttributeError):
+        return False
+    return True
+
+
+def test_every_name_that_a_release_has_shown_is_there() -> None:
+    lines = (ROOT / "tests" / "released_names.txt").read_text().splitlines()
+    names = [line for line in lines if not line.startswith("#")]
+    missing = [name for name in names if not is_there(name.removeprefix("-"))]
+    assert missing == [name for name in names if name.startswith("-")]
+
+
+def test_a_moved_name_is_the_same_object() -> None:
+    assert resolve_name("dws.trace:Trace") is resolve_name("dws.client.trace:Trace")
+    with pytest.raises(ModuleNotFoundError):
+        import_module("dws.nowhere")
 
 
 @pytest.mark.parametrize("module", ["dws", "loadgen", "loadgen.echo"])

@@ -6,7 +6,7 @@ state allows is in membership.py, and lost copies are made again in repair.py.
 What it does, told step by step without code: tests/balancer/transcripts/.
 """
 
-from dws.balancer.balancer import Balancer
+from dws.balancer.balancer import TICK_S, Balancer
 from dws.balancer.rebuild import Rebuild
 
-__all__ = ["Balancer", "Rebuild"]
+__all__ = ["TICK_S", "Balancer", "Rebuild"]

@@ -8,8 +8,16 @@ virtual time.
 """
 
 from dws.client.download import ReadPages
-from dws.client.operation import Directory, Operation
+from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Operation
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch, RemovePages
 
-__all__ = ["Directory", "Operation", "PutBatch", "ReadPages", "RemovePages", "StreamPage"]
+__all__ = [
+    "BALANCER_TIMEOUT_S",
+    "Directory",
+    "Operation",
+    "PutBatch",
+    "ReadPages",
+    "RemovePages",
+    "StreamPage",
+]

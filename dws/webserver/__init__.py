@@ -6,6 +6,7 @@ tells the balancer), integrity.py (what it does when its disk is not right).
 What it does, told step by step without code: tests/webserver/transcripts/.
 """
 
+from dws.webserver.events import BalancerUp
 from dws.webserver.webserver import WebServer
 
-__all__ = ["WebServer"]
+__all__ = ["BalancerUp", "WebServer"]
