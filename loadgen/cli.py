@@ -14,6 +14,7 @@ import sys
 from collections.abc import Sequence
 from datetime import datetime
 from importlib import import_module
+from math import ceil
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,8 +26,10 @@ from dws import __version__
 from dws.errors import ConfigError
 from dws.places import parse_place
 from loadgen.cli_reports import COMMANDS, OutputError, read_report, to_file, writable
-from loadgen.http_requests import requests_of, whole_url
-from loadgen.plan import MIXED_UPLOAD_EVERY, Plan, PlanError, when
+from loadgen.credentials import masked, masked_command
+from loadgen.http_requests import requests_of
+from loadgen.pacing import parse_stages, parse_think
+from loadgen.plan import MIXED_UPLOAD_EVERY, THREADS_MAX, Plan, PlanError, when
 from loadgen.reports.comparing import differences, shortcomings
 from loadgen.reports.report import Baseline, Report, ReportError, summarise
 from loadgen.reports.thresholds import FIGURES, Threshold, ThresholdError, check, parse
@@ -54,14 +57,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from loadgen import worker
 
         return worker.main()
+    shown = masked_command(arguments)
     try:
-        command = ["dws-loadgen", *arguments]
+        command = ["dws-loadgen", *shown]
         return int(cli.main(list(arguments), "dws-loadgen", standalone_mode=False, obj=command) or 0)
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message(), err=True)
         return 2
     except click.ClickException as error:
-        return _failed(error.format_message(), error.exit_code)
+        text = error.format_message()
+        for typed, harmless in zip(arguments, shown, strict=True):
+            text = text.replace(typed, harmless)
+        return _failed(text, error.exit_code)
     except (click.Abort, KeyboardInterrupt):
         return _failed("interrupted", 130)
     except (PlanError, ReportError, ThresholdError, ConfigError) as error:
@@ -71,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _failed(text: str, code: int) -> int:
-    click.echo(f"dws-loadgen: error: {text}", err=True)
+    click.echo(f"dws-loadgen: error: {masked(text)}", err=True)
     return code
 
 
@@ -94,6 +101,7 @@ def cli() -> None:
 
 
 @cli.command()
+@click.argument("url", default="")
 @click.option(
     "-b",
     "--balancer",
@@ -123,7 +131,8 @@ def cli() -> None:
     "--requests",
     "listed",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="With --http: ask for these in turn, one a line: `GET /path?query`, or a path alone.",
+    help="With a URL: ask for these in turn, one a line: `GET /path?query`, a path alone, or with a body: "
+    '`POST /items {"id": 2}`.',
 )
 @click.option(
     "--scenario",
@@ -139,9 +148,38 @@ def cli() -> None:
     metavar="NAME=VALUE",
     help="With --scenario: what it finds in work.options.",
 )
-@click.option("-X", "--method", help="With --http.  [default: GET; with --body: POST]")
-@click.option("-H", "--header", "headers", multiple=True, metavar="'NAME: VALUE'", help="With --http.")
-@click.option("--body", metavar="TEXT|@FILE", help="With --http: what a request sends.")
+@click.option("-X", "--method", help="With a URL.  [default: GET; with --body: POST]")
+@click.option("-H", "--header", "headers", multiple=True, metavar="'NAME: VALUE'", help="With a URL.")
+@click.option("--body", metavar="TEXT|@FILE", help="With a URL: what a request sends.")
+@click.option(
+    "--data",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="With a URL: CSV or JSON lines, whose rows in turn fill {name} in paths, header fields and bodies.",
+)
+@click.option(
+    "--expect",
+    multiple=True,
+    metavar="CHECK",
+    help="With a URL: any other answer is a failure: 'status=200', 'status=2xx,404', 'body~OK', "
+    "'body!~error'. May be given several times.  [default: a status below 400]",
+)
+@click.option("-k", "--insecure", is_flag=True, help="With HTTPS: take any certificate.")
+@click.option(
+    "--cacert",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="With HTTPS: trust the certificates of this PEM file, instead of the system's.",
+)
+@click.option(
+    "--stages",
+    metavar="TIME:USERS,…",
+    help="30s:10,1m:50,30s:0 goes evenly from no users to 10, to 50, and back. Users are the threads or "
+    "connections of all clients together.",
+)
+@click.option(
+    "--think",
+    metavar="TIME[..TIME]",
+    help="Each user waits between an answer and its next request: 2s, or 1s..3s at random.",
+)
 @click.option(
     "--request",
     type=click.Choice(["download", "upload", "mixed"]),
@@ -309,7 +347,8 @@ def run(
     start_at: str | None, idle_s: float, fail_if: tuple[str, ...], baseline: Path | None,
     json_path: Path | None, html_path: Path | None, record: Path | None, key: Path | None,
     keys: Path | None, listed: Path | None, method: str | None, headers: tuple[str, ...], body: str | None,
-    scenario: str, endpoint: str, options: tuple[str, ...],
+    scenario: str, endpoint: str, options: tuple[str, ...], url: str, data: Path | None,
+    expect: tuple[str, ...], insecure: bool, cacert: Path | None, stages: str | None, think: str | None,
     **flags: Any,
 ) -> int:  # fmt: skip
     """Make load on a running cluster, or on any HTTP server: client processes that send requests.
@@ -324,40 +363,49 @@ def run(
     Response times at a given load:     run --rate 500 --files 1 --threads 16 --duration 30
     Many callers in one program:        run --one-client --clients 1 --threads 16 --files 1
     Through the gateway, by HTTP:       run --http http://127.0.0.1:8080 --duration 10 --html report.html
-    Any HTTP server:                    run --http 'http://127.0.0.1:8000/search?q=a' --duration 30s --rate 1k
+    Any HTTP server:                    run 'http://127.0.0.1:8000/search?q=a' --duration 30s --rate 1k
+    Users who come and go:              run http://127.0.0.1:8000/ --stages 30s:10,1m:50,30s:0 --think 1s..3s
     Whatever you can ask in Python:     run --scenario my.py --duration 30s
     For CI:                             run --fail-if 'p99>50ms' --fail-if 'failed>0'
     """
     from loadgen import runner
-    from loadgen.cli_http import is_any_server
+    from loadgen.cli_http import is_any_server, url_and_access
     from loadgen.clients import RunError
     from loadgen.connecting import take_key
     from loadgen.live import LiveTable
 
+    if url and http:
+        raise PlanError("a URL and --http URL: only one is possible")
+    url, access = url_and_access(url or http, cacert, insecure=insecure)
+    if stages is not None:
+        flags |= _staged(stages, flags["clients"])
     if flags["count"] is None and flags["duration_s"] is None:
         flags["count"] = _DEFAULTS.count
-    plan = Plan(**flags, size_bytes=parse_size(size))
-    if (plan.max_stale_s or plan.one_client) and (http or scenario):
+    plan = Plan(**flags, size_bytes=parse_size(size), think_s=None if think is None else parse_think(think))
+    if (plan.max_stale_s or plan.one_client) and (url or scenario):
         own = "--max-stale" if plan.max_stale_s else "--one-client"
-        other = "--http" if http else "--scenario"
+        other = "--http" if url else "--scenario"
         raise PlanError(f"{own} is for a cluster's own clients, and {other} for others")
     begin = when(start_at, datetime.now().astimezone()) if start_at else None
     thresholds = [parse(text) for text in fail_if]
     base = read_report(baseline) if baseline else None
     for path in (json_path, html_path, record):
         writable(path)
-    url = whole_url(http) if http else ""
     try:
         if scenario:
+            if data or expect:
+                raise PlanError("--data and --expect are for a URL: a scenario makes and checks its requests")
             given = _options(scenario, url, options)
             with LiveTable(plan) as on_progress:
                 report = runner.run_scenario(
                     plan, scenario, endpoint, options=given, timeout_s=timeout_s, start_at=begin,
                     on_progress=on_progress,
                 )  # fmt: skip
-        elif is_any_server(click.get_current_context(), url, timeout_s):
+        elif is_any_server(click.get_current_context(), url, timeout_s, access):
             plan = replace(plan, files=1)
-            requests = requests_of(url, method, headers, body, listed)
+            requests = requests_of(
+                url, method, headers, body, listed, data=data, expect=expect, access=access
+            )
             with LiveTable(plan, pages=False) as on_progress:
                 report = runner.run_http(
                     plan, requests, url, timeout_s=timeout_s, start_at=begin, on_progress=on_progress
@@ -371,7 +419,7 @@ def run(
             if files:
                 # The batch is as large as the files are: the size of made-up pages is of no concern.
                 plan = replace(plan, size_bytes=0)
-            site = runner.survey(balancer, plan, read_names(names) if names else None, timeout_s, url)
+            site = runner.survey(balancer, plan, read_names(names) if names else None, timeout_s, url, access)
             if site.too_large:
                 pages, are = ("page", "is") if site.too_large == 1 else ("pages", "are")
                 click.echo(f"{site.too_large:,} {pages} over 64 MiB {are} left out.", err=True)
@@ -383,6 +431,7 @@ def run(
                     files=files,
                     prefix=prefix,
                     http=url,
+                    access=access,
                     timeout_s=timeout_s,
                     start_at=begin,
                     idle_s=idle_s,
@@ -396,6 +445,30 @@ def run(
     report.command = _repeating(balancer if report.target == "cluster" else None)
     judge(report, thresholds, (baseline.name, base) if baseline and base else None)
     return _tell(report, json_path, html_path)
+
+
+def _staged(text: str, clients: int) -> dict[str, Any]:
+    """The fields of a plan that stages settle; PlanError if a flag says one of them, too."""
+    context = click.get_current_context()
+    for name, flag in (
+        ("duration_s", "--duration"),
+        ("count", "--count"),
+        ("threads", "--threads or --connections"),
+    ):
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise PlanError(f"--stages says how many ask, and for how long: leave out {flag}")
+    stages = parse_stages(text)
+    users = max(stage.users for stage in stages)
+    if not users:
+        raise PlanError(f"--stages {text!r} has no users at any time")
+    if context.get_parameter_source("clients") is ParameterSource.DEFAULT:
+        clients = max(min(clients, users), ceil(users / THREADS_MAX))
+    return {
+        "stages": stages,
+        "duration_s": sum(stage.duration_s for stage in stages),
+        "clients": clients,
+        "threads": min(ceil(users / max(clients, 1)), THREADS_MAX),
+    }
 
 
 def _options(scenario: str, url: str, options: Sequence[str]) -> dict[str, str]:

@@ -4,20 +4,42 @@ What lives here: telling the two apart by the flags that were given, and by the 
 load (runner).
 """
 
+from pathlib import Path
 from typing import Final
 
 import click
 from click.core import ParameterSource
 
 from loadgen import runner
+from loadgen.credentials import split_credentials
+from loadgen.http_access import Access
+from loadgen.http_requests import whole_url
 from loadgen.plan import PlanError, file_of
 
 #: Flags of requests to any server, and those that say where pages come from, by their parameter.
-_OF_REQUESTS: Final = {"listed": "--requests", "method": "--method", "headers": "--header", "body": "--body"}
+_OF_REQUESTS: Final = {
+    "listed": "--requests",
+    "method": "--method",
+    "headers": "--header",
+    "body": "--body",
+    "data": "--data",
+    "expect": "--expect",
+}
 _OF_PAGES: Final = {"names": "--names", "directory": "--from", "balancer": "--balancer"}
 
 
-def is_any_server(context: click.Context, url: str, timeout_s: float) -> bool:
+def url_and_access(typed: str, cacert: Path | None, *, insecure: bool) -> tuple[str, Access]:
+    """The URL without its credentials, empty if none was typed, and what it takes to be served there."""
+    url, authorization = split_credentials(typed.strip())
+    if not url and (typed or cacert or insecure):
+        raise PlanError("credentials, -k and --cacert are for HTTP servers: name one by its URL")
+    access = Access(authorization, str(cacert or ""), insecure)
+    if cacert:
+        access.tls()  # a wrong file is told now, not by each client process
+    return url and whole_url(url), access
+
+
+def is_any_server(context: click.Context, url: str, timeout_s: float, access: Access) -> bool:
     """Whether to ask for the URL as it stands. PlanError if flags say both, RunError if nobody answers."""
     requests, pages = _given(context, _OF_REQUESTS), _given(context, _OF_PAGES)
     request, choice = context.params["request"], context.params["choice"]
@@ -33,8 +55,10 @@ def is_any_server(context: click.Context, url: str, timeout_s: float) -> bool:
         raise PlanError(f"{requests[0]} is for any HTTP server, {pages[0]} for pages: only one is possible")
     if requests or pages or not url:
         return bool(requests)
-    if runner.leads_to_cluster(url, timeout_s):
+    may_be_gateway = bool(context.params["http"])
+    if may_be_gateway and runner.leads_to_cluster(url, timeout_s, access):
         return False
+    why = f"no dws gateway answers at {url}" if may_be_gateway else f"{url} is asked for as it stands"
     for flag, is_given in (
         (f"--choice {choice}", choice != "uniform"),
         ("--files", context.params["files"] > 1 and _given(context, {"files": ""})),
@@ -42,7 +66,7 @@ def is_any_server(context: click.Context, url: str, timeout_s: float) -> bool:
     ):
         if is_given:
             raise PlanError(
-                f"{flag} is for pages, and no dws gateway answers at {url}: say which pages by --names FILE, "
+                f"{flag} is for pages, and {why}: say which pages by --names FILE, "
                 "or --balancer, which lists them"
             )
     return True

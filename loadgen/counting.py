@@ -8,6 +8,7 @@ Memory does not grow with the number of requests: latencies are histograms, fail
 
 from typing import Final
 
+from loadgen.credentials import masked
 from loadgen.histogram import Histogram
 from loadgen.measured import Failure
 from loadgen.plan import Kind
@@ -114,4 +115,4 @@ class Counts:
 
 def one_line(error: Exception) -> str:
     """What an exception says, on one line of bounded length; its type's name if that is nothing."""
-    return " ".join(str(error).split())[:_TEXT_MAX] or type(error).__name__
+    return masked(" ".join(str(error).split()))[:_TEXT_MAX] or type(error).__name__

@@ -16,7 +16,9 @@ from typing import Any, Final
 
 from httptools import HttpParserError, HttpResponseParser
 
-from loadgen.http_requests import HttpRequests, Message
+from loadgen.expectations import Search
+from loadgen.http_messages import Message
+from loadgen.http_requests import HttpRequests
 
 _PART_BYTES: Final = 1 << 18
 _NOT_YET: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -35,7 +37,8 @@ class Server:
 
     def __init__(self, load: HttpRequests) -> None:
         self.host = load.host
-        self.tls = ssl.create_default_context() if load.is_tls else None
+        self.tls = load.access.tls() if load.is_tls else None
+        self.searched = load.expected.texts
         found = socket.getaddrinfo(load.host, load.port, type=socket.SOCK_STREAM)
         self._addresses = [(family, address) for family, _, _, _, address in found]
 
@@ -79,6 +82,8 @@ class Connection:
         self.status = 0
         self.size_bytes = 0
         """Of the answer's body."""
+        self.search: Search | None = None
+        """In that body, if anything is expected of it."""
         self.message = Message(b"", "", False)
         self.owner: Any = None
         """What the caller wants to find here when the answer has come."""
@@ -109,6 +114,8 @@ class Connection:
     def send(self, message: Message) -> None:
         """A request; the one before has its answer, or was given up."""
         self.message = message
+        if self._server.searched:
+            self.search = Search(self._server.searched)
         self.size_bytes = 0
         self._head = b""
         self._has_head = self._is_whole = False
@@ -189,16 +196,18 @@ class Connection:
 
     def on_headers_complete(self) -> None:
         self._has_head = True
+        self.status = self._parser.get_status_code()
         if self.message.is_head:
             self.on_message_complete()
             self._is_kept = False  # the parser goes on to wait for a body
 
     def on_body(self, data: bytes) -> None:
         self.size_bytes += len(data)
+        if self.search:
+            self.search.feed(data)
 
     def on_message_complete(self) -> None:
-        status = self.status = self._parser.get_status_code()
-        if status < 200:
+        if self.status < 200:
             self._has_head = False  # the answer proper follows
             return
         self._is_whole = True

@@ -11,14 +11,22 @@ import select
 import time
 from collections import Counter
 from collections.abc import Iterable
+from heapq import heappop, heappush
 from itertools import count, repeat
+from math import inf
 from typing import Final
 
+from dws.errors import Unreachable
 from loadgen.counting import Counts, Measured
+from loadgen.expectations import Unexpected
+from loadgen.http_access import no_answer
 from loadgen.http_connections import Connection, Server
-from loadgen.http_requests import HttpRequests, messages
+from loadgen.http_messages import Messages
+from loadgen.http_requests import HttpRequests
 from loadgen.http_scenario import HttpError
+from loadgen.pacing import User
 from loadgen.pipeline import TimedOut
+from loadgen.plan import Plan
 from loadgen.scenarios import Done, NotSent, Scenario
 from loadgen.shared import NAP_S, Shared
 from loadgen.talk import Work
@@ -27,30 +35,37 @@ _KIND: Final = "download"
 
 
 class HttpLoad(Scenario):
-    """The connections of one client process, open before the load begins. OSError if nobody answers."""
+    """The connections of one client process, open before the load begins. Unreachable if nobody answers."""
 
     def __init__(self, work: Work, load: HttpRequests) -> None:
-        self.messages = messages(load)
+        self.messages = Messages(load)
         self.first = work.client
         self.step = work.plan.clients
+        self.expected = load.expected
+        self.has_rows = bool(load.rows)
         self.poller = select.epoll()
         self.table: dict[int, Connection] = {}
-        server = Server(load)
-        server.choose(work.timeout_s)
-        self.connections = [Connection(server, self.poller, self.table) for _ in range(work.plan.threads)]
+        self.connections: list[Connection] = []
         try:
-            self._open(load.authority, work.timeout_s)
+            self._open(load, work.plan, work.timeout_s)
+        except OSError as error:
+            self.close()
+            raise Unreachable(no_answer(load.authority, error)) from error
         except BaseException:
             self.close()
             raise
 
-    def _open(self, authority: str, timeout_s: float) -> None:
+    def _open(self, load: HttpRequests, plan: Plan, timeout_s: float) -> None:
+        server = Server(load)
+        server.choose(timeout_s)
+        self.connections = [Connection(server, self.poller, self.table) for _ in range(plan.threads)]
         deadline = time.monotonic() + timeout_s
-        for connection in self.connections:
+        # Users of stages connect when they come; one shows that they can.
+        for connection in self.connections[: 1 if plan.stages else None]:
             connection.open()
         while any(one.is_opening for one in self.connections):
             if time.monotonic() > deadline:
-                raise TimedOut(f"no connection to {authority} within {timeout_s:g} s")
+                raise TimedOut(f"no connection to {load.authority} within {timeout_s:g} s")
             for descriptor, _ in self.poller.poll(NAP_S):
                 self.table[descriptor].rest()
 
@@ -66,12 +81,40 @@ def open_load(work: Work, thread: int) -> Scenario:
     return HttpLoad(work, work.requests)
 
 
+class _Waiting:
+    """Connections whose users wait for their next turn, the soonest first."""
+
+    def __init__(self, shared: Shared, client: int, connections: Iterable[Connection], now_s: float) -> None:
+        self._users = {
+            connection: User(shared.plan, client, number, shared.start_s)
+            for number, connection in enumerate(connections)
+        }
+        self._heap: list[tuple[float, int, Connection]] = []
+        for connection, user in self._users.items():
+            self._push(connection, user.present_s(now_s), now_s)
+
+    def add(self, connection: Connection, answered_s: float) -> None:
+        self._push(connection, self._users[connection].next_s(answered_s), answered_s)
+
+    def due_s(self) -> float:
+        return self._heap[0][0] if self._heap else inf
+
+    def take(self) -> Connection:
+        return heappop(self._heap)[2]
+
+    def _push(self, connection: Connection, due_s: float, now_s: float) -> None:
+        if due_s == inf or self._users[connection].present_s(now_s) > now_s:
+            connection.drop()  # a user who has left holds nothing of the server
+        heappush(self._heap, (due_s, id(connection), connection))
+
+
 class HttpLoop:
     """Drives them. Requests of the warm-up are sent and taken, and count nowhere."""
 
     def __init__(self, work: Work, shared: Shared, counts: Counts, load: HttpLoad) -> None:
         self.statuses: Counter[int] = Counter()
         self._timeout_s = work.timeout_s
+        self._client = work.client
         self._shared, self._counts, self._load = shared, counts, load
         self._idle = list(load.connections)
         self._looked_s = 0.0
@@ -84,6 +127,25 @@ class HttpLoop:
         self._begin_counting()
         plan_count = shared.plan.count
         self._keep_busy(repeat(None) if plan_count is None else repeat(None, plan_count), shared.ends_s())
+        self._await_all()
+
+    def paced(self) -> None:
+        """Closed load with stages or think time: each connection is a user."""
+        clock, shared, idle = time.monotonic, self._shared, self._idle
+        waiting = _Waiting(shared, self._client, idle, clock())
+        idle.clear()
+        left, ends_s = shared.plan.count or inf, shared.ends_s()
+        while left and not shared.stopped and (now_s := clock()) < ends_s:
+            while idle:
+                waiting.add(idle.pop(), now_s)
+            if waiting.due_s() > now_s:
+                self._receive(min(waiting.due_s(), ends_s) - now_s)
+                continue
+            if now_s >= shared.start_s:
+                left -= 1
+                if self._measured is None:
+                    self._begin_counting()
+            self._send(waiting.take(), now_s)
         self._await_all()
 
     def open(self) -> None:
@@ -101,7 +163,7 @@ class HttpLoop:
             if late_s <= self._timeout_s:
                 if self._measured is not None:
                     self._counts.late.record(late_s)
-                self._send(moment_s)
+                self._send(idle.pop(), moment_s)
             elif self._measured is not None:
                 text = f"no connection was free for it within {self._timeout_s:g} s of its intended start"
                 self._counts.has_failed(_KIND, moment_s, clock(), NotSent(text))
@@ -116,27 +178,25 @@ class HttpLoop:
             now_s = clock()
             if now_s >= until_s or shared.stopped:
                 return
-            self._send(now_s)
+            self._send(idle.pop(), now_s)
 
     def _await_all(self) -> None:
-        while len(self._idle) < len(self._load.connections):
+        while any(connection.is_busy for connection in self._load.connections):
             self._receive(NAP_S)
 
     def _begin_counting(self) -> None:
         self._counts.begin()
         self._measured = self._counts.measured[_KIND]
-        self._restart()
+        if not self._load.has_rows:  # rows go on: a server may take each only once
+            self._restart()
 
     def _restart(self) -> None:
         """All clients together go through the requests in order, again and again."""
-        every = self._load.messages
-        indices = count(self._load.first, self._load.step)
-        self._next = (every[index % len(every)] for index in indices).__next__
+        self._next = self._load.messages.at(count(self._load.first, self._load.step)).__next__
 
     # -- one request ---------------------------------------------------------------------------
 
-    def _send(self, begun_s: float) -> None:
-        connection = self._idle.pop()
+    def _send(self, connection: Connection, begun_s: float) -> None:
         connection.begun_s = begun_s
         connection.owner = self._measured
         connection.is_busy = True
@@ -182,9 +242,13 @@ class HttpLoop:
             return
         status = connection.status
         self.statuses[status] += 1
-        if status >= 400:
+        if status not in self._load.expected.statuses:
             fault = HttpError(status, connection.message.name)
             self._counts.has_failed(_KIND, connection.begun_s, now_s, fault)
+            return
+        if connection.search and (said := self._load.expected.body_fault(connection.search.found)):
+            unexpected = Unexpected(f"{connection.message.name}: {said}")
+            self._counts.has_failed(_KIND, connection.begun_s, now_s, unexpected)
             return
         # As Counts.succeeded, without the call: this is what every request costs.
         if now_s >= self._counts.turn_s:

@@ -1,21 +1,28 @@
 """Requests to any HTTP server, as people give them: a URL, a method, header fields, a body, a file of lines.
 
-What lives here: reading and checking these, and the bytes that go to the server. What must not: connections
-(http_connections), pages of a cluster (http_scenario).
+What lives here: reading and checking these. What must not: the bytes that go to the server (http_messages),
+connections (http_connections), pages of a cluster (http_scenario).
 """
 
 import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote, urldefrag, urlsplit
+from urllib.parse import quote, urlsplit
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from loadgen.credentials import split_credentials
+from loadgen.data_files import read_rows
+from loadgen.expectations import Expected, parse_expected
+from loadgen.http_access import ANONYMOUS, Access
 from loadgen.plan import PlanError
+from loadgen.templates import PLACEHOLDER, Row, media_type_of, names_in, text_of
 from loadgen.text_files import read_lines
 
 _LINE: Final = re.compile(r"(?:([A-Za-z]+)[ \t]+)?(/.*?)(?:[ \t]+HTTP/[\d.]+)?")
+_PATH_AND_REST: Final = re.compile(rf"(?P<path>(?>{PLACEHOLDER.pattern}|\S)+)(?:\s+HTTP/\S+)?\s+(?P<rest>.+)")
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~\w-]+", re.ASCII)
 #: What a path and its query may hold as they stand; `%` too, since they may be encoded already.
 _AS_IT_STANDS: Final = "/?:@!$&'()*+,;=%[]~|^"
@@ -35,19 +42,22 @@ class HttpRequests(Struct, frozen=True):
     requests: list[tuple[str, str]]
     headers: list[tuple[str, str]] = []
     body: bytes = b""
+    bodies: dict[int, bytes] = {}
+    """Of requests that have their own, by their index."""
+    rows: list[Row] = []
+    """What `{name}` is filled from. Without any, braces mean nothing."""
+    expected: Expected = Expected()
+    access: Access = ANONYMOUS
 
-
-class Message(Struct, frozen=True):
-    """One request, ready to be sent. `name`: what to call it where it fails."""
-
-    data: bytes
-    name: str
-    is_head: bool
+    def body_of(self, index: int) -> bytes | None:
+        """None: this request has none, not even an empty one."""
+        takes_common = self.requests[index][0] in _WITH_BODY or (self.body and len(self.requests) == 1)
+        return self.bodies.get(index, self.body if takes_common else None)
 
 
 def whole_url(text: str) -> str:
     """As it is asked for: `localhost:8000/a#b` is http://localhost:8000/a."""
-    return urldefrag(text if "://" in text else f"http://{text}").url
+    return (text if re.match(r"\w+://", text) else f"http://{text}").partition("#")[0]
 
 
 def requests_of(
@@ -56,55 +66,88 @@ def requests_of(
     headers: Sequence[str] = (),
     body: str | None = None,
     listed: Path | None = None,
+    *,
+    data: Path | None = None,
+    expect: Sequence[str] = (),
+    access: Access = ANONYMOUS,
 ) -> HttpRequests:
     """PlanError if something of it is none. body: text, or @ and a file's name. listed: a file of requests,
-    instead of the URL's path."""
-    parts = urlsplit(url)
+    instead of the URL's path. data: a file of rows, which fill `{name}`."""
+    url, authorization = split_credentials(url)
     try:
+        parts = urlsplit(url)
         port = parts.port or (443 if parts.scheme == "https" else 80)
         host = (parts.hostname or "").encode("idna").decode()
     except ValueError:
         host = ""
-    if parts.scheme not in ("http", "https") or not host or parts.port == 0:
+    if not host or parts.scheme not in ("http", "https") or parts.port == 0:
         raise PlanError(f"{url!r} is no URL of the form http://HOST:PORT/PATH?QUERY")
-    if "@" in parts.netloc:
-        raise PlanError("a URL with a name and a password: give them as --header 'Authorization: …'")
-    sent = _body(body)
-    path = quote(parts.path or "/", safe=_AS_IT_STANDS) + (
-        f"?{quote(parts.query, safe=_AS_IT_STANDS)}" if parts.query else ""
-    )
+    path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+    bodies: dict[int, bytes] = {}
     asked = [((method or ("GET" if body is None else "POST")).upper(), path)]
     if listed is not None:
         if path != "/" or method:
             raise PlanError("a file of requests says methods and paths: the URL names the server alone")
-        asked = _listed(listed)
+        asked, bodies = _listed(listed, has_body=body is not None)
     if not _TOKEN.fullmatch(asked[0][0]):
         raise PlanError(f"{method!r} is no method, such as GET or POST")
     authority = parts.netloc if parts.netloc.isascii() else f"{host}:{port}"
     fields = [_field(text) for text in headers]
-    return HttpRequests(host, port, parts.scheme == "https", authority, asked, fields, sent)
+    expected = parse_expected(expect)
+    if expected.texts and any(
+        name.lower() == "accept-encoding" and value != "identity" for name, value in fields
+    ):
+        raise PlanError("--expect cannot search a body that is compressed: leave out Accept-Encoding")
+    load = HttpRequests(
+        host,
+        port,
+        parts.scheme == "https",
+        authority,
+        [(verb, _encoded(target, has_names=data is not None)) for verb, target in asked],
+        fields,
+        _body(body),
+        bodies,
+        expected=expected,
+        access=replace(access, authorization=authorization or access.authorization),
+    )
+    return replace(load, rows=_rows(load, data)) if data else load
 
 
-def messages(load: HttpRequests) -> list[Message]:
-    """What goes over the connection, request by request."""
-    own = {name.lower() for name, _ in load.headers}
-    common = [("Host", load.authority), ("User-Agent", "dws-loadgen"), ("Accept", "*/*")]
-    fields = [field for field in common if field[0].lower() not in own] + load.headers
-    head = "".join(f"{name}: {value}\r\n" for name, value in fields).encode()
-    made = []
-    for method, path in load.requests:
-        has_body = method in _WITH_BODY or (load.body and len(load.requests) == 1)
-        length = b"Content-Length: %d\r\n" % len(load.body) if has_body else b""
-        data = f"{method} {path} HTTP/1.1\r\n".encode() + head + length + b"\r\n"
-        made.append(Message(data + load.body if has_body else data, f"{method} {path}", method == "HEAD"))
-    return made
+def body_text(body: bytes | None) -> str:
+    """Empty if it is no text: in a picture, what looks like `{a}` is no name."""
+    try:
+        return (body or b"").decode("utf-8-sig")
+    except UnicodeDecodeError:
+        return ""
 
 
-def _body(text: str | None) -> bytes:
+def _rows(load: HttpRequests, data: Path) -> list[Row]:
+    in_fields = [name for _, value in load.headers for name in names_in(value)]
+    texts = [path for _, path in load.requests] + list(map(body_text, [load.body, *load.bodies.values()]))
+    names = list(dict.fromkeys([name for text in texts for name in names_in(text)] + in_fields))
+    if not names:
+        raise PlanError("--data FILE fills {name} in paths, fields and bodies, and none has one; see --body")
+    rows = read_rows(data, names)
+    for number, row in enumerate(rows, 1):
+        for name in in_fields:
+            if not text_of(row[name]).isprintable():
+                raise PlanError(
+                    f"{data}, row {number}: {{{name}}} has a character that no header field takes"
+                )
+    return rows
+
+
+def _encoded(path: str, *, has_names: bool) -> str:
+    parts = PLACEHOLDER.split(path) if has_names else [path]
+    parts[::2] = [quote(literal, safe=_AS_IT_STANDS) for literal in parts[::2]]
+    return "".join(parts)
+
+
+def _body(text: str | None, directory: Path = Path()) -> bytes:
     if text is None or not text.startswith("@"):
         return (text or "").encode()
     try:
-        return Path(text[1:]).read_bytes()
+        return (directory / text[1:]).read_bytes()
     except OSError as error:
         raise PlanError(f"the body {text[1:]!r} cannot be read: {error.strerror or error}") from None
 
@@ -113,19 +156,34 @@ def _field(text: str) -> tuple[str, str]:
     name, colon, value = text.partition(":")
     name, value = name.strip(), value.strip()
     if not colon or not _TOKEN.fullmatch(name) or not value.isprintable():
-        raise PlanError(f"{text!r} is no header field of the form 'Name: value'")
+        shown = re.sub(r"(?s)([\s:=]).+", r"\1…", text.strip())  # the rest may be a credential
+        raise PlanError(f"{shown!r} is no header field of the form 'Name: value'")
     if name.lower() in _WORKED_OUT:
         raise PlanError(f"{name} is worked out from the body; it cannot be given")
     return name, value
 
 
-def _listed(path: Path) -> list[tuple[str, str]]:
-    found = []
+def _listed(path: Path, *, has_body: bool) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
+    """The requests, and the bodies of those that have their own. has_body: whether there is one for all."""
+    found: list[tuple[str, str]] = []
+    bodies = {}
     for number, line in read_lines(path):
         match = _LINE.fullmatch(line)
         if match is None:
             raise PlanError(f"{path}, line {number}: {line!r} is no request of the form 'GET /path?query'")
-        found.append(((match[1] or "GET").upper(), quote(match[2], safe=_AS_IT_STANDS)))
+        method, target = (match[1] or "GET").upper(), match[2]
+        parts = _PATH_AND_REST.fullmatch(target)
+        if parts and _is_body(method, parts["rest"], has_body=has_body):
+            target, bodies[len(found)] = parts["path"], _body(parts["rest"], path.parent)
+            method = method if match[1] else "POST"
+        found.append((method, target))
     if not found:
         raise PlanError(f"{path} holds no requests")
-    return found
+    return found, bodies
+
+
+def _is_body(method: str, rest: str, *, has_body: bool) -> bool:
+    """Whether what follows a space is a body, or more of the path, as in `GET /annual report.pdf`."""
+    if method not in _WITH_BODY:
+        return re.match(r'[\[\s]*\{\s*"', rest) is not None
+    return not has_body or rest.startswith("@") or bool(media_type_of(rest.encode()))

@@ -20,6 +20,7 @@ from urllib.parse import quote, urljoin, urlsplit
 from blake3 import blake3
 
 from dws.errors import IntegrityError
+from loadgen.http_access import ANONYMOUS, Access
 from loadgen.plan import Kind, PlanError
 from loadgen.scenarios import Done, PageRequest, PageRequests, Scenario, Turns
 from loadgen.talk import Work
@@ -44,8 +45,8 @@ class HttpError(Exception):
 
 def check_url(url: str) -> str:
     """The URL without a slash at its end; PlanError if it is none."""
-    parts = urlsplit(url)
     try:
+        parts = urlsplit(url)
         fault = parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0
     except ValueError:
         fault = True
@@ -54,12 +55,12 @@ def check_url(url: str) -> str:
     return url.rstrip("/")
 
 
-def is_gateway(url: str, timeout_s: float) -> bool:
+def is_gateway(url: str, timeout_s: float, access: Access = ANONYMOUS) -> bool:
     """Whether a dws gateway answers there. Its health is open to all, also where pages are private.
 
     OSError or HTTPException if there is no answer.
     """
-    links = Links(timeout_s)
+    links = Links(timeout_s, url, access)
     try:
         status, _, body = links.ask("GET", f"{url}/_dws/livez", accept="application/json")
         health = json.loads(body) if status == 200 else None
@@ -70,12 +71,12 @@ def is_gateway(url: str, timeout_s: float) -> bool:
         links.close()
 
 
-def servers_behind(url: str, timeout_s: float) -> dict[str, str]:
+def servers_behind(url: str, timeout_s: float, access: Access = ANONYMOUS) -> dict[str, str]:
     """HOST:PORT → name of the web servers behind a dws gateway; empty if it is something else.
 
     OSError or HTTPException if there is no answer.
     """
-    links = Links(timeout_s)
+    links = Links(timeout_s, url, access)
     try:
         status, _, body = links.ask("GET", f"{url}/_dws/status")
         servers = json.loads(body)["cluster"]["servers"] if status == 200 else []
@@ -87,9 +88,10 @@ def servers_behind(url: str, timeout_s: float) -> dict[str, str]:
 
 
 class Links:
-    """Connections that are kept, one for each server."""
+    """Connections that are kept, one for each server. The credentials of `access` go below `base` alone."""
 
-    def __init__(self, timeout_s: float) -> None:
+    def __init__(self, timeout_s: float, base: str = "", access: Access = ANONYMOUS) -> None:
+        self._base, self._access = base, access
         self._timeout_s = timeout_s
         self._links: dict[tuple[str, str], HTTPConnection] = {}
 
@@ -101,6 +103,8 @@ class Links:
         path = "/" + "".join(rest)
         key = (scheme, netloc)
         headers = {"Authorization": f"Bearer {token}"} if token else {}
+        if self._access.authorization and url.startswith(f"{self._base}/"):
+            headers["Authorization"] = self._access.authorization
         if accept:
             headers["Accept"] = accept
         link = self._links.get(key)
@@ -129,9 +133,11 @@ class Links:
         if len(self._links) >= _CONNECTIONS_MAX:
             self.close()
         scheme, netloc = key
-        kind = HTTPSConnection if scheme == "https:" else HTTPConnection
-        made = self._links[key] = kind(netloc, timeout=self._timeout_s)
-        return made
+        if scheme == "https:":
+            self._links[key] = HTTPSConnection(netloc, timeout=self._timeout_s, context=self._access.tls())
+        else:
+            self._links[key] = HTTPConnection(netloc, timeout=self._timeout_s)
+        return self._links[key]
 
     def close(self) -> None:
         for link in self._links.values():
@@ -145,7 +151,7 @@ class HttpScenario(Scenario):
     def __init__(self, work: Work, thread: int, names: Mapping[str, str], turns: Turns | None = None) -> None:
         self._base = work.http
         self._token = os.environ.get(_TOKEN_VARIABLE, "")
-        self._links = Links(work.timeout_s)
+        self._links = Links(work.timeout_s, work.http, work.access)
         self._names = names
         self._served: Counter[str] = Counter()
         self._requests = PageRequests(work, thread, turns)
@@ -197,7 +203,7 @@ class HttpScenario(Scenario):
 
 def open_http(turns: Turns | None, work: Work, thread: int) -> Scenario:
     """One thread's scenario; OSError or HTTPException if nobody answers at the URL."""
-    return HttpScenario(work, thread, servers_behind(work.http, work.timeout_s), turns)
+    return HttpScenario(work, thread, servers_behind(work.http, work.timeout_s, work.access), turns)
 
 
 def _check(name: str, data: bytes, etag: str) -> None:

@@ -61,6 +61,8 @@ class ClientResult(Struct):
     """The whole job: connecting, then from the start to the end of the last thread. Without the warm-up."""
     statuses: dict[str, int] = {}
     """Plain HTTP: answers by their status."""
+    thought_s: float = 0.0
+    """How long its scenarios waited on purpose, all threads together."""
 
 
 class NodeSample(Struct):

@@ -55,6 +55,18 @@ class Pipeline:
         while self._sent:
             self._receive(0)
 
+    def paced(self) -> None:
+        """The thread is one user, with one request under way at most."""
+        self._socket.setsockopt(zmq.RCVTIMEO, round(NAP_S * 1000))
+        is_warm = True
+        for is_counted in self._shared.paced_turns(self._thread):
+            if is_warm and is_counted:
+                is_warm = False
+                self._begin_counting()
+            self._send(time.monotonic(), zmq.NOBLOCK)
+            while self._sent:
+                self._receive(0)
+
     def open(self) -> None:
         clock, shared, sent = time.monotonic, self._shared, self._sent
         window, start_s, ends_s = self._scenario.window, shared.start_s, shared.ends_s()

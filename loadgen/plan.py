@@ -31,6 +31,7 @@ WINDOW_MAX: Final = 10_000
 #: Requests a second that one client process is asked for at most; Python sends no more.
 RATE_MAX_CLIENT: Final = 20_000
 ZIPF_MAX: Final = 10.0
+THINK_MAX_S: Final = 3600.0
 WARMUP_MAX_S: Final = 3600.0
 #: Part of the name of whatever is drawn for the warm-up, so that the rest is drawn as if there were none.
 WARM: Final = "/warm-up"
@@ -38,6 +39,16 @@ WARM: Final = "/warm-up"
 
 class PlanError(ValueError):
     """The plan is not possible; the text, one line, says why."""
+
+
+class Stage(Struct, frozen=True):
+    """For so long the number of users, of all clients together, moves evenly to this one."""
+
+    duration_s: float
+    users: int
+
+    def __str__(self) -> str:
+        return f"{self.duration_s:g}s:{self.users}"
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -73,6 +84,15 @@ class Plan(Struct, frozen=True, kw_only=True):
     """Where the clients of a cluster are: see dws.connect."""
     one_client: bool = False
     """Whether the threads of a process share one dws client; else each has sockets of its own."""
+    stages: tuple[Stage, ...] = ()
+    """Closed load: how many of all threads ask, over time, beginning with none. Empty: all do. See pacing."""
+    think_s: tuple[float, float] | None = None
+    """Closed load: the least and the most that a thread waits between an answer and its next request."""
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether threads of closed load wait for something other than answers."""
+        return bool(self.stages or (self.think_s and self.think_s[1]))
 
     @property
     def is_open(self) -> bool:
@@ -80,6 +100,8 @@ class Plan(Struct, frozen=True, kw_only=True):
         return self.rate is not None
 
     def __post_init__(self) -> None:
+        users = max((stage.users for stage in self.stages), default=1)
+        least_s, most_s = self.think_s or (0.0, 0.0)
         for possible, text in (
             (self.request in get_args(Request), f"request {self.request!r} is none of {get_args(Request)}"),
             (self.count is None or self.count >= 1, f"{self.count} requests: at least 1 is needed"),
@@ -98,6 +120,29 @@ class Plan(Struct, frozen=True, kw_only=True):
             ),
             (1 <= self.clients <= CLIENTS_MAX, f"{self.clients} clients: 1 to {CLIENTS_MAX} are possible"),
             (1 <= self.threads <= THREADS_MAX, f"{self.threads} threads: 1 to {THREADS_MAX} are possible"),
+            (
+                1 <= users <= self.clients * self.threads,
+                f"stages of up to {users:,} users: 1 to {self.clients * self.threads:,} are possible with "
+                f"{self.clients} clients",
+            ),
+            (not self.stages or self.duration_s is not None, "stages without a duration"),
+            (
+                all(min(one.duration_s, one.users) >= 0 for one in self.stages),
+                "a stage with a figure below 0",
+            ),
+            (
+                not (self.stages and self.warmup_s),
+                "stages begin with no users: there is no load to warm up with",
+            ),
+            (
+                0 <= least_s <= most_s <= THINK_MAX_S,
+                f"think time from {least_s:g} to {most_s:g} s: 0 to {THINK_MAX_S:,.0f} are possible, "
+                "the least first",
+            ),
+            (
+                not (self.is_paced and self.is_open),
+                "a rate says when requests start, and so do stages and think time: only one is possible",
+            ),
             (1 <= self.window <= WINDOW_MAX, f"a window of {self.window}: 1 to {WINDOW_MAX:,} are possible"),
             (
                 1 <= self.files <= min(LOCATE_MAX_NAMES, BATCH_MAX_PAGES),

@@ -23,6 +23,8 @@ from dws.limits import BATCH_MAX_BYTES, GET_MAX_BYTES, LOCATE_MAX_NAMES
 from dws.names import name_fault
 from loadgen.clients import UNREACHABLE, Conversation, OnProgress, Process, RunError
 from loadgen.connecting import connect
+from loadgen.credentials import masked
+from loadgen.http_access import ANONYMOUS, Access, no_answer
 from loadgen.http_requests import HttpRequests
 from loadgen.http_scenario import check_url, is_gateway, servers_behind
 from loadgen.plan import Plan, PlanError, file_of, in_order_of_popularity, upload_name
@@ -57,6 +59,7 @@ def survey(
     wanted: Sequence[str] | None = None,
     timeout_s: float = 10.0,
     http: str = "",
+    access: Access = ANONYMOUS,
 ) -> Site:
     """Ask the cluster for its servers and pages.
 
@@ -71,14 +74,16 @@ def survey(
             raise PlanError(f"a list of names and {plan.choice!r}: only one of them can say what to load")
         rounds = downloads_of(source, plan.files)
         wanted = [name for names in rounds for name in names]
-    site = _survey(balancer, plan, wanted, timeout_s, http)
+    site = _survey(balancer, plan, wanted, timeout_s, http, access)
     site.rounds = rounds
     return site
 
 
-def _survey(balancer: str, plan: Plan, wanted: Sequence[str] | None, timeout_s: float, http: str) -> Site:
+def _survey(
+    balancer: str, plan: Plan, wanted: Sequence[str] | None, timeout_s: float, http: str, access: Access
+) -> Site:
     if http:
-        servers = _behind(http, timeout_s)
+        servers = _behind(http, timeout_s, access)
         if plan.request == "upload":
             return Site(servers, [])
         if wanted is not None:
@@ -101,16 +106,16 @@ def _survey(balancer: str, plan: Plan, wanted: Sequence[str] | None, timeout_s: 
     return Site(servers, in_order_of_popularity(names, plan.seed), too_large=len(found) - len(names))
 
 
-def leads_to_cluster(url: str, timeout_s: float = 10.0) -> bool:
+def leads_to_cluster(url: str, timeout_s: float = 10.0, access: Access = ANONYMOUS) -> bool:
     """Whether a dws gateway answers at a URL, or something else. RunError, `unreachable`, if nobody does."""
     with _answering(url):
-        return is_gateway(check_url(url), timeout_s)
+        return is_gateway(check_url(url), timeout_s, access)
 
 
-def _behind(url: str, timeout_s: float) -> list[str]:
+def _behind(url: str, timeout_s: float, access: Access) -> list[str]:
     """The servers behind a gateway."""
     with _answering(url):
-        return sorted(servers_behind(check_url(url), timeout_s).values())
+        return sorted(servers_behind(check_url(url), timeout_s, access).values())
 
 
 @contextmanager
@@ -118,8 +123,7 @@ def _answering(url: str) -> Iterator[None]:
     try:
         yield
     except (OSError, HTTPException) as error:
-        text = f"no answer from {url}: {str(error) or type(error).__name__}"
-        raise RunError(" ".join(text.split()), unreachable=True) from error
+        raise RunError(no_answer(url, error), unreachable=True) from error
 
 
 def _checked(wanted: Sequence[str]) -> list[str]:
@@ -182,6 +186,7 @@ def run(
     files: Sequence[tuple[str, str]] = (),
     prefix: str = "/load",
     http: str = "",
+    access: Access = ANONYMOUS,
     timeout_s: float = 10.0,
     start_at: datetime | None = None,
     idle_s: float = 1.0,
@@ -192,7 +197,7 @@ def run(
     has begun by KeyboardInterrupt.
 
     http: ask at this URL, a gateway's or any other HTTP server's, instead of the balancer, a GET or PUT
-        for each page. The site comes from `survey` with the same URL.
+        for each page. The site comes from `survey` with the same URL and `access`.
     start_at: when to begin to count, so that runners on several machines begin together (plan.when reads it
         from text); the plan's warm-up comes before it. None: as soon as all is ready.
     idle_s: how long to look at the cluster at rest, before anything is asked of it, for its nodes' idle use.
@@ -206,7 +211,9 @@ def run(
     if plan.request != "upload" and not site.rounds and plan.files > len(site.names):
         raise PlanError(f"{plan.files} pages a request, but there are {len(site.names):,} to choose from")
     http = check_url(http) if http else ""
-    work = Work(plan, 0, balancer, timeout_s, site.names, list(files), prefix, http, rounds=site.rounds)
+    work = Work(
+        plan, 0, balancer, timeout_s, site.names, list(files), prefix, http, rounds=site.rounds, access=access
+    )
     watch = Watch(balancer, gateway=http) if idle_s else None
     if record:
         check_recordable(plan)
@@ -241,7 +248,7 @@ def run_http(
     """
     work = Work(plan, 0, "", timeout_s, [], [], "", requests=requests)
     report = _run(work, None, 0.0, start_at, on_progress)
-    report.http = url
+    report.http = masked(url)
     report.target = "server"
     return report
 

@@ -19,6 +19,7 @@ import dws
 from loadgen.connecting import connect
 from loadgen.plan import WARM, Kind, chooser, filling, in_turn, made_up, share_of, upload_name
 from loadgen.talk import Work
+from loadgen.thinking import THINKING
 
 
 class Done(Struct, gc=False):
@@ -51,6 +52,10 @@ class Scenario:
     def perform(self, request: Any) -> Done:
         """Send it, wait for the answer, check it. Timed."""
         raise NotImplementedError
+
+    def think(self, least_s: float, most_s: float | None = None) -> None:
+        """Wait on purpose in `perform`: for so long, or for a time between the two. Not timed."""
+        THINKING.wait(least_s, least_s if most_s is None else most_s)
 
     def restart(self) -> None:
         """The warm-up, if there was one, is over: from here on requests are those of the plan's seed."""

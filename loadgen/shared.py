@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice, repeat
 from typing import Final
 
+from loadgen.pacing import User
 from loadgen.plan import Plan, arrivals, split, warm_arrivals
 from loadgen.series import Series, Slice
 
@@ -29,6 +30,7 @@ class Shared:
         self.plan = plan
         self.cpu_s: float | None = None
         """This process's CPU time when the first thread began to count."""
+        self._client = client
         self._series = Series()
         self._lock = threading.Lock()
         self._arrivals: Iterator[float] = iter(())
@@ -40,6 +42,23 @@ class Shared:
         if self.plan.count is None:
             return repeat(None)
         return repeat(None, split(self.plan.count, self.plan.threads)[thread])
+
+    def paced_turns(self, thread: int) -> Iterator[bool]:
+        """The same with stages or think time, warm-up included: waits for each, and says if it counts."""
+        user = User(self.plan, self._client, thread, self.start_s)
+        due_s = user.present_s(time.monotonic())
+        while due_s < self.start_s and self.sleep_until(due_s):
+            yield False
+            due_s = user.next_s(time.monotonic())
+        for _ in self.turns(thread):
+            if due_s >= self.ends_s():
+                # Rates are of the whole duration, also if all users wait at its end.
+                self.sleep_until(self.start_s + (self.plan.duration_s or 0.0))
+                return
+            if not self.sleep_until(due_s):
+                return
+            yield True
+            due_s = user.next_s(time.monotonic())
 
     def arrivals(self) -> Iterator[float]:
         """Open load: when the calling thread's requests start, in seconds from the run's start."""

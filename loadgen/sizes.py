@@ -34,6 +34,23 @@ def parse_size(text: str) -> int:
     return int(found)
 
 
+def seconds_of(text: str) -> float | None:
+    """`30`, `30s`, `2m`, `1m30s`; None for anything else."""
+    total_s = 0.0
+    for part in re.split(r"(?<=[hmHM])\s*(?=[\d.]+[a-zA-Z])", text):
+        part_s = _parsed(part, _TIMES)
+        if part_s is None:
+            return None
+        total_s += part_s
+    return total_s
+
+
+def count_of(text: str) -> int | None:
+    """`50`, `1k`; None for anything else."""
+    found = _parsed(text, {"": 1, "K": 1000})
+    return int(found) if found is not None and found.is_integer() else None
+
+
 class _Typed(click.ParamType[Any]):
     """Before a type of click's: what it takes stays possible, `1e3` too."""
 
@@ -42,7 +59,7 @@ class _Typed(click.ParamType[Any]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str):
-            found = _parsed(value, self.units)
+            found = seconds_of(value) if self.units is _TIMES else _parsed(value, self.units)
             if found is None and ("," in value or not _is_number(value)):
                 self.fail(f"{value!r} is not of the form {self.like}", param, ctx)
             # A whole number that is none is told by click, which is given it as it was typed.

@@ -13,6 +13,7 @@ import time
 
 from msgspec import Struct
 
+from loadgen.http_access import ANONYMOUS, Access
 from loadgen.http_requests import HttpRequests
 from loadgen.measured import ClientResult
 from loadgen.plan import Plan
@@ -44,6 +45,8 @@ class Work(Struct):
     """A directory to record the requests in; empty: they are not recorded. See traces."""
     requests: HttpRequests | None = None
     """Plain HTTP: ask for these, on `plan.threads` connections. What is said of pages has no meaning then."""
+    access: Access = ANONYMOUS
+    """To `http`."""
 
 
 class Ready(Struct, tag="ready"):

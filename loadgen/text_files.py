@@ -4,6 +4,7 @@ What lives here: which encoding a file is in, and its lines. What must not: what
 """
 
 import codecs
+import io
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, TextIO
@@ -12,6 +13,7 @@ from loadgen.plan import PlanError
 
 #: Of a list; so many are in memory when they are read.
 LINES_MAX: Final = 1_000_000
+TEXT_MAX_CHARS: Final = 100_000_000
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark it begins with
@@ -36,12 +38,25 @@ def open_text(path: str | Path) -> TextIO:
 def numbered(path: str | Path) -> Iterator[tuple[int, str]]:
     """Each line that says something, without white space at its ends, and its number. PlanError, with the
     line, where the file cannot be read."""
+    return ((number, said) for number, line in _lines(path) if (said := line.strip()))
+
+
+def read_text(path: str | Path) -> str:
+    """All of it, with \\n at the ends of lines. PlanError as above."""
+    text = io.StringIO()
+    for _, line in _lines(path):
+        text.write(line)
+        if text.tell() > TEXT_MAX_CHARS:
+            raise PlanError(f"{path} holds more than {TEXT_MAX_CHARS:,} characters")
+    return text.getvalue()
+
+
+def _lines(path: str | Path) -> Iterator[tuple[int, str]]:
     number = 0
     try:
         with open_text(path) as file:
             for number, line in enumerate(file, 1):
-                if said := line.strip():
-                    yield number, said
+                yield number, line
     except UnicodeDecodeError as error:
         what = f"{error.object[error.start : error.start + 1].hex()} is no {error.encoding.upper()}"
         where = f"after line {number:,}" if number else "at its beginning"
@@ -51,7 +66,7 @@ def numbered(path: str | Path) -> Iterator[tuple[int, str]]:
 
 
 def read_lines(path: str | Path) -> list[tuple[int, str]]:
-    """The same of a list, without lines that start with #."""
+    """As `numbered`, of a list, without lines that start with #."""
     found = [(number, line) for number, line in numbered(path) if not line.startswith("#")]
     if len(found) > LINES_MAX:
         raise PlanError(f"{path} holds more than {LINES_MAX:,} lines")

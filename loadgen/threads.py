@@ -18,6 +18,7 @@ from loadgen.router_scenario import RouterScenario
 from loadgen.scenarios import NotSent, Scenario
 from loadgen.shared import Shared
 from loadgen.talk import Work
+from loadgen.thinking import THINKING
 from loadgen.traces import Recorder
 
 
@@ -35,6 +36,7 @@ class LoadThread(threading.Thread):
         self.statuses: Counter[int] = Counter()
         """Plain HTTP: answers by their status."""
         self.ended_s = 0.0
+        self.thought_s = 0.0
         self._thread = thread
         self._work = work
         self._shared = shared
@@ -45,6 +47,7 @@ class LoadThread(threading.Thread):
         self._recorder: Recorder | None = None
 
     def run(self) -> None:
+        THINKING.sleep = lambda for_s: self._shared.sleep_until(time.monotonic() + for_s)
         try:
             scenario = self._open()
             if self._work.record:
@@ -71,23 +74,24 @@ class LoadThread(threading.Thread):
             scenario.close()
 
     def _drive(self, scenario: Scenario) -> None:
-        is_open = self._shared.plan.is_open
+        is_open, is_paced = self._shared.plan.is_open, self._shared.plan.is_paced
         if self._work.requests:
             from loadgen.http_loop import HttpLoad, HttpLoop  # late: nothing else needs httptools
 
             assert isinstance(scenario, HttpLoad)
             loop = HttpLoop(self._work, self._shared, self.counts, scenario)
-            (loop.open if is_open else loop.closed)()
+            (loop.open if is_open else loop.paced if is_paced else loop.closed)()
             self.statuses = loop.statuses
             return
         if isinstance(scenario, RouterScenario):
             pipeline = Pipeline(self._work, self._thread, self._shared, self.counts, scenario)
-            (pipeline.open if is_open else pipeline.closed)()
+            (pipeline.open if is_open else pipeline.paced if is_paced else pipeline.closed)()
         else:
-            (self._open_load if is_open else self._closed_load)(scenario)
+            (self._open_load if is_open else self._paced_load if is_paced else self._closed_load)(scenario)
 
     def _sum_up(self, scenario: Scenario) -> None:
         self.counts.close()
+        self.thought_s = THINKING.total_s
         if self._served_before is not None:
             self.served = Counter(scenario.served) - self._served_before
 
@@ -106,6 +110,17 @@ class LoadThread(threading.Thread):
             if shared.stopped or begun_s >= ends_s:
                 return
             self._perform(scenario, kind, request, begun_s)
+
+    def _paced_load(self, scenario: Scenario) -> None:
+        for is_counted in self._shared.paced_turns(self._thread):
+            if not is_counted:
+                self._uncounted(scenario)
+                continue
+            if self._served_before is None:
+                self._begin_counting(scenario)
+            kind = next(self._kinds)
+            request = scenario.make(kind)
+            self._perform(scenario, kind, request, time.monotonic())
 
     def _open_load(self, scenario: Scenario) -> None:
         shared = self._shared
@@ -135,12 +150,13 @@ class LoadThread(threading.Thread):
                 self._perform(scenario, kind, request, moment_s)
 
     def _perform(self, scenario: Scenario, kind: Kind, request: Any, begun_s: float) -> None:
+        thought_s = THINKING.total_s
         try:
             done = scenario.perform(request)
         except Exception as error:
             self.counts.has_failed(kind, begun_s, time.monotonic(), error)
         else:
-            self.counts.succeeded(kind, begun_s, time.monotonic(), done)
+            self.counts.succeeded(kind, begun_s + (THINKING.total_s - thought_s), time.monotonic(), done)
         if self._recorder:
             self._recorder.note(begun_s - self._shared.start_s, kind, request)
 
@@ -154,5 +170,7 @@ class LoadThread(threading.Thread):
 
     def _begin_counting(self, scenario: Scenario) -> None:
         self.counts.begin()
+        THINKING.total_s = 0.0
+        THINKING.drawn.seed(f"{self._work.plan.seed}/{self._work.client}/{self._thread}/thinking")
         self._served_before = Counter(scenario.served)
         scenario.restart()

@@ -103,10 +103,13 @@ def _sum(parts: Sequence[Slice], group: int) -> Slice:
     return whole
 
 
-def outages(slices: Sequence[Slice], end_s: float, median_s: float, rate: float | None) -> list[Outage]:
+def outages(
+    slices: Sequence[Slice], end_s: float, median_s: float, rate: float | None, *, is_paced: bool = False
+) -> list[Outage]:
     """Stretches of slices without a success: where requests failed, or none was answered for long.
 
-    How long is long: SILENCE_*. `rate`: of open load, where no arrival is no fault.
+    How long is long: SILENCE_*. `rate`: of open load, where no arrival is no fault. `is_paced`: users wait
+    on purpose, so a silence counts only as far as the answers that end it were waited for.
     """
     found: list[Outage] = []
     stretch: list[Slice] = []
@@ -118,7 +121,8 @@ def outages(slices: Sequence[Slice], end_s: float, median_s: float, rate: float 
             for_s = min(end_s, stretch[-1].at_s + stretch[-1].width_s) - stretch[0].at_s
             failed = any(part.failed for part in stretch)
             silent_s = max(SILENCE_S, SILENCE_MEDIANS * median_s, SILENCE_ARRIVALS / rate if rate else 0.0)
-            if failed or for_s >= silent_s:
-                found.append(Outage(stretch[0].at_s, for_s))
+            waited_s = min(for_s, one.most_s if one else 0.0) if is_paced and not failed else for_s
+            if failed or waited_s >= silent_s:
+                found.append(Outage(stretch[0].at_s + (for_s - waited_s), waited_s))
         stretch = []
     return found

@@ -124,6 +124,7 @@ class Team:
             served=dict(served),
             statuses={str(status): count for status, count in sorted(statuses.items())},
             late=self._late().to_plain() if shared.plan.is_open else None,
+            thought_s=sum(thread.thought_s for thread in self._threads),
             intervals=shared.series().intervals(),
             turnaround_s=self._prepared_in_s + elapsed_s if found else 0.0,
         )

@@ -185,7 +185,8 @@ def _speed_up(report: RunRecord, together: Rates) -> float | None:
 def _availability(report: RunRecord, together: Rates) -> Availability:
     total = together.requests + together.failed
     median_s = response_times(report.clients).percentile(50)
-    found = outages(timeline(report.clients), together.elapsed_s, median_s, report.plan.rate)
+    slices = timeline(report.clients)
+    found = outages(slices, together.elapsed_s, median_s, report.plan.rate, is_paced=report.is_paced)
     share = together.requests / total if total else None
     return Availability(share, sum(one.for_s for one in found), found)
 
@@ -259,11 +260,11 @@ class Hidden(Struct):
 def hidden(report: RunRecord) -> Hidden | None:
     """What closed load hides: while a service stalls nothing is asked of it, so few requests show the stall.
 
-    None for open load, and where nothing was answered.
+    None for open load, where users wait on purpose, and where nothing was answered.
     """
     times = response_times(report.clients)
     elapsed_s = max((client.elapsed_s for client in report.clients), default=0.0)
-    if report.plan.is_open or not times.count or not elapsed_s:
+    if report.plan.is_open or report.is_paced or not times.count or not elapsed_s:
         return None
     at_once = report.plan.threads * report.plan.window * len(report.clients)
     half = times.count / elapsed_s / 2

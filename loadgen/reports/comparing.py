@@ -216,6 +216,8 @@ def _plan_differences(first: Plan, second: Plan) -> str:
 
 
 def _plain(value: object) -> str:
-    if value is None:
+    if value is None or value == ():
         return "none"
+    if isinstance(value, tuple):
+        return ",".join(map(_plain, value))
     return f"{value:g}" if isinstance(value, float) else f"{value}"

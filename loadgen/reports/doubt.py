@@ -39,6 +39,8 @@ def limit_of(report: RunRecord, nodes_cpu_share: float) -> Limit:
     if report.plan.rate is not None:
         does = f"this is how the {report.target} does at {report.plan.rate:g} requests a second"
         return Limit("rate", [f"The rate was given: {does}."])
+    if report.is_paced:
+        return Limit("rate", ["Stages or think time set the pace; that waiting is in no response time."])
     busiest = max(map(cpu_share, report.clients))
     unseen = [] if report.nodes or report.target != "cluster" else ["What its nodes used was not looked at."]
     waiters = f"{report.plan.threads * len(report.clients):,} {waiters_of(report)}"
@@ -103,6 +105,7 @@ def _waiting_threads(report: RunRecord) -> float:
     """Of all threads, how many were on average waiting for an answer, by Little's law; 0 to 1."""
     waited_s = sum(tally.latency.total_s for client in report.clients for tally in client.tallies.values())
     waited_s -= sum(client.late.total_s for client in report.clients if client.late)
+    waited_s += sum(client.thought_s for client in report.clients)
     had_s = sum(client.elapsed_s for client in report.clients) * report.plan.threads
     return waited_s / had_s if had_s > 0 else 0.0
 

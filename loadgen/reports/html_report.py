@@ -37,6 +37,7 @@ from loadgen.reports.text import (
     latency_rows,
     node_notes,
     own_use,
+    rate_text,
     rates_rows,
     shortened,
     use_cells,
@@ -98,13 +99,13 @@ def title(summary: Summary) -> str:
     failed = "none failed" if not together.failed else f"{together.failed:,} of {total:,} failed"
     if together.pages:
         return f"{together.pages_per_s:,.0f} pages a second, {failed}"
-    return f"{together.requests_per_s:,.0f} requests a second, {failed}"
+    return f"{rate_text(together.requests_per_s)} requests a second, {failed}"
 
 
 def _tiles(report: Report, summary: Summary) -> list[tuple[str, str, str, bool]]:
     together, available = summary.together, summary.availability
     rows = [
-        ("throughput", f"{together.requests_per_s:,.0f}", "requests/s", False),
+        ("throughput", rate_text(together.requests_per_s), "requests/s", False),
         *(
             [("pages", f"{together.pages_per_s:,.0f}", "pages/s", False)]
             if report.target == "cluster"

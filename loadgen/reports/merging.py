@@ -17,7 +17,17 @@ from loadgen.reports.report import Report, ReportError, summarise
 
 #: Reports that started further apart than this, in seconds, are not of one load.
 APART_S: Final = 5.0
-_ALIKE: Final = ("request", "count", "duration_s", "threads", "files", "choice", "size_bytes")
+_ALIKE: Final = (
+    "request",
+    "count",
+    "duration_s",
+    "threads",
+    "files",
+    "choice",
+    "size_bytes",
+    "stages",
+    "think_s",
+)
 
 
 def merge(reports: Sequence[Report], names: Sequence[str]) -> Report:
@@ -85,8 +95,10 @@ def _moment(report: Report, name: str) -> datetime:
 
 def _plan(plans: Sequence[Plan]) -> Plan:
     rates = [plan.rate for plan in plans if plan.rate is not None]
+    stages = tuple(replace(stage, users=stage.users * len(plans)) for stage in plans[0].stages)
     return replace(
-        plans[0], clients=sum(plan.clients for plan in plans), rate=sum(rates) if rates else None
+        plans[0], clients=sum(plan.clients for plan in plans), rate=sum(rates) if rates else None,
+        stages=stages,
     )  # fmt: skip
 
 

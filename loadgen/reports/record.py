@@ -88,3 +88,8 @@ class RunRecord(Struct):
     """The hosts' reports that this one is made of."""
     doubts: list[Limit] = []
     """What those of them were limited by that measured no capacity."""
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether its users waited on purpose: by the plan, or within a scenario."""
+        return self.plan.is_paced or any(client.thought_s for client in self.clients)

@@ -72,7 +72,11 @@ def headline(report: Report) -> str:
             parts.append(f"by HTTP from {report.http}")
     else:
         parts = [f"{report.http or report.scenario}, {load}: {each}"]
-    if report.target == "cluster" or plan.is_open:
+    if plan.stages:
+        parts.append(f"stages {','.join(map(str, plan.stages))}")
+    if plan.think_s:
+        parts.append(f"think time {' to '.join(f'{one:g}' for one in sorted(set(plan.think_s)))} s")
+    if report.target == "cluster" or plan.is_open or plan.think_s:
         parts.append(f"seed {plan.seed}")
     if report.warmup_s:
         parts.append(f"after {report.warmup_s:g} s of warm-up")
@@ -135,6 +139,11 @@ def _baseline(base: Baseline, speed_up: float) -> list[Mark]:
     its = f"{base.pages_per_s:,.0f} pages" if base.pages_per_s else f"{base.requests_per_s:,.0f} requests"
     marks: list[Mark] = [("note", f"{speed_up:.2f} times as fast as {base.name}: that made {its} a second.")]
     return marks + [("warn", caveat) for caveat in base.caveats]
+
+
+def rate_text(per_s: float) -> str:
+    """Users who think may ask less than once a second, which is not 0."""
+    return f"{per_s:.2g}" if per_s < 10 else f"{per_s:,.0f}"
 
 
 def check_text(check: Check) -> str:
@@ -229,7 +238,7 @@ def _rates_row(rates: Rates) -> tuple[str, ...]:
     return (
         "together" if rates.client is None else f"client {rates.client + 1}",
         f"{rates.requests:,}", f"{rates.pages:,}", f"{rates.failed:,}", f"{rates.elapsed_s:.2f}",
-        f"{rates.requests_per_s:,.0f}", f"{rates.pages_per_s:,.0f}", f"{rates.bytes_per_s / 1e6:,.1f}",
+        rate_text(rates.requests_per_s), rate_text(rates.pages_per_s), f"{rates.bytes_per_s / 1e6:,.1f}",
         f"{rates.cpu_share:.0%}",
     )  # fmt: skip
 

@@ -25,11 +25,13 @@ class Runner:
         monkeypatch.setattr(runner, "survey", self.survey)
         monkeypatch.setattr(runner, "run", self.run)
         self.is_gateway = True
-        monkeypatch.setattr(runner, "leads_to_cluster", lambda url, timeout_s: self.is_gateway)
+        monkeypatch.setattr(runner, "leads_to_cluster", lambda url, timeout_s, access: self.is_gateway)
         monkeypatch.setattr(runner, "run_http", self.run_http)
         monkeypatch.setattr(runner, "run_scenario", self.run_scenario)
 
-    def survey(self, balancer: str, plan: Plan, wanted: Any, timeout_s: float, http: str) -> runner.Site:
+    def survey(
+        self, balancer: str, plan: Plan, wanted: Any, timeout_s: float, http: str, access: Any
+    ) -> runner.Site:
         self.asked.update(surveyed=http, balancer=balancer, wanted=wanted, timeout_s=timeout_s)
         if self.error:
             raise self.error
@@ -95,6 +97,7 @@ def test_pages_are_asked_for_by_http(stand_in: Runner) -> None:
     [
         ("--http http://h:1", True, False),
         ("--http http://h:1", False, True),
+        ("http://h:1", True, True),
         ("--http h:1/a?b=1", True, True),
         ("--http http://h:1 --header A:b", True, True),
         ("--http http://h:1 --body x", True, True),
@@ -138,6 +141,13 @@ def test_any_server_is_asked_without_the_balancer_of_the_environment(
         ("--scenario loadgen.a:B --http http://h:1", "--endpoint"),
         ("--http http://h:1 --max-stale 1s", "--max-stale is for a cluster's own clients"),
         ("--scenario loadgen.a:B --one-client", "--one-client is for a cluster's own clients"),
+        ("--stages 30s", "TIME:USERS"),
+        ("--stages 30s:5 --duration 3", "leave out --duration"),
+        ("--stages 30s:300 --clients 1", "1 to 256 are possible"),
+        ("--think 1s --rate 5", "only one is possible"),
+        ("--think 3s..1s", "the least first"),
+        ("http://h:1 --expect 200", "none of status=200"),
+        ("-k", "are for HTTP servers"),
         ("--max-stale=-1", "0 or more are possible"),
         ("--scenario loadgen.a:B --option x", "NAME=VALUE"),
     ],
@@ -373,3 +383,24 @@ def test_sizes(text: str, size: int) -> None:
 def test_what_is_no_size(text: str) -> None:
     with pytest.raises(PlanError, match="size"):
         parse_size(text)
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        (["http://me:hunter2@h:1"], 0),
+        (["--http=me:a @hunter2@h:1"], 0),
+        (["http://h:1/?api_key=hunter2", "-H", "Authorization: Bearer hunter2", "-HCookie: a=hunter2"], 0),
+        (["http://h:1", "--body", '{"password": "a hunter2"}'], 0),
+        (["--scenario", "a:B", "--endpoint", "db://me:hunter2@h", "--option", "password=a hunter2"], 0),
+        (["http://me:hunter2#/@h:1"], 2),
+        (["ftp://me:hunter2@h:1"], 2),
+        (["http://h:1", "me:hunter2@h:1"], 2),
+        (["http://h:1", "-H", "Authorization Bearer hunter2"], 2),
+    ],
+)
+def test_credentials_are_in_no_output(
+    stand_in: Runner, capsys: pytest.CaptureFixture[str], words: list[str], code: int
+) -> None:
+    assert main(["run", *words, "--json", "-"]) == code
+    assert "hunter2" not in "".join(capsys.readouterr())

@@ -11,10 +11,11 @@ from typing import Any, ClassVar
 import pytest
 
 from loadgen.histogram import from_plain
+from loadgen.http_access import Access
 from loadgen.http_loop import open_load
 from loadgen.http_requests import requests_of
 from loadgen.measured import ClientResult
-from loadgen.plan import Plan
+from loadgen.plan import Plan, Stage
 from loadgen.talk import Work
 from loadgen.worker import Team
 from tests.http.certificates import made
@@ -71,7 +72,9 @@ def url() -> Iterator[str]:
 
 def ran(url: str, count: int = 20, threads: int = 2, timeout_s: float = 30.0, **how: Any) -> ClientResult:
     """timeout_s: of the requests; to connect there is always time."""
-    plan = Plan(count=count, threads=threads, clients=1, files=1, rate=how.pop("rate", None))
+    plan = Plan(
+        count=count, threads=threads, clients=1, files=1, rate=how.pop("rate", None), **how.pop("plan", {})
+    )
     work = Work(plan, 0, "", 30.0, [], [], "", requests=requests_of(url, **how))
     team = Team(work, open_load)
     assert team.prepare() is None
@@ -206,9 +209,38 @@ def test_tls_is_spoken_where_the_url_says_so(
     monkeypatch.setattr(Server, "get_request", wrapped)
     with pytest.raises(AssertionError, match="CERTIFICATE_VERIFY_FAILED"):
         ran(url.replace("http:", "https:"))
-    monkeypatch.setattr(ssl, "create_default_context", ssl._create_unverified_context)
+    trusting = Access(cacert=str(tmp_path / "one.pem"))
+    assert ran(url.replace("http://127.0.0.1", "https://localhost"), access=trusting).statuses == {"200": 20}
     Raw.answer = staticmethod(
         lambda request: b"HTTP/1.1 200 OK\r\nContent-Length: 50000\r\n\r\n" + b"x" * 50000
     )
-    tally = ran(url.replace("http:", "https:")).tallies["download"]
+    tally = ran(url.replace("http:", "https:"), access=Access(insecure=True)).tallies["download"]
     assert (tally.requests, tally.bytes, tally.failures) == (20, 1_000_000, [])
+
+
+@pytest.mark.parametrize(
+    ("answer", "expect", "kinds"),
+    [
+        (OK, ["Status = 2xx", "body~yes", "body!~no"], []),
+        (OK, ["status=201,204"], ["HTTP 200"]),
+        (OK, ["body~OK"], ["Unexpected"]),
+        (OK, ["body!~yes"], ["Unexpected"]),
+        (b"HTTP/1.0 404 No\r\n\r\n", ["status=404"], []),
+        (b"HTTP/1.0 500 No\r\n\r\nyes", ["body~yes"], ["HTTP 500"]),
+        (
+            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nO\r\n1\r\nK\r\n0\r\n\r\n",
+            ["body~OK"],
+            [],
+        ),
+    ],
+)
+def test_an_answer_must_be_as_expected(url: str, answer: bytes, expect: list[str], kinds: list[str]) -> None:
+    Raw.answer = staticmethod(lambda request: answer)
+    assert [one.kind for one in ran(url, count=2, expect=expect).tallies["download"].failures] == kinds
+
+
+def test_only_the_users_of_a_stage_ask_and_they_think_between(url: str) -> None:
+    plan = {"stages": (Stage(3600, 2),), "duration_s": 3600, "think_s": (0.01, 0.01)}
+    result = ran(url, count=4, plan=plan)
+    assert result.statuses == {"200": 4}
+    assert result.tallies["download"].latency.total_s <= result.elapsed_s - 0.03

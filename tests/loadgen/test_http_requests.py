@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from loadgen.http_requests import messages, requests_of, whole_url
+from loadgen.http_messages import Messages
+from loadgen.http_requests import requests_of, whole_url
 from loadgen.plan import PlanError
 
 
@@ -33,7 +34,8 @@ def test_a_file_of_requests_says_methods_and_paths(tmp_path: Path) -> None:
     listed.write_text("# a comment\n/a b\nGET /path?query=1 HTTP/1.1\n\npost /form \n", encoding="utf-16")
     asked = requests_of("http://h:1", body="x", listed=listed)
     assert asked.requests == [("GET", "/a%20b"), ("GET", "/path?query=1"), ("POST", "/form")]
-    assert [message.data.endswith(b"\r\n\r\nx") for message in messages(asked)] == [False, False, True]
+    messages = Messages(asked).at(range(3))
+    assert [message.data.endswith(b"\r\n\r\nx") for message in messages] == [False, False, True]
 
 
 def test_a_body_may_be_a_file(tmp_path: Path) -> None:
@@ -48,7 +50,7 @@ def test_a_body_may_be_a_file(tmp_path: Path) -> None:
         ({"url": "ftp://h"}, "no URL"),
         ({"url": "http://h:x"}, "no URL"),
         ({"url": "http://h:0"}, "no URL"),
-        ({"url": "http://me:secret@h"}, "Authorization"),
+        ({"url": "http://me:a/b@h"}, "%2F"),
         ({"headers": ["X"]}, "no header field"),
         ({"headers": ["X: a\r\nY: b"]}, "no header field"),
         ({"headers": ["Content-Length: 1"]}, "worked out"),
@@ -66,3 +68,20 @@ def test_what_is_none_is_refused(tmp_path: Path, given: dict[str, Any], said: st
         given = {**given, "listed": tmp_path / "requests"}
     with pytest.raises(PlanError, match=said):
         requests_of(**{"url": "http://h", **given})
+
+
+def test_each_line_goes_through_the_rows_with_its_own_body(tmp_path: Path) -> None:
+    (tmp_path / "requests").write_text('POST /items {"id": {id}}\nGET /items/{id}\n')
+    (tmp_path / "rows").write_text("id\n1\né\n", encoding="utf-8")
+    asked = requests_of("http://me:a%2Fb@h", listed=tmp_path / "requests", data=tmp_path / "rows")
+    sent = [message.data.decode() for message in Messages(asked).at(range(5))]
+    assert [text.split()[1] for text in sent] == ["/items", "/items/1", "/items", "/items/%C3%A9", "/items"]
+    assert sent[2].endswith('application/json\r\nContent-Length: 12\r\n\r\n{"id": "é"}')
+    assert sent[4] == sent[0]
+    assert "Authorization: Basic bWU6YS9i\r\n" in sent[1]
+
+
+def test_a_row_adds_no_header_field(tmp_path: Path) -> None:
+    (tmp_path / "rows").write_text('id\n"1\nAdmin: yes"\n')
+    with pytest.raises(PlanError, match="no header field takes"):
+        requests_of("http://h", headers=["Id: {id}"], data=tmp_path / "rows")

@@ -154,7 +154,7 @@ SHAPES = {
     "Baseline": "name requests_per_s pages_per_s bytes_per_s caveats",
     "BookEntry": "server period_age_s visits bytes hot",
     "Check": "text passed said must",
-    "ClientResult": "client elapsed_s cpu_s tallies served late intervals turnaround_s statuses",
+    "ClientResult": "client elapsed_s cpu_s tallies served late intervals turnaround_s statuses thought_s",
     "Failure": "kind count at_s first",
     "Interval": "at_s width_s requests failed pages bytes latency",
     "Latency": "kind count mean_s percentiles max_s",
@@ -167,6 +167,7 @@ SHAPES = {
     "Plain": "count total_s least_s most_s buckets ratio shortest_s",
     "Rates": "client requests pages bytes failed elapsed_s cpu_share requests_per_s pages_per_s bytes_per_s",
     "ServerShare": "server pages share over_mean",
+    "Stage": "duration_s users",
     "Tally": "requests pages bytes failures latency skipped",
     "Use": "seconds cpu_share rss_bytes read_per_s written_per_s sent_per_s received_per_s",
 }

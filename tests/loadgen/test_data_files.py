@@ -1,0 +1,65 @@
+"""Rows as people save them, and values that stay values wherever they are filled in."""
+
+import json
+from pathlib import Path
+from urllib.parse import parse_qs, unquote
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from loadgen.data_files import read_rows
+from loadgen.plan import PlanError
+from loadgen.templates import URL, Template, media_type_of
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        'user_id,name\n1.50,"Zoë, B"\n007,x'.encode(),
+        "sep=;\r\nUsers\r\n\r\n Name ;User ID;\r\nZoë, B; 1.50;\r\n;;\r\nx;007;\r\n".encode("utf-8-sig"),
+        "user_id\tname\r1.50\tZoë, B\r007\tx\r".encode("utf-16"),
+        '# ids\n{"user_id": 1.50, "name": "Zoë, B"}\n\n{"name": "x", "user_id": "007", "more": 1}\n'.encode(),
+        '[\n{"user_id": 1.50,\n"name": "Zoë, B"}, {"user_id": "007", "name": "x"}]'.encode(),
+    ],
+)
+def test_rows_are_the_same_however_they_were_saved(tmp_path: Path, saved: bytes) -> None:
+    (tmp_path / "rows").write_bytes(saved)
+    rows = read_rows(tmp_path / "rows", ["user_id", "name"])
+    assert rows == [{"user_id": "1.50", "name": '"Zoë, B"'}, {"user_id": '"007"', "name": '"x"'}]
+
+
+@pytest.mark.parametrize(
+    ("saved", "said"),
+    [
+        ("a,b\n", "no rows"),
+        ("a,c\n1,2", "no column for {b}"),
+        ("a,b,b\n1,2,3", "2 values for {b}"),
+        ("a,b\n1,2\n1", "line 3: the header has 2 cells, this row 1"),
+        ("a,b\n1,2,5", "this row 3"),
+        ('a,b\n1,"2\n3,4', "line 2 is no CSV"),
+        (r'{"a": 1, "b": "\ud83d x"}', "line 1"),
+        ('{"a": 1}', "line 1 has no values for {b}"),
+        ('{"a": 1, "b": 2}\n{"a"', "line 2"),
+    ],
+)
+def test_what_would_be_a_guess_is_refused(tmp_path: Path, saved: str, said: str) -> None:
+    (tmp_path / "rows").write_text(saved)
+    with pytest.raises(PlanError, match=said):
+        read_rows(tmp_path / "rows", ["a", "b"])
+
+
+@given(st.text(min_size=1))
+@example('a/b?c&d=e+f%20 "g"\\\r\n{n}é')
+def test_a_value_arrives_as_it_was(value: str) -> None:
+    def filled(text: str) -> str:
+        return (
+            Template(text, media_type_of(text.encode()) or URL)
+            .fill({"v": json.dumps(value), "n": "2"})
+            .decode()
+        )
+
+    assert [unquote(part) for part in filled("/{v}/{{n}}").split("/")] == ["", value, "2"]
+    assert parse_qs(filled("a={v}&b={n}")) == {"a": [value], "b": ["2"]}
+    sent = json.loads(filled(r'{"a": "\"{v}", "b": {v}, "c": "{n}", "d": {n}}'))
+    assert sent == {"a": f'"{value}', "b": value, "c": "2", "d": 2}
