@@ -1086,6 +1086,7 @@ class AppRequest(_Message, tag="app-request"):
     path: below the app's prefix, decoded. root: what comes before it in the URL.
     size: of the body; -1: not known. more: the rest of the body follows. hold: begin with an AppGo only.
     raw_path: root and path as they came, not decoded; empty if that is not told.
+    websocket: it asks for one. After an answer 101, body and answer are the bytes of the connection.
     """
 
     call: U64
@@ -1102,6 +1103,7 @@ class AppRequest(_Message, tag="app-request"):
     more: bool = False
     hold: bool = False
     raw_path: str = ""
+    websocket: bool = False
 
 
 class AppGo(_Message, tag="app-go"):

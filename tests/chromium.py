@@ -4,7 +4,7 @@ A browser that is missing fails them: Debian's packages are chromium and chromiu
 """
 
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from selenium.webdriver import Chrome
@@ -20,11 +20,11 @@ FLAGS = [
 ]  # fmt: skip
 
 
-def start(profile: Path, logs: Mapping[str, str] | None = None) -> Chrome:
+def start(profile: Path, logs: Mapping[str, str] | None = None, flags: Sequence[str] = ()) -> Chrome:
     """To be ended by `quit`. profile: an empty directory. logs: what it keeps for `get_log`, by kind."""
     options = Options()
     options.binary_location = found("chromium")
-    for flag in (*FLAGS, f"--user-data-dir={profile}"):
+    for flag in (*FLAGS, *flags, f"--user-data-dir={profile}"):
         options.add_argument(flag)
     options.set_capability("goog:loggingPrefs", dict(logs or {}))
     return Chrome(options=options, service=Service(found("chromedriver")))

@@ -1,7 +1,7 @@
-"""ASGI apps (version 3, HTTP), called in an event loop of their own.
+"""ASGI apps (version 3, HTTP and WebSockets), called in an event loop of their own.
 
-What lives here: the loop and its thread, the app's lifespan, and the messages of each request. What must not:
-the rules of answers (reply.py), and sockets. There are no WebSockets.
+What lives here: the loop and its thread, the app's lifespan, and the scope of each request. What must not:
+a request's messages (asgi_http.py, asgi_websocket.py), and sockets.
 
 Guarantees
   - `begin` returns at once, and each request that comes in is answered, broken off, or left by its visitor.
@@ -17,24 +17,19 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as TooLong
 from contextvars import Context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dws.addresses import split_netloc
-from dws.apps.exchange import Exchange, Gone
-from dws.apps.reply import PART_BYTES, WAIT_MOST_S, BadAnswer, Reply, as_bytes, checked_headers, cut
+from dws.apps.asgi_http import HttpCall, Message
+from dws.apps.asgi_websocket import WebSocketCall
+from dws.apps.exchange import Exchange
 from dws.errors import ConfigError
 
 _log = logging.getLogger("dws.app")
 
-_T = TypeVar("_T")
-_Message = dict[str, Any]
-
 #: With 2.4 frameworks would notice that a visitor has left only when they send, and not while they wait.
 _HTTP: Final = {"version": "3.0", "spec_version": "2.3"}
 _LIFESPAN: Final = {"version": "3.0", "spec_version": "2.0"}
-
-#: Parts that an app may send after the last that counts. More come from one that streams without end.
-_IGNORED_MAX: Final = 100
 
 #: Some apps load a model before they are ready.
 _START_MOST_S: Final = 600.0
@@ -128,16 +123,15 @@ class Asgi:
             self._tasks.add(self._loop.create_task(self._answer(self._begun.popleft()), context=Context()))
 
     async def _answer(self, exchange: Exchange) -> None:
-        call = _Call(exchange, self._name)
+        call = (WebSocketCall if exchange.request.websocket else HttpCall)(exchange, self._name)
         try:
-            await self._app(self._scope(exchange), call.receive, call.send_message)
-            call.check_end()
+            await call.run(self._app, self._scope(exchange))
         except BaseException as error:  # SystemExit too: it would end the loop
             call.fail(error)
         finally:
             self._tasks.discard(asyncio.current_task())
 
-    def _scope(self, exchange: Exchange) -> _Message:
+    def _scope(self, exchange: Exchange) -> Message:
         request = exchange.request
         headers = [
             (name.lower().encode("latin-1", "replace"), value.encode("latin-1", "replace"))
@@ -211,14 +205,14 @@ class _Lifespan:
     def shut_down(self) -> None:
         self._ends.set()
 
-    async def _receive(self) -> _Message:
+    async def _receive(self) -> Message:
         if not self._is_told:
             self._is_told = True
             return {"type": "lifespan.startup"}
         await self._ends.wait()
         return {"type": "lifespan.shutdown"}
 
-    async def _send(self, message: _Message) -> None:
+    async def _send(self, message: Message) -> None:
         kind = message["type"]
         if kind == "lifespan.startup.complete":
             self.is_there = True
@@ -236,137 +230,3 @@ class _Lifespan:
             _log.error("app %s: its shutdown failed: %s", self._name, message.get("message", ""))
         elif kind != "lifespan.shutdown.complete":
             raise RuntimeError(f"{kind} is no message of a lifespan")
-
-
-class _Call(Reply):
-    """One request's messages, and the waits of its task for the visitor."""
-
-    def __init__(self, exchange: Exchange, app_name: str) -> None:
-        super().__init__(exchange, app_name)
-        self._has_read = False
-        self._ignored = 0
-        self._waiting: list[asyncio.Future[None]] | None = None
-
-    async def receive(self) -> _Message:
-        exchange = self.exchange
-        if not self._has_read:
-            try:
-                part = exchange.receive()
-                if part is None:
-                    part = await self._soon(exchange.receive)
-            except Gone:
-                return {"type": "http.disconnect"}
-            self._has_read = not (part and exchange.request.more)
-            return {"type": "http.request", "body": part, "more_body": not self._has_read}
-        await self._until(self._is_done)
-        return {"type": "http.disconnect"}
-
-    def _is_done(self) -> bool | None:
-        return self.exchange.is_gone or self.exchange.ended or None
-
-    async def send_message(self, message: _Message) -> None:
-        kind = message["type"]
-        if kind == "http.response.start":
-            if self.status:
-                raise BadAnswer("it sent http.response.start again")
-            status = message["status"]
-            if not isinstance(status, int) or not 200 <= status <= 999:
-                raise BadAnswer(f"its status is {status!r}: wanted a number like 200")
-            self.begin(int(status), *checked_headers(_decoded(message.get("headers", ()))))
-        elif kind != "http.response.body":
-            raise BadAnswer(f"it sent {kind}, which is not supported here")
-        elif not self.status:
-            raise BadAnswer("it sent http.response.body before http.response.start")
-        else:
-            part = as_bytes(message.get("body", b""))
-            more = bool(message.get("more_body", False))
-            try:
-                await self._take(part, more)
-            except Gone:
-                # An app that has answered goes on with its background work. One that streams must end.
-                if more:
-                    raise
-
-    async def _take(self, part: bytes, more: bool) -> None:
-        if self.exchange.ended:
-            self._ignore(part)
-        elif not more and len(part) <= PART_BYTES:
-            self.send_all(part)
-        elif not part:
-            self.flush()
-        else:
-            if not more:
-                self.expect(len(part))
-            for piece in cut(part):
-                if not self.send(piece):
-                    await self._soon(self._has_room)
-            if not more:
-                self.finish()
-        if not more:
-            self.is_over = True
-        if self._is_done():
-            self._look()  # for a task that waits for the end
-        if more:
-            await asyncio.sleep(0)  # other requests have their turn, however fast this visitor is
-
-    def _ignore(self, part: bytes) -> None:
-        """HEAD, or more than the length; or the app had said that there was no more."""
-        if part:
-            self.send(part)
-        self._ignored += 1
-        if self._ignored > _IGNORED_MAX:
-            raise Gone("nobody takes more of this answer")
-
-    def _has_room(self) -> bool | None:
-        return self.exchange.has_room() or None
-
-    def check_end(self) -> None:
-        """The app has returned."""
-        if self.exchange.ended:
-            return
-        if self.exchange.is_gone:
-            raise Gone
-        if not self.status:
-            raise BadAnswer("the app returned without an answer: it sent no http.response.start")
-        raise BadAnswer("the app returned before its answer ended: wanted a last http.response.body")
-
-    async def _soon(self, look: Callable[[], _T | None]) -> _T:
-        """What `look` finds, unless the client stalls or leaves. Raises Gone."""
-        try:
-            async with asyncio.timeout(WAIT_MOST_S):
-                return await self._until(look)
-        except TimeoutError:
-            raise Gone(f"nothing was heard of the visitor for {WAIT_MOST_S:g} s") from None
-
-    async def _until(self, look: Callable[[], _T | None]) -> _T:
-        """What `look` finds, as soon as it is not None."""
-        loop = asyncio.get_running_loop()
-        if self._waiting is None:
-            self._waiting = []
-            self.exchange.watch(lambda: _tell(loop, self._look))
-        while (found := look()) is None:
-            moved = loop.create_future()
-            self._waiting.append(moved)
-            await moved
-        return found
-
-    def _look(self) -> None:
-        if self._waiting:
-            for moved in self._waiting:
-                if not moved.done():
-                    moved.set_result(None)
-            self._waiting.clear()
-
-
-def _tell(loop: asyncio.AbstractEventLoop, look: Callable[[], None]) -> None:
-    try:
-        loop.call_soon_threadsafe(look)
-    except RuntimeError:
-        pass  # the app was stopped, and the loop is closed
-
-
-def _decoded(headers: Any) -> list[tuple[str, str]]:
-    try:
-        return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
-    except (TypeError, ValueError, AttributeError):
-        raise BadAnswer("its headers are no list of pairs of bytes, (name, value)") from None

@@ -39,7 +39,7 @@ class Exchange:
 
     __slots__ = (
         "_body", "_body_bytes", "_body_ended", "_changed", "_gone", "_lock", "_parts", "_parts_bytes",
-        "_wake", "broken", "ended", "headers", "moved_at", "request", "status",
+        "_wake", "broken", "ended", "headers", "is_draining", "moved_at", "request", "status",
     )  # fmt: skip
 
     def __init__(self, request: AppRequest, body: bytes, changed: "Callable[[Exchange], None]") -> None:
@@ -51,6 +51,8 @@ class Exchange:
         """Whether nothing follows the parts that wait."""
         self.broken = ""
         """Why the answer has no end, once it has broken off; the parts that wait are still good."""
+        self.is_draining = False
+        """Whether the process wants it to end, which a WebSocket never does by itself."""
         self.moved_at = 0.0
         """When bytes last came, were read by the app, or were passed on; 0 if none have."""
         self._changed = changed
@@ -59,7 +61,7 @@ class Exchange:
         self._wake: Callable[[], None] | None = None
         self._body: deque[bytes] = deque([body] if body else ())
         self._body_bytes = len(body)
-        self._body_ended = not request.more
+        self._body_ended = not (request.more or request.websocket)
         self._parts: deque[bytes] = deque()
         self._parts_bytes = 0
 
@@ -177,6 +179,10 @@ class Exchange:
         if was_full:
             self._woken()
         return parts[0] if len(parts) == 1 else b"".join(parts), more
+
+    def drain(self) -> None:
+        self.is_draining = True
+        self._woken()
 
     def leave(self) -> None:
         """Nobody waits for the answer any more."""

@@ -10,6 +10,7 @@ Guarantees
   - Each request is answered, or broken off, within the time that it has; an app that leaves no thread free
     for longer ends the process, and master.py starts another.
   - Told to stop, it takes no more requests, and ends when those that it has are answered.
+  - Open WebSockets take no room from requests. They are closed when the process is drained, or told to stop.
 """
 
 import logging
@@ -74,6 +75,8 @@ PART_BYTES: Final = 256 * KIB
 _AHEAD: Final = 2
 #: … and that are taken in: several HTTP processes may choose the same moment.
 _TAKEN: Final = 4
+#: With so many open, a request for one more is answered 503.
+_WEBSOCKETS_MAX: Final = 4096
 _TICK_S: Final = 1.0
 _HELLO_S: Final = 0.9
 #: How long a held request is kept without its AppGo.
@@ -91,6 +94,7 @@ _TALKS: Final = 2
 _TOLD_BYTES: Final = 2 * MIB
 _TOLD_ITEMS: Final = 64
 _NOTHING, _HEAD, _MORE = range(3)
+_TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("cache-control", "no-store")]
 #: The exit code of a process whose app has left no thread free.
 STUCK: Final = 75
 
@@ -195,6 +199,8 @@ class AppNode:
         self._talk_at = inf
         """Then a talk has to be answered, whatever there is to tell."""
         self._visits: dict[tuple[_Asker, int], _Visit] = {}
+        self._websockets: set[_Visit] = set()
+        """The visits that were answered 101. They count as nobody's requests."""
         self._lost = 0
         """Threads that the app has not given back, though nobody waits for them any more."""
         self._figures = AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
@@ -248,6 +254,10 @@ class AppNode:
 
     # -- requests ------------------------------------------------------------------------------------
 
+    @property
+    def _requests(self) -> int:
+        return len(self._visits) - len(self._websockets)
+
     def _asked(self, peer: bytes, frame: bytes, body: memoryview, data: "zmq.Frame | None") -> None:
         try:
             talk = messages.decode_talk(body)
@@ -271,8 +281,12 @@ class AppNode:
         refuse(self._service, peer, frame, reason)
 
     def _begin(self, asker: _Asker, request: AppRequest) -> None:
-        if self._ends_at is not None or len(self._visits) >= self._settings.room * _TAKEN:
+        if self._ends_at is not None or self._requests >= self._settings.room * _TAKEN:
             asker.ready.append(AppRefused(request.call))
+            return
+        if request.websocket and len(self._websockets) >= _WEBSOCKETS_MAX:
+            text = f"a process of the app has {_WEBSOCKETS_MAX:,} WebSockets, and takes no more\n"
+            asker.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
         visit = _Visit(request, self._changed, asker, time.monotonic())
         self._visits[asker, request.call] = visit
@@ -347,6 +361,9 @@ class AppNode:
         item: Any
         if visit.asked == _HEAD and visit.status:
             self._observe(visit)
+            if visit.status == 101:
+                self._websockets.add(visit)
+                asker.has -= 1
             part, more = visit.take(PART_BYTES)
             item = AppHead(call, visit.status, list(visit.headers), part, more)
         elif visit.asked == _MORE and (visit.has_parts or visit.ended or visit.broken):
@@ -378,7 +395,7 @@ class AppNode:
                 told_bytes += len(getattr(items[-1], "data", b""))
             asker.ready_bytes -= told_bytes
         frame, _ = asker.talks.popleft()
-        told = AppTold(items, len(self._visits) - asker.has + self._lost)
+        told = AppTold(items, self._requests - asker.has + self._lost)
         self._service.reply(asker.name, frame, encode(told))
 
     def _answer_talks(self, now: float) -> None:
@@ -407,7 +424,10 @@ class AppNode:
 
     def _forget(self, visit: _Visit) -> None:
         del self._visits[visit.asker, visit.request.call]
-        visit.asker.has -= 1
+        if visit in self._websockets:
+            self._websockets.remove(visit)
+        else:
+            visit.asker.has -= 1
         self._take(visit)
 
     def _drop(self, visit: _Visit) -> None:
@@ -445,9 +465,8 @@ class AppNode:
     def _look_at_askers(self, now: float) -> None:
         gone = [each for each in self._askers.values() if now - each.heard_at >= _ASKER_GONE_S]
         for asker in gone:
-            if asker.has:
-                for visit in [each for each in self._visits.values() if each.asker is asker]:
-                    self._drop(visit)
+            for visit in [each for each in self._visits.values() if each.asker is asker]:
+                self._drop(visit)
             del self._askers[asker.name]
             self._moved.discard(asker)
 
@@ -459,6 +478,9 @@ class AppNode:
                     self._drop(visit)
             elif visit.asked == _HEAD and now - max(visit.since, visit.moved_at) >= late_s:
                 self._give_up(visit)
+        if self._hello.draining or self._hello.ending:
+            for visit in self._websockets:
+                visit.drain()
         self._lost = self._running.lost()
         if self._running.is_stuck(now, late_s) and self._ends_at is None:
             _log.error("%s: nothing can begin, since the app lets go of nothing", self._settings.name)
@@ -478,8 +500,7 @@ class AppNode:
         visit.status = 504
         self._observe(visit)
         text = b"the app has not answered in time\n"
-        headers = [("content-type", "text/plain; charset=utf-8"), ("cache-control", "no-store")]
-        visit.asker.ready.append(AppHead(request.call, 504, headers, text))
+        visit.asker.ready.append(AppHead(request.call, 504, _TEXT_HEADERS, text))
         self._moved.add(visit.asker)
         self._drop(visit)
 

@@ -19,6 +19,7 @@ _HOP_BY_HOP: Final = frozenset({
 _VIA: Final = ("via", "1.1 dws")
 #: Values of Connection that name no other field.
 _NAME_NONE: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
+_WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket")})
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
@@ -54,7 +55,20 @@ def app_request(scope: Any, root: str, path: str, own_origins: frozenset[str]) -
     # Access to /private/../open was judged as to /open: an app that routes by the raw path must not see it.
     if "/../" not in f"{scope.path}/":
         request.raw_path = scope.raw_path
+    if connection and connection not in _NAME_NONE and not size:
+        request.websocket = asks_for_websocket(scope)
     return request
+
+
+def asks_for_websocket(scope: Any) -> bool:
+    """RFC 6455, 4.2.1. Key and version are for the app's process to check."""
+    options = {
+        (name, option.strip().lower())
+        for name, value in scope.headers.items()
+        if name in ("connection", "upgrade")
+        for option in value.split(",")
+    }
+    return options >= _WEBSOCKET and scope.method == "GET" and scope.http_version == "1.1"
 
 
 def is_simple(request: AppRequest) -> bool:

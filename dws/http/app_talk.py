@@ -17,6 +17,8 @@ from dws.limits import MIB
 from dws.messages import AppTalk, AppTold
 from dws.nodes.loop_calls import LoopCalls
 
+#: Of a body, on the way to an app that has not taken it yet.
+UNTAKEN_BYTES: Final = MIB
 #: An answer comes within a fraction of this, unless a process hangs or a message was lost.
 _ANSWER_S: Final = 3.0
 #: With so much a message goes out at once: so many requests stay below the bound of a frame, headers and all.
@@ -37,7 +39,7 @@ class AppTalker:
     ) -> None:
         self.endpoint = endpoint
         self.awaited = 0
-        """Requests that the process has."""
+        """Requests and WebSockets that the process has."""
         self._loop = loop
         self._calls = calls
         self._told = told

@@ -25,6 +25,7 @@ import msgspec
 from dws.errors import DwsError
 from dws.http import pages
 from dws.http.access_log import AccessLog
+from dws.http.app_requests import asks_for_websocket
 from dws.http.apps import AppFront
 from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
@@ -199,15 +200,23 @@ class Application:
         route = self.apps.route(site, path)
         if route is not None:
             await self.site.check_read(scope, site + path)
+            self._admit_websocket(scope, site + path)
             await self.apps.answer(scope, proto, route)
         return route is not None
 
     async def _by_app(self, scope: Any, proto: Any, path: str) -> bool:
         """Whether there is an app at the root of the site, which answers what no page does."""
-        route = self.apps.rest(self.site.root_of(scope), path)
+        site = self.site.root_of(scope)
+        route = self.apps.rest(site, path)
         if route is not None:
+            self._admit_websocket(scope, site + path)
             await self.apps.answer(scope, proto, route)
         return route is not None
+
+    def _admit_websocket(self, scope: Any, name: str) -> None:
+        """Browsers let any site's page read from one, with the password they remember. Raises HttpError."""
+        if asks_for_websocket(scope) and self.site.is_private(name):
+            self.permission.check_origin(scope)
 
     async def _admit(self, path: str, method: str, scope: Any) -> None:
         """Before every route below /_dws/, so that none can forget it. Raises HttpError."""

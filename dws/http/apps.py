@@ -8,6 +8,7 @@ Guarantees
   - A request that may be repeated and has no answer yet goes to another process where one is lost. Any other
     is held there until its AppGo: it is sent elsewhere before that, and never after.
   - Bodies and answers pass part by part, as fast as the slower side takes them.
+  - An open WebSocket (app_tunnel.py) takes no room from requests, and ends when its process is gone.
 """
 
 import asyncio
@@ -21,7 +22,8 @@ from typing import Any, Final
 from dws.errors import DwsError, Unreachable
 from dws.http import pages
 from dws.http.app_requests import answer_headers, app_request, is_simple
-from dws.http.app_talk import AppTalker
+from dws.http.app_talk import UNTAKEN_BYTES, AppTalker
+from dws.http.app_tunnel import Tunnel
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
 from dws.http.outlet import ClientGone, send_stream
 from dws.http.pages import PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS
@@ -64,9 +66,9 @@ _REMEMBERED_S: Final = 600.0
 _WATCHED_AFTER_S: Final = 1.0
 #: Answers that stream at once: each holds a few parts in memory while the visitor is slower than the app.
 _STREAMS_MAX: Final = 512
+#: WebSockets at once. Most are idle, and hold no bytes.
+_TUNNELS_MAX: Final = 4096
 _ROUTES_MAX: Final = 8192
-#: Of a body, on the way to an app that has not taken it yet.
-_UNTAKEN_BYTES: Final = 1 << 20
 #: What answers get to end once this process is told to.
 _LAST_S: Final = 5.0
 #: A body that stops is the visitor's fault; how long it may be in all, the app says.
@@ -147,6 +149,7 @@ class AppFront:
         self._routes: dict[str, tuple[_App, str, str] | None] = {}
         self._visits: dict[int, _Visit] = {}
         """Those that a process has, by the number that they have there."""
+        self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._number = 0
         self._streams = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -205,6 +208,7 @@ class AppFront:
             gone = [each for each in app.processes if (app.prefix, each) not in known]
             for endpoint in gone if settled else ():
                 process = app.processes.pop(endpoint)
+                self._cut_tunnels(process)
                 app.gone_at = now
                 self._do(app, app.pool.remove(process, now))
                 process.close()
@@ -357,13 +361,19 @@ class AppFront:
             # One that was given up may wake: what it had waits for another one.
             if visit is not None and app.pool.worker_of(visit) is process:
                 on_item[type(item)](visit, item)
+            elif item.call in self._tunnels:
+                tunnel, _ = self._tunnels[item.call]
+                tunnel.told(item)
             elif type(item) is AppHead and item.more:
                 process.say(AppLeave(item.call))
 
     def _silent(self, app: _App, endpoint: str, why: str) -> None:
         """What was said to a process, or what it said, may be lost: it starts anew here."""
         process = app.processes.get(endpoint)
-        if process is None or app.pool.state(process) == LOST:
+        if process is None:
+            return
+        self._cut_tunnels(process)
+        if app.pool.state(process) == LOST:
             return
         _log.warning("%s: %s", endpoint, why)
         now = monotonic()
@@ -376,6 +386,9 @@ class AppFront:
 
     def _answered(self, visit: _Visit, head: AppHead) -> None:
         visit.is_answered = True
+        if head.status == 101 and visit.request.websocket:
+            self._open_tunnel(visit, head)
+            return
         if head.more:
             visit.app.pool.began(visit)
             self._begin_task(self._stream(visit, head))
@@ -444,7 +457,7 @@ class AppFront:
         try:
             while visit.is_with_app() and not body.is_complete:
                 part = await body.next()
-                while visit.is_with_app() and sum(visit.untaken) >= _UNTAKEN_BYTES:
+                while visit.is_with_app() and sum(visit.untaken) >= UNTAKEN_BYTES:
                     visit.room.clear()
                     await visit.room.wait()
                 process = visit.process
@@ -508,6 +521,33 @@ class AppFront:
                 else:
                     self._end(visit)
 
+    def _open_tunnel(self, visit: _Visit, head: AppHead) -> None:
+        if len(self._tunnels) >= _TUNNELS_MAX:
+            self._leave(visit)
+            text = pages.not_now(f"This server has {_TUNNELS_MAX:,} WebSockets, and takes no more.")
+            visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
+            visit.settle()
+            return
+        assert visit.process is not None
+        tunnel = Tunnel(visit.proto, visit.process, head)
+        self._end(visit)
+        tunnel.process.awaited += 1
+        task = self._begin_task(tunnel.run())
+        self._tunnels[head.call] = tunnel, task
+        # Not in the task, which may be cancelled before it begins.
+        task.add_done_callback(lambda _: self._close_tunnel(visit))
+
+    def _close_tunnel(self, visit: _Visit) -> None:
+        tunnel, _ = self._tunnels.pop(visit.request.call)
+        tunnel.process.awaited -= 1
+        tunnel.close()
+        visit.settle()
+
+    def _cut_tunnels(self, process: AppTalker) -> None:
+        for tunnel, task in self._tunnels.values():
+            if tunnel.process is process:
+                task.cancel()
+
     async def _watch(self, visit: _Visit) -> None:
         """Let the app hear that its visitor is gone."""
         await visit.proto.client_disconnect()
@@ -546,4 +586,7 @@ class AppFront:
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+        # What is cancelled ends later, when the sockets are closed: it must say nothing then.
+        for process in {tunnel.process for tunnel, _ in self._tunnels.values()}:
+            process.close()
         self._cancel()

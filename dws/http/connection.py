@@ -156,6 +156,9 @@ class Connection(asyncio.Protocol):
         self.outlet.add(data)
         self.wake()
 
+    def switch(self, exchange: Exchange) -> bool:
+        return self._parser.switch(exchange)
+
     def wake(self) -> None:
         """Have a turn in the service's next round."""
         if not self._is_due:
@@ -233,6 +236,9 @@ class Connection(asyncio.Protocol):
     def end(self) -> None:
         """Close it after the answer that is under way."""
         self._is_ending = True
+        if self._parser.is_switched:
+            # Such an answer goes on for as long as bytes may come.
+            self._parser.end()
         if self._current is not None:
             self._current.is_kept = False
         self.wake()

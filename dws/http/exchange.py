@@ -40,6 +40,7 @@ class Channel(Protocol):
     @property
     def service(self) -> Shared: ...
     def write(self, data: bytes | memoryview) -> None: ...
+    def switch(self, exchange: "Exchange") -> bool: ...
     def wake(self) -> None: ...
     def abort(self) -> None: ...
 
@@ -164,7 +165,24 @@ class Exchange:
         head = self._send_head(status, headers, None)
         if head is None:
             raise ClientGone
-        self.stream = Stream(self, head.length, self._has_body(status))
+        length = head.length if self._has_body(status) else 0
+        self.stream = Stream(self, length, is_chunked=length is None and self.http_version == "1.1")
+        return self.stream
+
+    def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
+        """Answer 101. From now on the body and the stream are the connection's bytes, until either ends.
+
+        Raises ClientGone, also for one that has not waited for this answer; ValueError as `answer_head`.
+        """
+        connection, service = self.connection, self.connection.service
+        head = answer_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)
+        if self.is_answered or not connection.switch(self):
+            raise ClientGone
+        self.is_kept = self.is_received = False
+        connection.write(head.lines + service.end_of_head)
+        if service.access_log is not None:
+            service.access_log.note(self, connection.host, 101, None)
+        self.stream = Stream(self, None, is_chunked=False)
         return self.stream
 
     def fail(self) -> None:
@@ -217,11 +235,11 @@ class Exchange:
 class Stream:
     """An answer's body, sent no faster than the client takes it. length: what its head has promised."""
 
-    def __init__(self, exchange: Exchange, length: int | None, has_body: bool) -> None:
+    def __init__(self, exchange: Exchange, length: int | None, *, is_chunked: bool) -> None:
         self._exchange = exchange
         self._connection = exchange.connection
-        self._left_bytes = length if has_body else 0
-        self._is_chunked = self._left_bytes is None and exchange.http_version == "1.1"
+        self._left_bytes = length
+        self._is_chunked = is_chunked
 
     async def send_bytes(self, part: bytes | memoryview) -> None:
         """What is beyond the promised length is dropped. Raises ClientGone."""

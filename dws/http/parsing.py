@@ -1,8 +1,8 @@
 """A connection's bytes as requests, however they are cut into reads.
 
 httptools does the parsing, strictly. What lives here is what it leaves open: a bound on heads, trailer
-fields (dropped), offers of another protocol (ignored), and targets beyond ASCII (percent-encoded).
-What must not: sockets, time, and answers.
+fields (dropped), offers of another protocol (ignored until `switch`), and targets beyond ASCII
+(percent-encoded). What must not: sockets, time, and answers.
 """
 
 import re
@@ -35,6 +35,7 @@ class RequestParser:
         """Those whose head is complete, for the caller to take."""
         self.is_between = True
         """Whether it is sure that the next byte begins a request."""
+        self.is_switched = False
         self._make = make
         self._parser = httptools.HttpRequestParser(self)
         self._incoming: Exchange | None = None
@@ -48,6 +49,10 @@ class RequestParser:
 
     def feed(self, data: bytes) -> None:
         """What is no request becomes the last one, which has a `refusal`."""
+        if self.is_switched:
+            if self._incoming is not None:
+                self._incoming.add_body(data)
+            return
         was_between = self.is_between
         self._feed(data)
         self.is_between = self._incoming is None and not self._has_ended and data.endswith(_END)
@@ -56,6 +61,14 @@ class RequestParser:
             request = self.requests[-1]
             if request.is_kept and request.http_version == "1.1" and "upgrade" not in request.headers:
                 request.wire = data
+
+    def switch(self, exchange: Exchange) -> bool:
+        """All that follows is this request's body. False if the client has ended, or has sent on."""
+        if self._has_ended or self.requests:
+            return False
+        self._incoming = exchange
+        self.is_switched, self.is_between = True, False
+        return True
 
     def _feed(self, data: bytes) -> None:
         # curl sends a query as it was typed, which httptools would refuse.

@@ -54,9 +54,13 @@ class Permission:
         """A write takes a token that reaches the name, if there are keys, and is not another web site's."""
         if self._keyring is not None:
             self._check(True, scope, (), (name,))
-            if access.is_bearer(authorization(scope)):
-                # No browser sends it by itself, so the page's author has the token.
-                return
+        self.check_origin(scope)
+
+    def check_origin(self, scope: Any) -> None:
+        """Another web site may not borrow what a visitor's browser can reach, or remembers."""
+        if self._keyring is not None and access.is_bearer(authorization(scope)):
+            # No browser sends it by itself, so the page's author has the token.
+            return
         if why := origins.refusal(scope.headers, self._own_hosts):
             raise HttpError(403, why)
 

@@ -1,0 +1,157 @@
+"""One request to an ASGI app: the messages that it receives and sends.
+
+Guarantees: an app that is ahead of its visitor waits, and hears when the visitor has left. What must not live
+here: the event loop and the scope (asgi.py), and the rules of answers (reply.py).
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
+
+from dws.apps.exchange import Exchange, Gone
+from dws.apps.reply import PART_BYTES, WAIT_MOST_S, BadAnswer, Reply, as_bytes, checked_headers, cut
+
+_T = TypeVar("_T")
+Message = dict[str, Any]
+
+#: Parts that an app may send after the last that counts. More come from one that streams without end.
+_IGNORED_MAX: Final = 100
+
+
+class HttpCall(Reply):
+    """One request's messages, and the waits of its task for the visitor."""
+
+    def __init__(self, exchange: Exchange, app_name: str) -> None:
+        super().__init__(exchange, app_name)
+        self._has_read = False
+        self._ignored = 0
+        self._waiting: list[asyncio.Future[None]] | None = None
+
+    async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
+        """Raises what the app does, BadAnswer, or Gone."""
+        await app(scope, self.receive, self.send_message)
+        self._check_end()
+
+    async def receive(self) -> Message:
+        exchange = self.exchange
+        if not self._has_read:
+            try:
+                part = exchange.receive()
+                if part is None:
+                    part = await self._soon(exchange.receive)
+            except Gone:
+                return {"type": "http.disconnect"}
+            self._has_read = not (part and exchange.request.more)
+            return {"type": "http.request", "body": part, "more_body": not self._has_read}
+        await self._until(self._is_done)
+        return {"type": "http.disconnect"}
+
+    def _is_done(self) -> bool | None:
+        return self.exchange.is_gone or self.exchange.ended or None
+
+    async def send_message(self, message: Message) -> None:
+        kind = message["type"]
+        if kind == "http.response.start":
+            if self.status:
+                raise BadAnswer("it sent http.response.start again")
+            status = message["status"]
+            if not isinstance(status, int) or not 200 <= status <= 999:
+                raise BadAnswer(f"its status is {status!r}: wanted a number like 200")
+            self.begin(int(status), *checked_headers(decoded(message.get("headers", ()))))
+        elif kind != "http.response.body":
+            raise BadAnswer(f"it sent {kind}, which is not supported here")
+        elif not self.status:
+            raise BadAnswer("it sent http.response.body before http.response.start")
+        else:
+            part = as_bytes(message.get("body", b""))
+            more = bool(message.get("more_body", False))
+            try:
+                await self._take(part, more)
+            except Gone:
+                # An app that has answered goes on with its background work. One that streams must end.
+                if more:
+                    raise
+
+    async def _take(self, part: bytes, more: bool) -> None:
+        if self.exchange.ended:
+            self._ignore(part)
+        elif not more and len(part) <= PART_BYTES:
+            self.send_all(part)
+        elif not part:
+            self.flush()
+        else:
+            if not more:
+                self.expect(len(part))
+            for piece in cut(part):
+                if not self.send(piece):
+                    await self._soon(self._has_room)
+            if not more:
+                self.finish()
+        if not more:
+            self.is_over = True
+        if self._is_done():
+            self._look()  # for a task that waits for the end
+        if more:
+            await asyncio.sleep(0)  # other requests have their turn, however fast this visitor is
+
+    def _ignore(self, part: bytes) -> None:
+        """HEAD, or more than the length; or the app had said that there was no more."""
+        if part:
+            self.send(part)
+        self._ignored += 1
+        if self._ignored > _IGNORED_MAX:
+            raise Gone("nobody takes more of this answer")
+
+    def _has_room(self) -> bool | None:
+        return self.exchange.has_room() or None
+
+    def _check_end(self) -> None:
+        """The app has returned."""
+        if self.exchange.ended:
+            return
+        if self.exchange.is_gone:
+            raise Gone
+        if not self.status:
+            raise BadAnswer("the app returned without an answer: it sent no http.response.start")
+        raise BadAnswer("the app returned before its answer ended: wanted a last http.response.body")
+
+    async def _soon(self, look: Callable[[], _T | None]) -> _T:
+        """What `look` finds, unless the client stalls or leaves. Raises Gone."""
+        try:
+            async with asyncio.timeout(WAIT_MOST_S):
+                return await self._until(look)
+        except TimeoutError:
+            raise Gone(f"nothing was heard of the visitor for {WAIT_MOST_S:g} s") from None
+
+    async def _until(self, look: Callable[[], _T | None]) -> _T:
+        """What `look` finds, as soon as it is not None."""
+        loop = asyncio.get_running_loop()
+        if self._waiting is None:
+            self._waiting = []
+            self.exchange.watch(lambda: _tell(loop, self._look))
+        while (found := look()) is None:
+            moved = loop.create_future()
+            self._waiting.append(moved)
+            await moved
+        return found
+
+    def _look(self) -> None:
+        if self._waiting:
+            for moved in self._waiting:
+                if not moved.done():
+                    moved.set_result(None)
+            self._waiting.clear()
+
+
+def _tell(loop: asyncio.AbstractEventLoop, look: Callable[[], None]) -> None:
+    try:
+        loop.call_soon_threadsafe(look)
+    except RuntimeError:
+        pass  # the app was stopped, and the loop is closed
+
+
+def decoded(headers: Any) -> list[tuple[str, str]]:
+    try:
+        return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
+    except (TypeError, ValueError, AttributeError):
+        raise BadAnswer("its headers are no list of pairs of bytes, (name, value)") from None

@@ -1,0 +1,179 @@
+"""One WebSocket of an ASGI app: the handshake, and the messages that the app receives and sends.
+
+What must not live here: frames, and when a visitor is given up (websocket.py).
+
+Guarantees
+  - Pings and the end are handled while the app does something else, as long as it has read most of what came.
+  - `send` waits while the visitor is slower, and raises Gone once it has ended.
+  - However the app ends, the visitor is told: by a status before it has accepted, by a close code after.
+"""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from time import monotonic
+from typing import Final
+
+from websockets.frames import CloseCode
+from websockets.utils import accept_key
+
+from dws.apps.asgi_http import HttpCall, Message, decoded
+from dws.apps.exchange import Exchange, Gone
+from dws.apps.reply import BadAnswer, as_bytes, checked_headers, cut
+from dws.apps.websocket import WebSocket
+
+#: 16 bytes in base64.
+_KEY: Final = re.compile(r"[A-Za-z0-9+/]{22}==")
+_VERSION: Final = "13"
+_PLAIN_TEXT: Final = ("content-type", "text/plain; charset=utf-8")
+#: ASGI's extension by which an app gives an ordinary answer instead.
+_DENIAL: Final = "websocket.http.response"
+
+
+class WebSocketCall(HttpCall):
+    """Until it is accepted it is a request like others."""
+
+    def __init__(self, exchange: Exchange, app_name: str) -> None:
+        super().__init__(exchange, app_name)
+        self._socket = WebSocket(monotonic())
+        self._is_announced = False
+        self._reading: asyncio.Task[None] | None = None
+        """From when it is accepted."""
+        self._are_pongs_waiting = False
+
+    async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
+        if self._field("version") != _VERSION or not _KEY.fullmatch(self._field("key")):
+            text = f"a WebSocket takes Sec-WebSocket-Version {_VERSION} and a Sec-WebSocket-Key of 16 bytes\n"
+            self.exchange.answer(400, [_PLAIN_TEXT, ("sec-websocket-version", _VERSION)], text.encode())
+            return
+        code = CloseCode.INTERNAL_ERROR
+        try:
+            await app(self._scope(scope), self.receive, self.send_message)
+            code = CloseCode.NORMAL_CLOSURE
+        finally:
+            if self._reading is not None:
+                self._reading.cancel()
+                self._socket.close(code)
+                self._pass_on()
+        if not (self.status or self._is_done()):
+            raise BadAnswer("the app returned without websocket.accept or websocket.close")
+        self._check_end()
+
+    def _field(self, suffix: str) -> str:
+        wanted = f"sec-websocket-{suffix}"
+        return ",".join(value for name, value in self.exchange.request.headers if name == wanted)
+
+    def _scope(self, of_request: Message) -> Message:
+        return {key: value for key, value in of_request.items() if key != "method"} | {
+            "type": "websocket",
+            "asgi": {"version": "3.0", "spec_version": "2.4"},
+            "scheme": "wss" if of_request["scheme"] == "https" else "ws",
+            # Socket.IO looks for these two.
+            "headers": [*of_request["headers"], (b"upgrade", b"websocket"), (b"connection", b"Upgrade")],
+            "subprotocols": self._field("protocol").replace(",", " ").split(),
+            "extensions": {_DENIAL: {}},
+        }
+
+    # -- what the app calls --------------------------------------------------------------------------
+
+    async def receive(self) -> Message:
+        if not self._is_announced:
+            self._is_announced = True
+            return {"type": "websocket.connect"}
+        return await self._until(self._next_message)
+
+    def _next_message(self) -> Message | None:
+        socket = self._socket
+        if (data := socket.take()) is not None:
+            self._look()  # there may be room to read on
+            return {"type": "websocket.receive", "text" if isinstance(data, str) else "bytes": data}
+        if self._is_done():
+            socket.lose()
+        if (closed := socket.closed) is None:
+            return None
+        return {"type": "websocket.disconnect", "code": int(closed.code), "reason": closed.reason}
+
+    async def send_message(self, message: Message) -> None:
+        kind, is_accepted = message["type"], self._reading is not None
+        if kind == "websocket.send" and is_accepted:
+            text = message.get("text")
+            await self._send(text if isinstance(text, str) else as_bytes(message.get("bytes")))
+        elif kind == "websocket.close" and is_accepted:
+            self._socket.close(message.get("code") or CloseCode.NORMAL_CLOSURE, message.get("reason") or "")
+            self._pass_on()
+        elif kind == "websocket.accept" and not self.status:
+            self._accept(message)
+        elif kind == "websocket.close" and not self.status:
+            self.begin(403, [_PLAIN_TEXT], -1)
+            await self._take(b"", more=False)
+        elif kind.startswith(_DENIAL) and not is_accepted:
+            await super().send_message(message | {"type": kind.removeprefix("websocket.")})
+        else:
+            raise BadAnswer(f"it sent {kind} {'after' if self.status else 'before'} the handshake's answer")
+
+    def _accept(self, message: Message) -> None:
+        fields = [("sec-websocket-accept", accept_key(self._field("key")))]
+        if subprotocol := message.get("subprotocol"):
+            fields.append(("sec-websocket-protocol", subprotocol))
+        self.begin(101, *checked_headers(fields + decoded(message.get("headers") or ())))
+        self.flush()
+        self._reading = asyncio.create_task(self._read())
+
+    async def _send(self, data: str | bytes) -> None:
+        if not self._may_send():
+            await self._soon(self._may_send)
+            # It takes bytes, though a ping may be far behind them.
+            self._socket.heard(monotonic())
+        self._socket.send(data)
+        self._pass_on()
+        await asyncio.sleep(0)  # others have their turn, however fast this visitor is
+
+    def _may_send(self) -> bool | None:
+        if self._socket.closed is not None:
+            raise Gone("the WebSocket is closed")
+        return self._has_room()
+
+    # -- the visitor's bytes -------------------------------------------------------------------------
+
+    async def _read(self) -> None:
+        socket = self._socket
+        while socket.closed is None:
+            try:
+                async with asyncio.timeout(socket.wake_at - monotonic()):
+                    await self._until(self._read_once)
+            except TimeoutError:
+                socket.tick(monotonic())
+            except Gone:
+                socket.lose()
+            # One that pings and reads nothing must not fill the memory with pongs.
+            self._are_pongs_waiting |= not self._pass_on()
+            self._look()
+            await asyncio.sleep(0)
+
+    def _read_once(self) -> bool | None:
+        """True if something has happened. Raises Gone."""
+        exchange, socket = self.exchange, self._socket
+        if exchange.has_room():
+            self._are_pongs_waiting = False
+        if exchange.is_draining:
+            socket.close(CloseCode.SERVICE_RESTART)
+        elif self._are_pongs_waiting or not socket.wants_bytes or (data := exchange.receive()) is None:
+            return None
+        elif data:
+            socket.feed(data, monotonic())
+        else:
+            socket.lose()
+        return True
+
+    def _pass_on(self) -> bool:
+        """All frames at once, so that no other comes into their midst. False if they left no room."""
+        exchange, has_room = self.exchange, True
+        if data := self._socket.outgoing():
+            with suppress(Gone):  # the app hears of it by its next call
+                for piece in cut(data):
+                    has_room = exchange.send(piece)
+        if self._socket.closed is not None:
+            exchange.end()
+            self._look()
+        return has_room

@@ -1,0 +1,80 @@
+"""A WebSocket's bytes between its visitor and the process of the app that has accepted it.
+
+Guarantees: bytes pass unchanged, each way as fast as its reader takes them, and the end of either side
+reaches the other. What must not live here: frames and pings (dws/apps/websocket.py).
+"""
+
+import asyncio
+import logging
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+from dws.http.app_requests import answer_headers
+from dws.http.app_talk import UNTAKEN_BYTES, AppTalker
+from dws.http.exchange import Exchange, Stream
+from dws.http.outlet import ClientGone
+from dws.messages import AppBody, AppHead, AppLeave, AppNext, AppPart, AppTaken
+
+_log = logging.getLogger("dws.http.apps")
+
+
+class Tunnel:
+    """head: the process's answer 101."""
+
+    def __init__(self, visitor: Exchange, process: AppTalker, head: AppHead) -> None:
+        self.process: Final = process
+        self._visitor = visitor
+        self._head = head
+        self._asked: asyncio.Future[AppPart] | None = None
+        self._untaken: deque[int] = deque()
+        self._untaken_bytes = 0
+        self._room = asyncio.Event()
+
+    async def run(self) -> None:
+        """Until the app's last bytes are passed on, or cannot be. `close` follows in any case."""
+        headers = answer_headers(self._head.headers, keeps_length=False)
+        try:
+            stream = self._visitor.switch_protocols("websocket", headers)
+            async with asyncio.TaskGroup() as tasks:
+                reading = tasks.create_task(self._to_app())
+                await self._to_visitor(stream)
+                reading.cancel()
+        except* ClientGone:
+            _log.debug("%s has left its WebSocket", self._visitor.client)
+
+    def told(self, item: object) -> None:
+        """What the process says of it."""
+        if isinstance(item, AppTaken) and self._untaken:
+            self._untaken_bytes -= self._untaken.popleft()
+            self._room.set()
+        elif isinstance(item, AppPart) and self._asked is not None and not self._asked.done():
+            self._asked.set_result(item)
+
+    def close(self) -> None:
+        self.process.say(AppLeave(self._head.call))
+        if not self._visitor.is_answered:
+            self._visitor.connection.abort()
+
+    async def _to_app(self) -> None:
+        # The visitor's end follows its bytes: an AppLeave would drop the messages that the app has not read.
+        with suppress(ClientGone):
+            async for data in self._visitor:
+                self._untaken.append(len(data))
+                self._untaken_bytes += len(data)
+                self.process.say_much(AppBody(self._head.call, data, more=True))
+                while self._untaken_bytes >= UNTAKEN_BYTES:
+                    self._room.clear()
+                    await self._room.wait()
+        self.process.say(AppBody(self._head.call, b"", more=False))
+
+    async def _to_visitor(self, stream: Stream) -> None:
+        part: AppHead | AppPart = self._head
+        while part.more:
+            # The next part comes while this one goes out.
+            self._asked = asyncio.get_running_loop().create_future()
+            self.process.say(AppNext(part.call))
+            await stream.send_bytes(part.data)
+            part = await self._asked
+        await stream.send_bytes(part.data)
+        stream.end()
