@@ -286,3 +286,19 @@ def test_each_answer_is_logged(wire: Wire) -> None:
         "200 3", "200 0", "200 -", "200 3", "400 35",
     ]  # fmt: skip
     assert wire.app.lines[0].startswith("::1 - - [")
+
+
+def test_after_a_switch_of_protocols_nothing_is_parsed_or_replayed(wire: Wire) -> None:
+    wire.send(ask("GET /a"), ask("GET /held", UPGRADE))
+    [exchange] = wire.app.held
+    exchange.switch_protocols("h2c", [])
+    switched = ok("first") + "HTTP/1.1 101 Switching Protocols|upgrade: h2c|connection: Upgrade||"
+    assert wire.send(ask("GET /a")) == wire.after(2 * IDLE_S) == switched
+    assert exchange.unread == ask("GET /a").encode()
+
+
+@pytest.mark.parametrize("early", [NOW, "\x81\x80mask"])
+def test_protocols_are_not_switched_for_a_client_that_has_sent_on(wire: Wire, early: str) -> None:
+    wire.send(ask("GET /held", UPGRADE), early)
+    with pytest.raises(ClientGone):
+        wire.app.held[0].switch_protocols("h2c", [])
