@@ -27,6 +27,8 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 RESERVED_PREFIX: Final = "/_dws/"
+#: The only pages below it: those that the S3 door keeps for itself. No visitor reads or writes them.
+HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
 
 
 def check_sendable(names: list[str]) -> None:
@@ -56,7 +58,7 @@ def name_fault(name: str) -> str | None:
         return f"is {size:,} bytes long, over the bound of {NAME_MAX_BYTES:,}"
     if _CONTROL.search(name):
         return "holds a control character"
-    if name.startswith(RESERVED_PREFIX) or name == RESERVED_PREFIX[:-1]:
+    if is_below(name, RESERVED_PREFIX) and not name.startswith(HIDDEN_PREFIX):
         return f"{RESERVED_PREFIX} is reserved"
     if name == "/":
         return "names no page: a name has at least one segment"
@@ -66,6 +68,11 @@ def name_fault(name: str) -> str | None:
         if segment in (".", ".."):
             return f"has a {segment!r} segment"
     return None
+
+
+def site_name_fault(name: str) -> str | None:
+    """As `name_fault`, where visitors come: a hidden page is no page of a site."""
+    return f"{RESERVED_PREFIX} is reserved" if name.startswith(HIDDEN_PREFIX) else name_fault(name)
 
 
 def below(text: str) -> str:

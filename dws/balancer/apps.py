@@ -31,7 +31,7 @@ from dws.messages import (
     Maintained,
     Resume,
 )
-from dws.names import name_fault
+from dws.names import site_name_fault
 from patterns.heartbeat import Watcher
 
 #: Silence until a process is suspect, and until it is dead. HTTP processes notice sooner what they ask.
@@ -213,6 +213,6 @@ def _fault(hello: AppHello) -> str | None:
     if hello.prefix != "/":
         if not hello.prefix.endswith("/"):
             return f"its prefix {hello.prefix[:200]!r} must end with '/'"
-        if fault := name_fault(hello.prefix[:-1]):
+        if fault := site_name_fault(hello.prefix[:-1]):
             return f"its prefix {hello.prefix[:200]!r} {fault}"
     return endpoint_fault(hello.endpoint)

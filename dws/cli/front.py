@@ -15,7 +15,7 @@ from dws.addresses import host_name, origin_of
 from dws.cli.times import seconds_of
 from dws.config import MODES, PROXY, REDIRECT
 from dws.limits import GIB
-from dws.names import name_fault
+from dws.names import site_name_fault
 
 #: Labels with dots between them, or an IPv6 address.
 _HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0-9a-f.]*:[0-9a-f:.]+")
@@ -126,6 +126,6 @@ def _host(text: str) -> str:
 def _prefix(text: str) -> str:
     segments = text.strip().removeprefix("./").strip("/")
     prefix = f"/{segments}" if segments else ""
-    if fault := name_fault(f"{prefix}/index.html"):
+    if fault := site_name_fault(f"{prefix}/index.html"):
         raise ValueError(f"no page lies below {text.strip()!r}: its name {fault}")
     return prefix

@@ -15,6 +15,7 @@ from dws.http import pages
 from dws.http.urls import url_path
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing, Record
+from dws.names import HIDDEN_PREFIX
 
 _SHOWN_MAX: Final = 10_000
 #: Questions for one listing: a folder with more below it than one answer holds costs one more.
@@ -41,6 +42,8 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
             break
         for record in listing.records:
             after = record.name
+            if after.startswith(HIDDEN_PREFIX):
+                continue
             first, slash, _ = record.name[len(prefix) :].partition("/")
             if not slash:
                 found.files.append(record)
@@ -48,9 +51,10 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
                 found.folders.append(first)
         if not listing.more:
             return found
-        if "/" in after[len(prefix) :]:
+        first, slash, _ = after[len(prefix) :].partition("/")
+        if slash:
             # The rest of this folder is not shown.
-            after = f"{prefix}{found.folders[-1]}/{_LAST}"
+            after = f"{prefix}{first}/{_LAST}"
         if len(found.files) + len(found.folders) > _SHOWN_MAX:
             break
     found.is_cut = True

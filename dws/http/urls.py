@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from dws.limits import NAME_MAX_BYTES
-from dws.names import RESERVED_PREFIX, name_fault, parse_version
+from dws.names import RESERVED_PREFIX, parse_version, site_name_fault
 
 INDEX: Final = "index.html"
 INDEXES: Final = (INDEX, "index.htm")
@@ -111,7 +111,7 @@ def fault_of(name: str) -> str | None:
     if "\N{REPLACEMENT CHARACTER}" in name:
         # What the server makes of percent-encoded bytes that are no UTF-8.
         return "is not valid UTF-8"
-    return name_fault(name)
+    return site_name_fault(name)
 
 
 def status_of(name: str) -> int:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from dws.http.listing import Folder, folder_of, shown
+from dws.http.urls import exact
 from dws.messages import List, Listing, Record
 
 
@@ -64,3 +65,9 @@ def test_names_stay_text_and_links_lead_there() -> None:
     text = shown("/a/", Folder(["b c"], [record("/a/<script>&:.txt"), record("/a/c:d")]))
     assert "<script>" not in text and "&lt;script&gt;&amp;:.txt" in text
     assert re.findall('href="([^"]*)"', text) == ["./../", "./b%20c/", "./%3Cscript%3E&amp;:.txt", "./c:d"]
+
+
+def test_visitors_are_told_of_no_hidden_page_and_led_to_none() -> None:
+    parts = [f"/_dws/s3/parts/{number}" for number in range(1_500)]
+    assert listed(Balancer(*parts, "/a/b"), "/").folders == ["a"]
+    assert exact("/_dws/version/c/1.1/a/b") and not exact(f"/_dws/version/c/1.1{parts[0]}")
