@@ -19,7 +19,7 @@ import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, Final, Self
+from typing import Any, Final
 from urllib.parse import quote
 
 from blake3 import blake3
@@ -44,6 +44,7 @@ from dws.errors import (
 )
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader, too_large
 from dws.http.permission import HttpError, Permission
+from dws.http.room import Claim, Room
 from dws.http.serving import lists_page, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
@@ -100,35 +101,6 @@ class _Head(Struct):
         return bool(self.if_match or self.if_none_match or self.if_unmodified_since)
 
 
-class _Room:
-    """A bounded amount that requests share. when_full: the text of the TryAgain for one that finds none."""
-
-    def __init__(self, amount: int, when_full: str) -> None:
-        self.free = amount
-        self.when_full = when_full
-
-
-class _Claim:
-    """What one request has of a room, until its `with` ends."""
-
-    def __init__(self, room: _Room, amount: int = 0) -> None:
-        self._room = room
-        self._amount = 0
-        self.add(amount)
-
-    def add(self, amount: int) -> None:
-        if amount > self._room.free:
-            raise TryAgain(self._room.when_full)
-        self._room.free -= amount
-        self._amount += amount
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._room.free += self._amount
-
-
 class Uploads:
     """name: of this process, for texts. permission: checks each request. Belongs to the loop's thread."""
 
@@ -144,8 +116,8 @@ class Uploads:
         self._bounds = bounds or UploadBounds()
         self._busy_text = f"{name} has as many uploads under way as it takes: try again"
         self._ending_text = f"{name} is shutting down"
-        self._calls = _Room(self._bounds.calls, self._busy_text)
-        self._collected_bytes = _Room(self._bounds.collected_bytes, self._busy_text)
+        self._calls = Room(self._bounds.calls, self._busy_text)
+        self._collected_bytes = Room(self._bounds.collected_bytes, self._busy_text)
         self._streams = asyncio.Semaphore(self._bounds.streams)
         self._bodies: set[BodyReader] = set()
         self._is_ending = False
@@ -192,7 +164,7 @@ class Uploads:
         _say(proto, status, text, challenges)
 
     async def _visible(self, name: str) -> Record | None:
-        with _Claim(self._calls, 1):
+        with Claim(self._calls, 1):
             [stat] = await self._client.stat([name])
         return stat.record if stat is not None else None
 
@@ -203,7 +175,7 @@ class Uploads:
         condition = await self._condition(head)
         # A page that is not there is told from one that has changed: 404, not 412.
         conditions = {} if condition == ABSENT else {head.name: condition}
-        with _Claim(self._calls, 1):
+        with Claim(self._calls, 1):
             result = await self._client.remove(
                 [head.name], conditions=conditions, timeout_s=_PUT_S, is_wanted=proto.is_awaited
             )
@@ -215,7 +187,7 @@ class Uploads:
         condition = await self._condition(head)
         hasher = blake3()
         # As much as has come: requests that promise much and send little take nothing from others.
-        with _Claim(self._collected_bytes) as collected:
+        with Claim(self._collected_bytes) as collected:
             first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
             hasher.update(first)
             if len(first) <= CHUNK_BYTES:
@@ -242,7 +214,7 @@ class Uploads:
             # The balancer may be of an earlier release, which does not tell with the put. Or it is away,
             # and a question gives up sooner than a put.
             is_new = await self._visible(head.name) is None
-        with _Claim(self._calls, 1):
+        with Claim(self._calls, 1):
             result = await self._client.put(
                 {head.name: body},
                 conditions=None if condition == ANY else {head.name: condition},

@@ -1,0 +1,38 @@
+"""A bounded amount that requests share, such as memory. One that finds none left is told to come again."""
+
+from typing import Self
+
+from dws.errors import TryAgain
+
+
+class Room:
+    """when_full: the text of the TryAgain."""
+
+    def __init__(self, amount: int, when_full: str) -> None:
+        self.free = amount
+        self.when_full = when_full
+
+
+class Claim:
+    """What one request has of a room, until its `with` ends, or `release`."""
+
+    def __init__(self, room: Room, amount: int = 0) -> None:
+        self._room = room
+        self._amount = 0
+        self.add(amount)
+
+    def add(self, amount: int) -> None:
+        if amount > self._room.free:
+            raise TryAgain(self._room.when_full)
+        self._room.free -= amount
+        self._amount += amount
+
+    def release(self) -> None:
+        self._room.free += self._amount
+        self._amount = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.release()
