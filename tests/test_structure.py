@@ -30,7 +30,7 @@ PACKAGES = ("patterns", "dws", "loadgen")
 PURE_PACKAGES = ("patterns", "dws")
 SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
-    "dws.stores", "dws.nodes", "dws.http", "dws.apps", "dws.cli",
+    "dws.stores", "dws.nodes", "dws.http", "dws.apps", "dws.s3", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
@@ -40,7 +40,7 @@ PURE_IN_SHELLS = (
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
     ("stores",), ("client", "balancer", "webserver"), ("recording",), ("sim", "nodes"), ("http", "apps"),
-    ("cli",),
+    ("s3",), ("cli",),
 )  # fmt: skip
 FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
 

@@ -95,10 +95,14 @@ class Exchange:
 
     # -- the request's body --------------------------------------------------------------------------
 
-    def __aiter__(self) -> Self:
-        expects = self.http_version == "1.1" and self.headers.get("expect", "").lower() == "100-continue"
-        if expects and not (self.is_received or self.is_answered or self.stream):
+    def send_continue(self) -> None:
+        """100 Continue, if the client has asked for it."""
+        if self.http_version == "1.1" and self.headers.get("expect", "").lower() == "100-continue":
             self.connection.write(_CONTINUE)
+
+    def __aiter__(self) -> Self:
+        if not (self.is_received or self.is_answered or self.stream):
+            self.send_continue()
         return self
 
     async def __anext__(self) -> bytes:

@@ -95,6 +95,10 @@ class Secret:
         """The key that signs and checks tokens."""
         return _derived(self.value, "tokens")
 
+    def for_s3(self) -> bytes:
+        """The key from which the secret keys of S3 are made."""
+        return _derived(self.value, "s3")
+
     def key_id(self) -> str:
         """Names the secret in a token, and gives nothing away."""
         return _derived(self.value, "key id").hex()[:16]

@@ -1,0 +1,93 @@
+"""Access keys, for which nothing is stored.
+
+An access key says which buckets it opens, until when, and of which of the nodes' secrets it is. Its secret
+key is its HMAC with that secret: whoever changes a letter of the one does not know the other. Both are
+letters and digits alone, so they stand in URLs and settings as they are. What must not live here: clocks.
+"""
+
+import hmac
+import struct
+from base64 import b32decode, b32encode
+from functools import lru_cache
+from typing import Final
+
+from msgspec import Struct
+
+from dws.errors import ConfigError
+from dws.nodes.keys import Secret
+from dws.s3.errors import S3Error
+
+#: In place of a bucket's name, which it cannot be.
+EVERY_BUCKET: Final = "."
+#: As at AWS, so clients have room for it.
+_KEY_MAX_CHARS: Final = 128
+_SECRET_CHARS: Final = 40
+_MARK: Final = "DWS"
+#: The start of the secret's id, and the key's end. Then come two lines of buckets, to write and to read.
+_HEAD: Final = struct.Struct(">4sI")
+
+
+class Rights(Struct, frozen=True):
+    """Buckets; who may write one may also read it. until: seconds since 1970."""
+
+    write: tuple[str, ...]
+    read: tuple[str, ...]
+    until: float
+
+    def may_write(self, bucket: str) -> bool:
+        return bucket in self.write or EVERY_BUCKET in self.write
+
+    def may_read(self, bucket: str) -> bool:
+        return self.may_write(bucket) or bucket in self.read or EVERY_BUCKET in self.read
+
+
+def issue(rights: Rights, secret: Secret) -> tuple[str, str]:
+    """An access key and its secret key. Raises ConfigError if the buckets do not fit into one."""
+    buckets = f"{'/'.join(rights.write)}\n{'/'.join(rights.read)}"
+    said = _HEAD.pack(bytes.fromhex(secret.key_id()), int(rights.until)) + buckets.encode()
+    access_key = _MARK + b32encode(said).decode().rstrip("=")
+    if len(access_key) > _KEY_MAX_CHARS:
+        raise ConfigError(
+            f"an access key for these buckets has {len(access_key)} characters, over the bound of"
+            f" {_KEY_MAX_CHARS}: make several, or say / for all buckets"
+        )
+    return access_key, _secret_key(access_key, secret)
+
+
+def check(access_key: str, secrets: tuple[Secret, ...], now: float) -> tuple[Rights, str]:
+    """What it claims, and the secret key by which a signature proves that. secrets: those that are valid.
+
+    Raises S3Error.
+    """
+    rights, secret_key = _read(access_key, secrets)
+    if now >= rights.until:
+        raise _invalid("has expired")
+    return rights, secret_key
+
+
+@lru_cache(1024)
+def _read(access_key: str, secrets: tuple[Secret, ...]) -> tuple[Rights, str]:
+    encoded = access_key.removeprefix(_MARK)
+    if encoded == access_key or len(access_key) > _KEY_MAX_CHARS:
+        raise _invalid("is not one of dws")
+    try:
+        said = b32decode(encoded + "=" * (-len(encoded) % 8))
+        key_id, until = _HEAD.unpack_from(said)
+        lines = said[_HEAD.size :].decode().split("\n")
+        write, read = (tuple(filter(None, line.split("/"))) for line in lines)
+    except (ValueError, struct.error):
+        raise _invalid("is cut off or mistyped") from None
+    for secret in secrets:
+        if secret.key_id().startswith(key_id.hex()):
+            return Rights(write, read, until), _secret_key(access_key, secret)
+    raise _invalid("is of another cluster, or of keys that are no longer valid")
+
+
+def _secret_key(access_key: str, secret: Secret) -> str:
+    return hmac.digest(secret.for_s3(), access_key.encode(), "sha256").hex()[:_SECRET_CHARS]
+
+
+def _invalid(why: str) -> S3Error:
+    return S3Error(
+        "InvalidAccessKeyId", f"the access key {why}; `dws token --s3 /BUCKET/ --for 90d` makes one"
+    )

@@ -1,0 +1,132 @@
+"""Requests' bodies, checked, in bounded memory and time.
+
+Nobody gets the last bytes of a body before all of it was found right, so a wrong one cannot be stored. A
+client that waits for 100 Continue is told so only when its body is asked for. What must not live here: what
+makes a body right (checksums.py).
+"""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Final
+
+from dws.errors import TryAgain
+from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.http.exchange import Exchange
+from dws.http.room import Claim, Room
+from dws.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
+from dws.nodes.sources import SizedStream
+from dws.s3.checksums import BodyCheck
+from dws.s3.errors import S3Error
+
+#: With room for the framing.
+_BOUNDS: Final = BodyBounds(page_max_bytes=2 * PAGE_MAX_BYTES)
+#: From here on hashing is worth another thread, where it holds up no request and has another core.
+_THREAD_BYTES: Final = 256 * KIB
+_BUSY: Final = "the door has as many uploads under way as it takes: try again"
+_CODES: Final = {
+    400: "IncompleteBody",
+    408: "RequestTimeout",
+    413: "EntityTooLarge",
+    503: "ServiceUnavailable",
+}
+
+
+class Intake:
+    """What all bodies of a process share. streams: those of more than a chunk that are read at once. wait_s:
+    how long another waits for its turn. collected_bytes: of those that are read whole."""
+
+    def __init__(self, streams: int = 32, wait_s: float = 20.0, collected_bytes: int = 128 * MIB) -> None:
+        self.streams = asyncio.Semaphore(streams)
+        self.wait_s = wait_s
+        self.collected = Room(collected_bytes, _BUSY)
+        self.readers: set[BodyReader] = set()
+
+    def ending(self) -> None:
+        """Wait for no body any longer: their senders are told to come again."""
+        for reader in self.readers:
+            reader.interrupt(BodyFailed(503, "the door is shutting down"))
+
+
+class Body:
+    """To be read once, and closed. Raises S3Error, and TryAgain where there is no room."""
+
+    def __init__(self, exchange: Exchange, check: BodyCheck, intake: Intake) -> None:
+        self.size = check.size
+        """Without framing; -1 if it is not told."""
+        self._check = check
+        self._intake = intake
+        self._fields = exchange.headers
+        self._reader = BodyReader(exchange, int(self._fields.get("content-length", -1)), _BOUNDS)
+        self._collected = Claim(intake.collected)
+        self._has_turn = False
+        self._has_ended = False
+        intake.readers.add(self._reader)
+
+    @property
+    def md5(self) -> bytes:
+        """Once its last bytes were given; so is `checksum`."""
+        return self._check.md5
+
+    @property
+    def checksum(self) -> tuple[str, str] | None:
+        return self._check.checksum
+
+    async def whole(self, max_bytes: int) -> bytes:
+        if self.size > max_bytes or len(data := await self._collect(max_bytes)) > max_bytes:
+            raise S3Error("MaxMessageLengthExceeded", f"this request's body has at most {max_bytes:,} bytes")
+        return data
+
+    async def source(self) -> bytes | SizedStream:
+        """For a put. Up to a chunk is collected: it shares a batch, and is sent again if a server dies."""
+        if self._reader.length < 0 and "transfer-encoding" not in self._fields:
+            raise S3Error("MissingContentLength", "say how long the object is, by Content-Length")
+        first = await self._collect(CHUNK_BYTES) if self.size <= CHUNK_BYTES else b""
+        if self._has_ended and len(first) <= CHUNK_BYTES:
+            return first
+        try:
+            async with asyncio.timeout(self._intake.wait_s):
+                self._has_turn = await self._intake.streams.acquire()
+        except TimeoutError:
+            raise TryAgain(_BUSY) from None
+        return SizedStream(self._stream(first), self.size)
+
+    def close(self) -> None:
+        self._intake.readers.remove(self._reader)
+        self._collected.release()
+        if self._has_turn:
+            self._intake.streams.release()
+
+    async def _collect(self, size_bytes: int) -> bytes:
+        """More than so many bytes, or all."""
+        blocks = []
+        while not self._has_ended and self._check.decoded_bytes <= size_bytes:
+            blocks.append(await self._block())
+        return b"".join(blocks)
+
+    async def _stream(self, first: bytes) -> AsyncIterator[bytes]:
+        yield first
+        while not self._has_ended:
+            block = await self._block()
+            # A put that has as many bytes as were promised need not ask for more.
+            while self._check.decoded_bytes == self.size and not self._reader.is_complete:
+                await self._block()
+            yield block
+
+    async def _block(self) -> bytes:
+        """What lies before the next chunk's boundary, at least; the last after the checks."""
+        reader = self._reader
+        boundary = (reader.received // CHUNK_BYTES + 1) * CHUNK_BYTES
+        try:
+            data = b"".join(await reader.up_to(boundary - 1, self._count))
+        except BodyFailed as error:
+            raise S3Error(_CODES[error.status], error.text) from None
+        feed = self._check.feed
+        block = feed(data) if len(data) < _THREAD_BYTES else await asyncio.to_thread(feed, data)
+        if reader.is_complete:
+            self._check.end()
+            self._has_ended = True
+        return block
+
+    def _count(self, size_bytes: int) -> None:
+        if not self._has_turn:
+            self._collected.add(size_bytes)

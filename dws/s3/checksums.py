@@ -1,0 +1,154 @@
+"""Whether a body is the one that its request promises: by size, SHA-256, Content-MD5 and x-amz-checksum-*.
+
+Every promise is checked, or the request is refused; no hash is computed twice. What must not live here:
+anything that waits (bodies.py).
+"""
+
+import hashlib
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, Protocol
+
+from awscrt import checksums
+
+from dws.limits import PAGE_MAX_BYTES
+from dws.s3.chunks import ChunkDecoder
+from dws.s3.errors import S3Error
+from dws.s3.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, Chain
+
+_CHECKSUM: Final = "x-amz-checksum-"
+#: Fields that begin like checksums.
+_OPTIONS: Final = frozenset(_CHECKSUM + name for name in ("algorithm", "mode", "type"))
+_SIGNED_CHUNKS: Final = ("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER")
+_UNSIGNED_CHUNKS: Final = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+_DECODED_LENGTH: Final = "x-amz-decoded-content-length"
+_SHA256: Final = re.compile(r"[0-9a-fA-F]{64}")
+
+
+class _Hash(Protocol):
+    @property
+    def digest_size(self) -> int: ...
+    def update(self, data: bytes, /) -> None: ...
+    def digest(self) -> bytes: ...
+
+
+class _Crc:
+    def __init__(self, extend: Callable[[bytes, int], int], digest_size: int) -> None:
+        self.digest_size = digest_size
+        self._extend = extend
+        self._value = 0
+
+    def update(self, data: bytes) -> None:
+        self._value = self._extend(data, self._value)
+
+    def digest(self) -> bytes:
+        return self._value.to_bytes(self.digest_size)
+
+
+_ALGORITHMS: Final[dict[str, Callable[[], _Hash]]] = {
+    "crc32": partial(_Crc, checksums.crc32, 4),
+    "crc32c": partial(_Crc, checksums.crc32c, 4),
+    "crc64nvme": partial(_Crc, checksums.crc64nvme, 8),
+    "md5": partial(hashlib.md5, usedforsecurity=False),
+    "sha1": hashlib.sha1,
+    "sha256": hashlib.sha256,
+    "sha512": hashlib.sha512,
+}
+
+
+class BodyCheck:
+    """payload, chain: of the request's signature. is_object: whether x-amz-checksum-* is about this body;
+    beside a list of parts it is about what they become. Raises S3Error, as early as a fault shows."""
+
+    def __init__(
+        self, fields: Mapping[str, str], payload: str, chain: Chain | None, *, is_object: bool = True
+    ) -> None:
+        self.decoded_bytes = 0
+        self._hashes = {"md5": _ALGORITHMS["md5"]()}
+        self._promised: list[tuple[str, _Hash, bytes]] = []
+        self._decoder = None
+        if payload in _SIGNED_CHUNKS:
+            self._decoder = ChunkDecoder(chain)
+        elif payload == _UNSIGNED_CHUNKS or (payload == UNSIGNED_PAYLOAD and _DECODED_LENGTH in fields):
+            self._decoder = ChunkDecoder(None)
+        elif _SHA256.fullmatch(payload):
+            self._promised.append((PAYLOAD_FIELD, self._hash("sha256"), bytes.fromhex(payload)))
+        elif payload != UNSIGNED_PAYLOAD:
+            raise S3Error("InvalidArgument", f"{PAYLOAD_FIELD} is neither a SHA-256 nor a known kind of body")
+        self.size = _size(fields, "content-length" if self._decoder is None else _DECODED_LENGTH)
+        """Without framing; -1 if it is not told."""
+        if "content-md5" in fields:
+            self._promise("content-md5", fields["content-md5"])
+        in_head = [
+            name for name in fields if is_object and name.startswith(_CHECKSUM) and name not in _OPTIONS
+        ]
+        for name in in_head:
+            self._promise(name, fields[name])
+        self._in_trailer = fields.get("x-amz-trailer", "").lower().replace(",", " ").split()
+        self._checksums = [(name, self._hash(name)) for name in in_head + self._in_trailer]
+
+    @property
+    def md5(self) -> bytes:
+        return self._hashes["md5"].digest()
+
+    @property
+    def checksum(self) -> tuple[str, str] | None:
+        """The x-amz-checksum- field that the request has, if any."""
+        return next(((name, b64encode(each.digest()).decode()) for name, each in self._checksums), None)
+
+    def feed(self, data: bytes) -> bytes:
+        """The same without framing. They are good once `end` has returned."""
+        if self._decoder is not None:
+            data = self._decoder.feed(data)
+        self.decoded_bytes += len(data)
+        if 0 <= self.size < self.decoded_bytes:
+            raise S3Error("IncompleteBody", f"the body has more than the {self.size:,} bytes promised")
+        for each in self._hashes.values():
+            each.update(data)
+        return data
+
+    def end(self) -> None:
+        trailer = self._decoder.end() if self._decoder is not None else {}
+        if self.decoded_bytes < self.size:
+            text = f"the body has {self.decoded_bytes:,} of the {self.size:,} bytes promised"
+            raise S3Error("IncompleteBody", text)
+        if trailer.keys() != set(self._in_trailer):
+            raise S3Error("MalformedTrailerError", "the body's trailer is not what x-amz-trailer names")
+        for name, value in trailer.items():
+            self._promise(name, value)
+        for name, computed, digest in self._promised:
+            if computed.digest() != digest:
+                code = "XAmzContentSHA256Mismatch" if name == PAYLOAD_FIELD else "BadDigest"
+                raise S3Error(code, f"the body does not match its {name}")
+
+    def _hash(self, field: str) -> _Hash:
+        """Of the algorithm that a field's name ends in."""
+        algorithm = field.rpartition("-")[2]
+        if algorithm not in self._hashes:
+            if algorithm not in _ALGORITHMS:
+                raise S3Error("InvalidRequest", f"{field} is none of the checksums {', '.join(_ALGORITHMS)}")
+            self._hashes[algorithm] = _ALGORITHMS[algorithm]()
+        return self._hashes[algorithm]
+
+    def _promise(self, field: str, value: str) -> None:
+        computed = self._hash(field)
+        try:
+            digest = b64decode(value, validate=True)
+        except ValueError:
+            digest = b""
+        if len(digest) != computed.digest_size:
+            code = "InvalidDigest" if field == "content-md5" else "InvalidRequest"
+            raise S3Error(code, f"{field} must be {computed.digest_size} bytes in Base64")
+        self._promised.append((field, computed, digest))
+
+
+def _size(fields: Mapping[str, str], name: str) -> int:
+    if (text := fields.get(name)) is None:
+        return -1
+    if not (text.isdecimal() and len(text) <= 20):
+        raise S3Error("InvalidArgument", f"{name} is no number of bytes")
+    if int(text) > PAGE_MAX_BYTES:
+        raise S3Error("EntityTooLarge", f"an object has at most {PAGE_MAX_BYTES:,} bytes")
+    return int(text)

@@ -1,0 +1,118 @@
+"""A request that was let in, as operations see it.
+
+There is no Request without a signature that holds, by a key which may read its bucket or, for any method
+but GET and HEAD, write it. So nothing is shown to visitors here, whatever is private or behind a password.
+In a cluster without keys every signature holds. What must not live here: clocks, and what a request means.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import parse_qsl, unquote
+
+from dws.http.exchange import Exchange, Stream
+from dws.http.heads import Fields
+from dws.nodes.keys import Secret
+from dws.s3 import access_keys
+from dws.s3.access_keys import EVERY_BUCKET, Rights
+from dws.s3.bodies import Body, Intake
+from dws.s3.checksums import BodyCheck
+from dws.s3.errors import S3Error
+from dws.s3.signatures import Chain, joined, signature_of
+
+READS: Final = ("GET", "HEAD")
+
+_WITHOUT_KEYS: Final = Rights((EVERY_BUCKET,), (), math.inf)
+_PARAMETERS_MAX: Final = 200
+#: AWS's JavaScript SDK presigns uploads with the checksum of the body that it does not have.
+_OF_NO_BODY: Final = ("x-amz-checksum-crc32", "AAAAAA==")
+
+_Headers = Sequence[tuple[str, str]]
+
+
+class Request:
+    """secrets: those that are valid; None: there are no keys. common: fields of every answer.
+
+    bucket and key are decoded once, and not checked as names; both may be empty. Raises S3Error.
+    """
+
+    def __init__(
+        self, exchange: Exchange, secrets: tuple[Secret, ...] | None, now: float, intake: Intake,
+        common: _Headers = (),
+    ) -> None:  # fmt: skip
+        self.exchange = exchange
+        self.method = exchange.method
+        self.bucket, self.key, self.query = _target(exchange)
+        signature = signature_of(self.query, exchange.headers, now)
+        self._rights, self._chain = _WITHOUT_KEYS, None
+        if secrets is not None:
+            self._rights, secret_key = access_keys.check(signature.access_key, secrets, now)
+            self._chain = Chain(signature, secret_key)
+            self._chain.check_head(self.method, exchange.raw_path, self.query, exchange.headers)
+        if self.method not in READS:
+            if not self._rights.may_write(self.bucket):
+                raise S3Error("AccessDenied", f"the access key may not write to the bucket {self.bucket!r}")
+        elif self.bucket or self.key:
+            self.check_read(self.bucket)
+        self.headers = _meant_fields(exchange.headers, self.query)
+        self._payload = signature.payload
+        self._intake = intake
+        self._common = common
+        self._body: Body | None = None
+
+    def may_read(self, bucket: str) -> bool:
+        return self._rights.may_read(bucket)
+
+    def check_read(self, bucket: str) -> None:
+        if not self._rights.may_read(bucket):
+            raise S3Error("AccessDenied", f"the access key may not read the bucket {bucket!r}")
+
+    @property
+    def body(self) -> Body:
+        if self._body is None:
+            lists_parts = self.method == "POST" and "uploadId" in self.query
+            check = BodyCheck(self.headers, self._payload, self._chain, is_object=not lists_parts)
+            self._body = Body(self.exchange, check, self._intake)
+        return self._body
+
+    def answer(self, status: int, headers: _Headers = (), body: bytes = b"") -> None:
+        self.exchange.response_bytes(status, [*headers, *self._common], body)
+
+    def stream(self, status: int, headers: _Headers) -> Stream:
+        return self.exchange.response_stream(status, [*headers, *self._common])
+
+    def close(self) -> None:
+        if self._body is not None:
+            self._body.close()
+
+
+def _target(exchange: Exchange) -> tuple[str, str, dict[str, str]]:
+    try:
+        bucket, _, key = unquote(exchange.raw_path, errors="strict")[1:].partition("/")
+        if not exchange.query_string:
+            return bucket, key, {}
+        pairs = parse_qsl(
+            exchange.query_string, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX
+        )
+    except UnicodeDecodeError:
+        raise S3Error("InvalidURI", "the path or the query is not valid UTF-8") from None
+    except ValueError:
+        raise S3Error("InvalidURI", f"a query has at most {_PARAMETERS_MAX} parameters") from None
+    if len(query := dict(pairs)) < len(pairs):
+        raise S3Error("InvalidArgument", "the query has a parameter more than once")
+    return bucket, key, query
+
+
+def _meant_fields(fields: Fields, query: dict[str, str]) -> Fields:
+    """With those that presigning has moved to the query, and without the coding that is only framing."""
+    fields = joined(fields)
+    for name, value in query.items():
+        if name.lower().startswith("x-amz-") and (name, value) != _OF_NO_BODY:
+            if not (name.isascii() and (name + value).isprintable()):
+                raise S3Error("InvalidArgument", f"{name} has a character that no header can have")
+            fields.setdefault(name.lower(), value.encode().decode("latin-1"))
+    if "aws-chunked" in fields.get("content-encoding", ""):
+        codings = map(str.strip, fields.pop("content-encoding").split(","))
+        if others := ", ".join(coding for coding in codings if coding not in ("aws-chunked", "")):
+            fields["content-encoding"] = others
+    return fields

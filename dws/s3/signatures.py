@@ -1,0 +1,192 @@
+"""AWS signatures of version 4, in a request's header or its query.
+
+One that holds covers method, path, query, Host and every x-amz- field, so nobody turns a presigned upload
+into a copy. Any region will do. No error tells the right signature. What must not live here: clocks, whose
+key it is (access_keys.py), and whether the body is the one that was signed (checksums.py, chunks.py).
+"""
+
+import hmac
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from functools import lru_cache
+from hashlib import sha256
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+from msgspec import Struct
+
+from dws.http.heads import Fields
+from dws.s3.errors import S3Error
+
+UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
+PAYLOAD_FIELD: Final = "x-amz-content-sha256"
+
+_ALGORITHM: Final = "AWS4-HMAC-SHA256"
+_OF_NOTHING: Final = sha256().hexdigest()
+_SKEW_S: Final = 900
+_PRESIGNED_MAX_S: Final = 7 * 86_400
+_AUTHORIZATION: Final = re.compile(
+    _ALGORITHM + r" +Credential=([^, ]+)[, ]+SignedHeaders=([^, ]+)[, ]+Signature=([^, ]+)"
+)
+_CREDENTIAL: Final = re.compile(r"([!-~]+?)/([0-9]{8}/[\w.-]{0,64}/s3/aws4_request)", re.ASCII)
+_NAMES: Final = re.compile(r"[!-~]+")
+_PLAIN_PATH: Final = re.compile(r"[\w/.~-]*", re.ASCII)
+_SPACES: Final = re.compile(r"[ \t]+")
+_REMEMBERED: Final = 1024
+
+
+class Signature(Struct, frozen=True):
+    """As a request claims it. names: of the signed fields. payload: the body's hash, or its kind."""
+
+    access_key: str
+    scope: str
+    date: str
+    names: str
+    payload: str
+    value: str
+
+
+class Chain:
+    """A request's signatures: that of each chunk of its body covers the one before. Raises S3Error."""
+
+    def __init__(self, signature: Signature, secret_key: str) -> None:
+        self._keyed = _keyed(secret_key, signature.scope)
+        self._first = signature
+        self._last = signature.value
+
+    def check_head(self, method: str, raw_path: str, query: Mapping[str, str], fields: Fields) -> None:
+        first = self._first
+        rest = f"{_canonical_query(query)}\n{_canonical_fields(first.names, fields)}\n{first.names}"
+        # Some clients sign the path as they send it, others as AWS would have encoded it.
+        paths = (
+            [raw_path] if _PLAIN_PATH.fullmatch(raw_path) else [raw_path, quote(unquote_to_bytes(raw_path))]
+        )
+        for path in paths:
+            canonical = f"{method}\n{path}\n{rest}\n{first.payload}".encode("latin-1", "replace")
+            if self._holds("", sha256(canonical).hexdigest(), first.value):
+                return
+        raise S3Error(
+            "SignatureDoesNotMatch",
+            "the secret key is wrong, or the request was changed after it was signed, as by a proxy that"
+            " rewrites Host or the path",
+        )
+
+    def check_chunk(self, sha256_hex: str, given: str) -> None:
+        self._check_next("-PAYLOAD", f"{_OF_NOTHING}\n{sha256_hex}", given)
+
+    def check_trailer(self, sha256_hex: str, given: str) -> None:
+        self._check_next("-TRAILER", sha256_hex, given)
+
+    def _check_next(self, kind: str, hashes: str, given: str) -> None:
+        if not self._holds(kind, f"{self._last}\n{hashes}", given):
+            raise S3Error("SignatureDoesNotMatch", "the body was changed after it was signed")
+        self._last = given
+
+    def _holds(self, kind: str, hashes: str, given: str) -> bool:
+        keyed = self._keyed.copy()
+        keyed.update(f"{_ALGORITHM}{kind}\n{self._first.date}\n{self._first.scope}\n{hashes}".encode())
+        return given.isascii() and hmac.compare_digest(keyed.hexdigest(), given)
+
+
+def signature_of(query: Mapping[str, str], fields: Fields, now: float) -> Signature:
+    """Raises S3Error if there is none, or it is malformed or not for this time."""
+    in_header = fields.get_all("authorization")
+    if len(in_header) + ("X-Amz-Signature" in query) > 1:
+        raise S3Error("InvalidArgument", "the request has more than one signature")
+    if in_header and in_header[0].startswith(_ALGORITHM):
+        return _of_header(in_header[0], fields, now)
+    if "X-Amz-Signature" in query:
+        return _of_query(query, fields, now)
+    if in_header or "Signature" in query:
+        # AWS's words, by which s3cmd knows to sign anew.
+        text = f"The authorization mechanism you have provided is not supported. Please use {_ALGORITHM}."
+        raise S3Error("InvalidRequest", text if in_header else f"{text} boto3 and aws do for the region dws.")
+    raise S3Error(
+        "AccessDenied",
+        "the request is not signed. `dws token --s3` makes an access key, and in a cluster without keys any"
+        " will do; visitors read pages at a gateway",
+    )
+
+
+def _of_header(authorization: str, fields: Fields, now: float) -> Signature:
+    malformed = "AuthorizationHeaderMalformed"
+    if (said := _AUTHORIZATION.fullmatch(authorization)) is None:
+        raise S3Error(malformed, "Authorization takes Credential, SignedHeaders and Signature")
+    credential, names, value = said.groups()
+    date = fields.get("x-amz-date", "")
+    if abs(skew_s := now - _seconds(date)) > _SKEW_S:
+        text = f"the request's time is {abs(skew_s):,.0f} s from the server's, over the bound of {_SKEW_S}"
+        raise S3Error("RequestTimeTooSkewed", text)
+    return _signature(malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _OF_NOTHING), value)
+
+
+def _of_query(query: Mapping[str, str], fields: Fields, now: float) -> Signature:
+    malformed = "AuthorizationQueryParametersError"
+    algorithm, credential, date, lasts, names, value = (
+        query.get(f"X-Amz-{name}", "")
+        for name in ("Algorithm", "Credential", "Date", "Expires", "SignedHeaders", "Signature")
+    )
+    if algorithm != _ALGORITHM:
+        raise S3Error(malformed, f"X-Amz-Algorithm must be {_ALGORITHM}")
+    if not (lasts.isdecimal() and len(lasts) < 10 and int(lasts) <= _PRESIGNED_MAX_S):
+        raise S3Error(malformed, f"X-Amz-Expires must be seconds, at most {_PRESIGNED_MAX_S} (a week)")
+    age_s = now - _seconds(date)
+    if not -_SKEW_S <= age_s <= int(lasts):
+        raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
+    payload = fields.get(PAYLOAD_FIELD) if PAYLOAD_FIELD in names else query.get("X-Amz-Content-Sha256")
+    return _signature(malformed, credential, date, names, payload or UNSIGNED_PAYLOAD, value)
+
+
+def _signature(malformed: str, credential: str, date: str, names: str, payload: str, value: str) -> Signature:
+    said = _CREDENTIAL.fullmatch(credential)
+    if said is None or said[2][:8] != date[:8]:
+        raise S3Error(malformed, f"the credential must be ACCESS_KEY/{date[:8]}/REGION/s3/aws4_request")
+    if not _NAMES.fullmatch(names):
+        raise S3Error(malformed, "the signed headers must be names, with semicolons between them")
+    return Signature(said[1], said[2], date, names, payload, value)
+
+
+@lru_cache(_REMEMBERED)
+def _seconds(date: str) -> float:
+    try:
+        return datetime.strptime(date, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
+    except ValueError:
+        raise S3Error("AccessDenied", "X-Amz-Date must be a time such as 20260131T235959Z") from None
+
+
+@lru_cache(_REMEMBERED)
+def _keyed(secret_key: str, scope: str) -> hmac.HMAC:
+    """To be copied for each use."""
+    key = f"AWS4{secret_key}".encode()
+    for part in scope.split("/"):
+        key = hmac.digest(key, part.encode(), "sha256")
+    return hmac.new(key, digestmod="sha256")
+
+
+def _canonical_query(query: Mapping[str, str]) -> str:
+    if not query:
+        return ""
+    pairs = sorted((quote(name, safe=""), quote(value, safe="")) for name, value in query.items())
+    return "&".join(f"{name}={value}" for name, value in pairs if name != "X-Amz-Signature")
+
+
+def _canonical_fields(names: str, fields: Fields) -> str:
+    # Each once: a long field, named a thousand times, would cost a thousand times its length.
+    signed = dict.fromkeys(names.split(";"))
+    for name in fields:
+        if name not in signed and (name == "host" or name.startswith("x-amz-")) and name != PAYLOAD_FIELD:
+            raise S3Error("AccessDenied", f"the header {name} is not signed")
+    values = joined(fields)
+    lines = "".join([f"{name}:{values.get(name, '')}\n" for name in signed])
+    return _SPACES.sub(" ", lines) if "  " in lines or "\t" in lines else lines
+
+
+def joined(fields: Fields) -> Fields:
+    """With the values of a repeated field as one, which is what a signature covers."""
+    if not fields.repeated:
+        return fields
+    single = Fields(fields)
+    for name, value in fields.repeated:
+        single[name] += f",{value}"
+    return single
