@@ -16,11 +16,15 @@ RECORD_FORMAT: Final = 1
 NAME_MAX_BYTES: Final = 1024
 CONTENT_TYPE_MAX: Final = 255
 TEXT_MAX: Final = 1024
+# Packed (extras.py). A thousand records with as much, and the longest names, fit one frame.
+EXTRA_MAX_BYTES: Final = 4 * KIB
 
 # One batch is one decision and one transaction on each server: large enough to
 # share an fsync among a thousand pages, small enough to hold in memory.
 BATCH_MAX_PAGES: Final = 1000
 BATCH_MAX_BYTES: Final = 64 * MIB
+# Its names and extras together: a decision is one request to etcd, which takes 1.5 MiB.
+BATCH_METADATA_MAX_BYTES: Final = MIB
 
 # A batch of up to this much is sent to every server that is to store it, at once and with its Commit: to have
 # it copied afterwards takes three messages and an fsync more, one after the other. Of larger ones a client
@@ -45,6 +49,8 @@ FETCH_MAX_PAGES: Final = 1000
 FETCH_MAX_BYTES: Final = 4 * MIB
 LIST_MAX_ENTRIES: Final = 1000
 MANIFEST_MAX_RECORDS: Final = 2000
+# What a server tells at once, however many are asked for: so many of the largest records fit one frame.
+MANIFEST_TOLD_RECORDS: Final = 1400
 MANIFEST_BUCKETS: Final = 256
 VERIFY_MAX_RECORDS: Final = 1000
 # All records of one Verify together, or one page of any size: what a server reads for one answer.
@@ -57,7 +63,7 @@ SERVER_NUMBER_MAX: Final = 65_535
 
 # MAXMSGSIZE of every socket: libzmq drops the connection of a peer that sends a
 # larger frame, before it allocates. The largest legal frame is a Stage or Fetch
-# data frame, or the control frame of a Copy job of 1,000 pages with long names.
+# data frame, or the control frame of a manifest with long names and extras.
 FRAME_MAX_BYTES: Final = 8 * MIB
 
 # version = epoch << COUNTER_BITS | counter, one unsigned 64-bit number
@@ -104,5 +110,7 @@ KEEP_MAX_S: Final = 100 * 365 * 86_400
 #: The last second that calendars can show, since 1970.
 TIME_MAX: Final = 253_402_300_799
 
-#: What a web server of this release understands beyond those of the first ones: parts of chunks in a Stage.
-LEVEL: Final = 1
+#: What a node of this release understands beyond those of the first ones. 1: parts of chunks in a Stage.
+LEVEL: Final = 2
+#: From which on it keeps a page's extra.
+EXTRA_LEVEL: Final = 2

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from dws.extras import unpack_extra
 from dws.limits import (
     APPS_MAX,
     BALANCERS_MAX,
@@ -22,6 +23,7 @@ from dws.limits import (
     CHOICES_MAX,
     CONTENT_TYPE_MAX,
     EPOCH_BITS,
+    EXTRA_MAX_BYTES,
     FETCH_MAX_PAGES,
     HELD_MAX_NAMES,
     HOT_MAX,
@@ -95,6 +97,7 @@ WholePlace = Annotated[str, Meta(max_length=PLACE_MAX + TEXT_MAX)]
 # Pages with their true visits: a download is one, and what a gateway had in memory is none.
 Demand = Annotated[list[tuple[Name, Count]], Meta(max_length=VISITS_MAX_PAGES)]
 ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
+Extra = Annotated[bytes, Meta(max_length=EXTRA_MAX_BYTES)]
 # Requests answered within each bound of RESPONSE_BOUNDS_S but not within the one before it, and beyond all.
 Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
 
@@ -125,6 +128,12 @@ class Record(_Message):
     format: int
     copies: Annotated[int, Meta(ge=0, le=16)] = 0
     expires: End = 0
+    packed_extra: Extra = b""
+
+    @property
+    def extra(self) -> dict[str, str]:
+        """The names and texts that its put gave it."""
+        return unpack_extra(self.packed_extra)
 
 
 class Dropped(_Message):
@@ -247,6 +256,7 @@ class PutPage(_Message):
     condition: Condition = ANY
     content_type: ContentType = ""
     expires: End = 0  # 0: as the Reserve's keep_s says
+    packed_extra: Extra = b""  # empty, of a page that is a batch by itself: as its Commit says
 
 
 class Reserve(_Message, tag="reserve"):
@@ -272,6 +282,7 @@ class Reserved(_Message, tag="reserved"):
     `backups`: to be sent the bytes as the primary is; none if they are to copy the batch from it.
     `knows_ends`: a balancer that does not say so has passed over `keep_s` and `expires`.
     `absent`: indexes of pages that have no visible version now; None: not told.
+    `level`: what the balancer understands, a limits.LEVEL.
     """
 
     epoch: Epoch
@@ -283,6 +294,7 @@ class Reserved(_Message, tag="reserved"):
     backups: Annotated[list[ServerRef], Meta(max_length=16)] = []
     knows_ends: bool = False
     absent: Annotated[list[Count], Meta(max_length=BATCH_MAX_PAGES)] | None = None
+    level: Count = 0
 
 
 class Await(_Message, tag="await"):
@@ -337,16 +349,30 @@ class Outcome(_Message, tag="outcome"):
 
 
 class List(_Message, tag="list"):
-    """Pages whose name starts with `prefix`, in order, after `after`."""
+    """Pages whose name starts with `prefix`, in order, after `after`.
+
+    delimiter: names that have it behind the prefix are told as their folder, which ends with the first one.
+        A folder counts once, and is left out unless it is itself after `after`.
+    """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     limit: Annotated[int, Meta(ge=1, le=LIST_MAX_ENTRIES)]
+    delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
 
 
 class Listing(_Message, tag="listing"):
+    """`delimiter`: the one that was heeded; a balancer of an earlier release heeds none."""
+
     records: Annotated[list[Record], Meta(max_length=LIST_MAX_ENTRIES)]
     more: bool
+    folders: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)] = []
+    delimiter: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""
+
+    @property
+    def last(self) -> str:
+        """The page or folder after which the listing goes on; empty if it has none."""
+        return max(self.records[-1].name if self.records else "", self.folders[-1] if self.folders else "")
 
 
 class Stat(_Message, tag="stat"):
@@ -841,6 +867,7 @@ class CommitPage(_Message):
     digest: Digest
     content_type: ContentType
     modified: Time
+    packed_extra: Extra = b""
 
 
 class Commit(_Message, tag="commit"):

@@ -12,7 +12,8 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import BadName, BadRequest, OverBound
-from dws.limits import BATCH_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
+from dws.extras import is_extra
+from dws.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
 from dws.messages import Error, PutPage, Record, Reserve
 from dws.names import format_version, is_content_type, name_fault
 from patterns.errors import LocalError
@@ -98,7 +99,9 @@ class Batch(Struct):
     def memory_bytes(self) -> int:
         """About what it takes in memory; does not change while it is open."""
         names = itertools.chain(self.pages, self.conditions, self.removes)
-        return _BATCH_BYTES + sum(_NAME_BYTES + len(name) for name in names)
+        # Each is in the request and in a record.
+        extras_bytes = 2 * sum(len(page.packed_extra) for page in (*self.pages.values(), *self.skipped))
+        return _BATCH_BYTES + extras_bytes + sum(_NAME_BYTES + len(name) for name in names)
 
     def step(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))
@@ -119,7 +122,7 @@ def fault_of_names(names: list[str]) -> Error | None:
 
 
 def fault_of_pages(request: Reserve) -> Error | None:
-    """What is wrong with the pages of a Reserve: names, digests, types, sizes."""
+    """What is wrong with the pages of a Reserve: names, digests, types, sizes, extras."""
     names = [page.name for page in request.pages]
     if len(set(names)) != len(names):
         return Error(BadRequest.code, "a batch names a page twice")
@@ -136,6 +139,17 @@ def fault_of_pages(request: Reserve) -> Error | None:
         return Error(OverBound.code, f"the batch has {total:,} bytes, over the bound of {bound:,}")
     if len(names) > 1 and any(page.size < 0 for page in request.pages):
         return Error(BadRequest.code, "a page of unknown size is a batch by itself")
+    return _fault_of_extras(request.pages)
+
+
+def _fault_of_extras(pages: list[PutPage]) -> Error | None:
+    for page in pages:
+        if page.packed_extra and not is_extra(page.packed_extra):
+            return Error(BadRequest.code, f"{page.name}: an extra is a msgpack map of texts to texts")
+    total = sum(len(page.name.encode()) + len(page.packed_extra) for page in pages)
+    if total > BATCH_METADATA_MAX_BYTES:
+        bound = f"{total:,} bytes, over the bound of {BATCH_METADATA_MAX_BYTES:,}"
+        return Error(OverBound.code, f"the names and extras of the batch have {bound}: put fewer at once")
     return None
 
 

@@ -47,7 +47,7 @@ from dws.balancer.placement import Placement
 from dws.config import Config
 from dws.effects import Answer, Effect, Effects, Log
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
-from dws.limits import COUNTER_BITS
+from dws.limits import COUNTER_BITS, LEVEL
 from dws.messages import ANY, Abort, Await, Dropped, Error, Outcome, Record, Remove, Reserve, Reserved
 from dws.names import make_version
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
@@ -449,7 +449,7 @@ class Batches:
     def _reserve_ended(self, request: Reserve, ended: Outcome) -> Reserved | Error:
         if ended.state == VISIBLE:
             skip = list(range(len(request.pages)))
-            return Reserved(self._head.epoch, ended.version, None, skip, 0.0, knows_ends=True)
+            return Reserved(self._head.epoch, ended.version, None, skip, 0.0, knows_ends=True, level=LEVEL)
         code = Conflict.code if ended.state == CONFLICT else NeverStored.code
         return Error(code, ended.text, names=ended.names)
 
@@ -460,7 +460,7 @@ class Batches:
         absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
         return Reserved(
             self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
-            absent=absent,
+            absent=absent, level=LEVEL,
         )  # fmt: skip
 
     def _outcome(self, batch: Batch) -> Outcome:

@@ -341,12 +341,14 @@ class Catalog:
             self._order = Order(self.packed, self.groups)
         return self._order.work()
 
-    def names_from(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
+    def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
         """Names with a prefix, in order, after `after`; and whether more follow. Does at once what
-        `order_names` has not done."""
+        `order_names` has not done. With a delimiter: as `Order.folded_from`."""
         while not self.order_names():
             pass
         assert self._order is not None
+        if delimiter:
+            return self._order.folded_from(prefix, after, limit, delimiter)
         return self._order.names_from(prefix, after, limit)
 
     def check(self) -> None:

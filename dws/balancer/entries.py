@@ -18,7 +18,7 @@ waited for memory twice as often. What lookups need comes first:
 | 4 | its slot in the group |
 | 0 to 32 | list digest |
 | 16 | batch |
-| the rest | content type, modified, format, and its end if it has one, in msgpack |
+| the rest | content type, modified, format, and its end and extra as far as it has them, in msgpack |
 """
 
 from collections.abc import Iterator, Mapping
@@ -49,6 +49,7 @@ class _Rest(Struct, array_like=True, gc=False):
     modified: float
     format: int
     expires: int = 0
+    packed_extra: bytes = b""
 
 
 _decode_rest = msgspec.msgpack.Decoder(_Rest).decode
@@ -72,11 +73,12 @@ class Entry(Struct, gc=False):
     copies: int
     holders: tuple[int, ...]
     expires: int = 0
+    packed_extra: bytes = b""
 
     def record(self, name: str) -> Record:
         return Record(
             name, self.version, self.batch, self.size, self.digest, self.list_digest,
-            self.content_type, self.modified, self.format, self.copies, self.expires,
+            self.content_type, self.modified, self.format, self.copies, self.expires, self.packed_extra,
         )  # fmt: skip
 
 
@@ -85,7 +87,10 @@ def pack(record: Record, group: int, slot: int) -> bytes:
     list_digest = record.list_digest
     head = _HEAD.pack(record.version, record.size, record.digest, len(list_digest), group, 0, slot)
     fields = record.content_type, record.modified, record.format
-    rest = encode((*fields, record.expires) if record.expires else fields)
+    if record.packed_extra:
+        rest = encode((*fields, record.expires, record.packed_extra))
+    else:
+        rest = encode((*fields, record.expires) if record.expires else fields)
     return b"".join((head, list_digest, record.batch, rest))
 
 
@@ -111,7 +116,7 @@ class Pages(Mapping[str, Entry]):
         group = self._groups[number]
         return Entry(
             version, size, digest, list_digest, batch, rest.content_type, rest.modified, rest.format,
-            group.copies, group.holders, rest.expires,
+            group.copies, group.holders, rest.expires, rest.packed_extra,
         )  # fmt: skip
 
     def get(self, name: str, default: Any = None) -> Any:

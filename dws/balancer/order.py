@@ -1,7 +1,7 @@
 """The names of the catalog in order, for listings, brought up to date step by step.
 
 What lives here: where each name belongs. What must not: requests, and when there is time for a step
-(listing.py).
+(listing.py). Python orders texts by code points, which is the order of their bytes in UTF-8.
 
 Names lie in blocks, each in order, and are found by halving. A name that came or went is noted, and laid
 beside the block that it belongs to; a block with half as many beside it is made anew. So a step takes as long
@@ -18,6 +18,7 @@ from collections.abc import Container
 from typing import Final
 
 from dws.balancer.groups import Groups
+from dws.limits import NAME_MAX_BYTES
 
 #: Names that one step lays beside their blocks, if no block is made anew.
 STEP: Final = 250
@@ -26,6 +27,10 @@ _RENEWAL: Final = 300
 #: Names of one block; one of fewer than _FEW joins the one before it.
 _MANY: Final = 2048
 _FEW: Final = 512
+#: Blocks that one step of a listing by folders makes anew.
+_RENEWALS: Final = 4
+#: Appended to a folder, it is behind every name in it: none has room for so many of the last letter.
+_BEHIND: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 
 
 class Order:
@@ -133,6 +138,34 @@ class Order:
             if len(found) > limit:
                 return found[:limit], True
         return found, False
+
+    def folded_from(self, prefix: str, after: str, limit: int, delimiter: str) -> tuple[list[str], bool]:
+        """As `names_from`, with each name cut behind its first delimiter after the prefix, and told once. A
+        folder costs one search, whatever is in it. One step: it may tell fewer though more follow, but
+        never none."""
+        found: list[str] = []
+        start, renewals = max(prefix, after), 0
+        while True:
+            at = bisect_right(self._firsts, start) - 1
+            if self._beside[at]:
+                # For good, or each listing would sort all blocks in which a folder begins.
+                self._renew(at)
+                renewals += 1
+                continue
+            block = self._blocks[at]
+            index = bisect_left(block, start)
+            if index == len(block) and at + 1 < len(self._blocks):
+                start = self._firsts[at + 1]
+                continue
+            if index == len(block) or not block[index].startswith(prefix):
+                return found, False
+            if len(found) == limit or (found and renewals >= _RENEWALS):
+                return found, True
+            head, cut, _ = block[index][len(prefix) :].partition(delimiter)
+            name = prefix + head + cut
+            if name > after:
+                found.append(name)
+            start = name + (_BEHIND if cut else "\0")
 
     def check(self) -> None:
         """All is where it belongs. Costs a walk."""

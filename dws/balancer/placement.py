@@ -11,6 +11,7 @@ from random import Random
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.balancer.batch import Batch
 from dws.balancer.catalog import Catalog
@@ -80,8 +81,11 @@ class Placement:
 
     def found(self, batch: Batch, number: int, record: Record) -> bool:
         """A server reported this record of the batch. False if its bytes are not those of the others."""
-        first = batch.records.setdefault(record.name, record)
         asked = batch.pages[record.name]
+        if record.packed_extra != asked.packed_extra and (asked.packed_extra or len(batch.pages) > 1):
+            # The Reserve's counts: it was held to the bound, and a server of an earlier release keeps none.
+            record = replace(record, packed_extra=asked.packed_extra)
+        first = batch.records.setdefault(record.name, record)
         if not _is_copy(first, record) or (asked.digest and asked.digest != record.digest):
             return False
         batch.found.setdefault(number, set()).add(record.name)
@@ -95,13 +99,15 @@ class Placement:
                 batch.found.get(number, set()).discard(record.name)
 
     def has_already(self, page: PutPage, copies: int) -> bool:
-        """Whether the visible version has these bytes and this type, on enough live servers, and is to stay
-        on as many."""
+        """Whether the visible version has these bytes, this type and this extra, on enough live servers, and
+        is to stay on as many."""
         visible = self._catalog.visible(page.name)
         if visible is None or not page.digest or page.digest != visible[1]:
             return False
         entry = self._catalog.pages[page.name]
-        if page.content_type != entry.content_type or (entry.copies or self._default_copies) < copies:
+        if page.content_type != entry.content_type or page.packed_extra != entry.packed_extra:
+            return False
+        if (entry.copies or self._default_copies) < copies:
             return False
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 

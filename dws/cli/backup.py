@@ -147,5 +147,5 @@ def _fetched(
 def _entry(record: Record) -> Entry:
     return Entry(
         record.name, format_version(record.version), record.size, record.digest.hex(),
-        record.content_type, record.modified, record.copies, record.expires,
+        record.content_type, record.modified, record.copies, record.expires, record.extra,
     )  # fmt: skip

@@ -33,6 +33,7 @@ def plain_record(record: "Record") -> dict[str, Any]:
         "content_type": record.content_type,
         "modified": record.modified,
         "expires": record.expires or None,
+        "extra": record.extra,
     }
 
 
@@ -154,6 +155,7 @@ def _stat_text(page: "PageStat") -> str:
     record = page.record
     holders = ", ".join(map(_holder_text, page.holders)) or "none known"
     expires = f"  expires   {output.time_text(record.expires)}\n" if record.expires else ""
+    extra = "".join(f"  extra     {output.printable(': '.join(pair))}\n" for pair in record.extra.items())
     return (
         f"{output.printable(record.name)}\n"
         f"  version   {format_version(record.version)}\n"
@@ -161,7 +163,7 @@ def _stat_text(page: "PageStat") -> str:
         f"  digest    {record.digest.hex()}\n"
         f"  type      {output.printable(record.content_type)}\n"
         f"  modified  {output.time_text(record.modified)}\n"
-        f"{expires}"
+        f"{expires}{extra}"
         f"  copies    {_live(page)}: {output.printable(holders)}"
     )
 

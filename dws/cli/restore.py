@@ -21,8 +21,9 @@ from dws.cli import exits, output, trees
 from dws.cli.groups import grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import Conflict, IntegrityError
-from dws.limits import CHUNK_BYTES
-from dws.messages import ABSENT
+from dws.extras import pack_extra
+from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
+from dws.messages import ABSENT, Record
 from dws.names import is_below
 from dws.nodes.archive import Archive, Entry
 
@@ -120,7 +121,7 @@ class _Restoring:
         """What became of each page. `pages`: how many there are at most."""
         # A put has one number of copies.
         for copies, alike in groupby(entries, lambda entry: entry.copies):
-            for group in grouped_by_size(alike):
+            for group in _batches(alike):
                 yield from self._plan(group) if self._dry_run else self._store(group, copies)
                 bar.shift_pages += len(group)
                 bar.shift_bytes += sum(entry.size for entry in group)
@@ -130,7 +131,7 @@ class _Restoring:
         plan = []
         found = self._client.stat([entry.name for entry in group])
         for entry, page in zip(group, found, strict=True):
-            if page is not None and page.record.digest.hex() == entry.digest:
+            if page is not None and _is_same(page.record, entry):
                 plan.append(Planned(entry, SAME))
             elif 0 < entry.expires <= time.time():
                 plan.append(Planned(entry, EXPIRED))
@@ -157,6 +158,7 @@ class _Restoring:
                         content_types={page.entry.name: page.entry.content_type for page in pages},
                         modified={page.entry.name: page.entry.modified for page in pages},
                         expires={page.entry.name: page.entry.expires for page in pages},
+                        extras={page.entry.name: page.entry.extra for page in pages},
                         **self._patience,
                     )
                 return plan
@@ -177,6 +179,23 @@ class _Restoring:
                 output.warn(f"{output.printable(page.entry.name)}: {error}")
             else:
                 yield page.entry.name, path if page.entry.size > CHUNK_BYTES else path.read_bytes()
+
+
+def _is_same(record: Record, entry: Entry) -> bool:
+    return record.digest.hex() == entry.digest and record.extra == entry.extra
+
+
+def _batches(entries: Iterator[Entry]) -> Iterator[list[Entry]]:
+    """As many at a time as one put takes."""
+    for group in grouped_by_size(entries):
+        start = total_bytes = 0
+        for index, entry in enumerate(group):
+            size_bytes = len(entry.name.encode()) + len(pack_extra(entry.extra))
+            if total_bytes + size_bytes > BATCH_METADATA_MAX_BYTES:
+                yield group[start:index]
+                start, total_bytes = index, 0
+            total_bytes += size_bytes
+        yield group[start:]
 
 
 # -- reports ------------------------------------------------------------------------------------------

@@ -40,6 +40,9 @@ class PutItem(Struct):
     content_type: str = ""
     modified: float = 0.0
     expires: int = 0
+    packed_extra: bytes = b""
+    has_late_extra: bool = False
+    """Of a stream: `packed_extra` is set by the time that its end is read."""
 
 
 class _Sent(Struct):

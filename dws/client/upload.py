@@ -15,7 +15,7 @@ from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Send
 from dws.client.outbox import Outbox, PutItem
 from dws.client.outcome import NEWS_S, Decided
 from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, from_code
-from dws.limits import DEADLINE_MAX_S, KIB
+from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, KIB
 from dws.messages import (
     ANY,
     Await,
@@ -119,7 +119,8 @@ class PutBatch(Decided):
         self._outbox = None
         self.let_go()
         pages = [
-            PutPage(i.name, i.size, i.digest, i.condition, i.content_type, i.expires) for i in self._items
+            PutPage(i.name, i.size, i.digest, i.condition, i.content_type, i.expires, i.packed_extra)
+            for i in self._items
         ]
         left_s = min(DEADLINE_MAX_S, max(0.0, self.deadline - now))
         size_bytes = sum(item.size for item in self._items)
@@ -228,9 +229,8 @@ class PutBatch(Decided):
     def _take_reserved(self, message: Any, now: float) -> list[Send]:
         if not isinstance(message, Reserved):
             return self.refused(message, now)
-        if not message.knows_ends and (self._keep_s or any(item.expires for item in self._items)):
-            text = "the balancer is of an earlier release, in which no page expires: update it first"
-            return self.give_up(Refused(text), now) or self.abort()
+        if lack := self._lack(message):
+            return self.give_up(Refused(f"{lack}: update it first"), now) or self.abort()
         if self._reserved is None and message.absent is not None:
             # By the first answer: at a later one this batch itself may be visible.
             self._new = [self._items[index].name for index in message.absent]
@@ -249,6 +249,17 @@ class PutBatch(Decided):
         if message.backups:
             return self._commit_direct(self._outbox, message.primary, message.backups, now)
         return self._stage_on(now)
+
+    def _lack(self, reserved: Reserved) -> str:
+        """Which node would pass over something that this batch asks for; empty if none would."""
+        items, primary = self._items, reserved.primary
+        if not reserved.knows_ends and (self._keep_s or any(item.expires for item in items)):
+            return "the balancer is of an earlier release, in which no page expires"
+        if reserved.level < EXTRA_LEVEL and any(item.packed_extra or item.has_late_extra for item in items):
+            return "the balancer is of an earlier release, in which no page has an extra"
+        if primary is not None and primary.level < EXTRA_LEVEL and any(item.has_late_extra for item in items):
+            return f"web server {primary.name} is of an earlier release, in which no page has an extra"
+        return ""
 
     # -- stage ---------------------------------------------------------------------------
 
@@ -381,7 +392,7 @@ class PutBatch(Decided):
     def _commit_to(self, server: ServerRef, what: str, outbox: Outbox, data: bytes | None = None) -> Send:
         self._may_be_decided = True
         pages = [
-            CommitPage(index, item.name, size, digest, item.content_type, item.modified)
+            CommitPage(index, item.name, size, digest, item.content_type, item.modified, item.packed_extra)
             for index, item, size, digest in outbox.described()
         ]
         request = Commit(self._batch, outbox.version, server.incarnation, pages, data is not None)

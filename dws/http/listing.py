@@ -15,10 +15,11 @@ from dws.http import pages
 from dws.http.urls import url_path
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing, Record
-from dws.names import HIDDEN_PREFIX
+from dws.names import RESERVED_PREFIX
 
 _SHOWN_MAX: Final = 10_000
-#: Questions for one listing: a folder with more below it than one answer holds costs one more.
+#: Questions for one listing. A balancer of an earlier release, which tells the pages in a folder instead of
+#: the folder, is asked once more for each large one.
 _ASKED_MAX: Final = 200
 #: Behind every name in a folder.
 _LAST: Final = "\U0010ffff"
@@ -37,12 +38,15 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
     found = Folder([], [])
     after = ""
     for _ in range(_ASKED_MAX):
-        listing = await ask(List(prefix, after, LIST_MAX_ENTRIES))
+        listing = await ask(List(prefix, after, LIST_MAX_ENTRIES, "/"))
         if not isinstance(listing, Listing):
             break
+        after = listing.last
+        for name in listing.folders:
+            if not name.startswith(RESERVED_PREFIX):
+                found.folders.append(name[len(prefix) : -1])
         for record in listing.records:
-            after = record.name
-            if after.startswith(HIDDEN_PREFIX):
+            if record.name.startswith(RESERVED_PREFIX):
                 continue
             first, slash, _ = record.name[len(prefix) :].partition("/")
             if not slash:

@@ -59,6 +59,7 @@ class Entry(Struct, omit_defaults=True):
     modified: float
     copies: int
     expires: int = 0
+    extra: dict[str, str] = {}
 
 
 class End(Struct):

@@ -10,8 +10,8 @@ from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any
 
-from dws.errors import ConfigError, OverBound
-from dws.limits import BATCH_MAX_PAGES, KEEP_MAX_S, TIME_MAX
+from dws.errors import BadRequest, ConfigError, OverBound
+from dws.limits import BATCH_MAX_PAGES, KEEP_MAX_S, LIST_MAX_ENTRIES, NAME_MAX_BYTES, TIME_MAX
 from dws.names import check_name
 from dws.nodes.keys import ClientKey
 from dws.nodes.sources import SizedStream
@@ -79,6 +79,25 @@ def check_ends(keep_s: object, expires: Mapping[str, object]) -> None:
     for name, end in expires.items():
         if not (isinstance(end, int | float) and 0 <= end <= TIME_MAX):
             raise ConfigError(f"expires of {name!r}: {end!r} is no time in seconds since 1970")
+
+
+def check_extras(extras: object, pages: Mapping[str, object]) -> None:
+    """Pairs that are given without their page's name would be dropped without a word."""
+    if not isinstance(extras, Mapping):
+        raise TypeError(f"extras: expected a mapping of page names to their pairs, not {_kind(extras)}")
+    for name in extras:
+        if name not in pages:
+            raise ConfigError(f"extras: {name!r} is no page of this put; wanted is {{page: {{name: text}}}}")
+
+
+def check_listing(limit: object, **texts: object) -> None:
+    if not (type(limit) is int and 1 <= limit <= LIST_MAX_ENTRIES):
+        raise ConfigError(f"limit={limit!r}: wanted is a number from 1 to {LIST_MAX_ENTRIES:,}")
+    for argument, text in texts.items():
+        if not isinstance(text, str):
+            raise TypeError(f"{argument}: expected a str, not {_kind(text)}")
+        if len(text) > NAME_MAX_BYTES or text.encode(errors="replace").decode() != text:
+            raise BadRequest(f"{argument} {text[:80]!r}: wanted is UTF-8, up to {NAME_MAX_BYTES:,} letters")
 
 
 def check_target(target: Any, *, can_await: bool) -> None:

@@ -133,6 +133,7 @@ class Client(ClientState):
     upload = _blocking(ClientCalls.upload)
     upload_files = _blocking(ClientCalls.upload_files)
     remove = _blocking(ClientCalls.remove)
+    listing = _blocking(ClientCalls.listing)
     stat = _blocking(ClientCalls.stat)
     status = _blocking(ClientCalls.status)
     drain = _blocking(ClientCalls.drain)

@@ -24,7 +24,7 @@ from dws.client.gathering import can_share
 from dws.client.operation import Call
 from dws.client.outbox import PutItem
 from dws.client.upload import RemovePages, Stored
-from dws.errors import BadRequest, NotFound, OverBound
+from dws.errors import BadRequest, NotFound, OverBound, Refused
 from dws.limits import (
     BATCH_MAX_PAGES,
     CHUNK_BYTES,
@@ -52,8 +52,10 @@ from dws.nodes.arguments import (
     check_batch,
     check_ends,
     check_exclude,
+    check_extras,
     check_is_directory_path,
     check_is_name,
+    check_listing,
     check_pages,
     check_target,
     checked_names,
@@ -61,7 +63,7 @@ from dws.nodes.arguments import (
 from dws.nodes.content_types import content_type
 from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
-from dws.nodes.transfers import BatchWriter, PageReader, Source, items_of, put_deadline
+from dws.nodes.transfers import BatchWriter, Extra, PageReader, Source, give_extra, items_of, put_deadline
 from dws.nodes.trees import scan_tree
 
 #: As many copies as the cluster is set to.
@@ -221,6 +223,7 @@ class ClientCalls(ClientState):
         modified: Mapping[str, float] | None = None,
         keep_s: float | None = None,
         expires: Mapping[str, float] | None = None,
+        extras: Mapping[str, Extra] | None = None,
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
         is_wanted: IsWanted = None,
@@ -231,6 +234,8 @@ class ClientCalls(ClientState):
         size. conditions: name → messages.ABSENT, or the version it must have.
         keep_s: the pages are removed so long after they were stored; None: never, whatever end they had.
         expires: name → its end in seconds since 1970, in place of that.
+        extras: name → up to 4 KiB of names and texts, which its record tells as `extra`; or a function that
+        returns them, which for a stream is called at its end.
         is_wanted: for a caller that puts them for visitors, who may leave: asked before they
         can become visible. If it says no, nothing is stored, and NeverStored is raised.
         """
@@ -238,6 +243,8 @@ class ClientCalls(ClientState):
         check_pages(pages, can_await=runner.can_await)
         check_batch(pages)
         check_ends(keep_s, expires or {})
+        if extras:
+            check_extras(extras, pages)
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
         with ExitStack() as held, _Wish(is_wanted) as wish:
             items = await items_of(runner, pages, held, has_end=bool(keep_s))
@@ -246,6 +253,8 @@ class ClientCalls(ClientState):
                 item.content_type = (content_types or {}).get(item.name) or content_type(item.name)
                 item.modified = (modified or {}).get(item.name, time.time())
                 item.expires = ceil((expires or {}).get(item.name, 0))
+                if extras and item.name in extras:
+                    give_extra(item, extras[item.name])
             stored: Stored
             if on_progress is None and runner.has_company() and can_share(items):
                 join = partial(runner.gathering.put, is_wanted=wish)
@@ -374,13 +383,25 @@ class ClientCalls(ClientState):
 
     # -- asking ----------------------------------------------------------------------------
 
-    async def _list_on(self, prefix: str, last: messages.Listing | None) -> messages.Listing | None:
-        """The part of a listing after `last`, or its first; None at its end."""
-        if last is not None and not last.more:
-            return None
-        after = "" if last is None else last.records[-1].name
-        listing: messages.Listing = await self._call(List(prefix, after, LIST_MAX_ENTRIES))
+    async def listing(
+        self, prefix: str = "/", *, after: str = "", delimiter: str = "", limit: int = LIST_MAX_ENTRIES
+    ) -> messages.Listing:
+        """One part of a listing, by one question: up to `limit` records and folders that start with `prefix`
+        and come after `after`, in UTF-8 byte order. If it has `more`, go on after its `last`.
+
+        delimiter: names that have it behind the prefix are told as their folder, which ends with it.
+        """
+        check_listing(limit, prefix=prefix, after=after, delimiter=delimiter)
+        listing: messages.Listing = await self._call(List(prefix, after, limit, delimiter))
+        if listing.delimiter != delimiter:
+            raise Refused("the balancer is of an earlier release, which lists no folders: update it first")
         return listing
+
+    async def _list_on(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
+        """The part of a listing that follows `before`, or its first; None at its end."""
+        if before is None:
+            return await self.listing(prefix)
+        return await self.listing(prefix, after=before.last) if before.more else None
 
     async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
         """Record and holders of each page, None where there is no such page."""

@@ -43,6 +43,8 @@ class FedSource:
 
     def __init__(self, fetch: Fetch, lock: AbstractContextManager[Any], *, rereadable: bool) -> None:
         self.rereadable = rereadable
+        self.on_end: Callable[[], None] | None = None
+        """Called by `feed` when it finds the end, before `read` can."""
         self._fetch = fetch
         self._lock = lock
         self._parts: deque[bytes | memoryview] = deque()
@@ -67,6 +69,8 @@ class FedSource:
             except OSError as error:
                 self._error = error
                 return
+            if not part and self.on_end is not None:
+                self.on_end()
             with self._lock:
                 if offset != self._end:
                     continue  # the batch has begun again meanwhile

@@ -21,12 +21,14 @@ from dws.client.outbox import PutItem
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch
 from dws.errors import OverBound
+from dws.extras import pack_extra
 from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
 from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress
 from dws.nodes.sources import BytesSource, FedSource, Fetch, SizedStream, fetch_from
 from patterns.pieces import Chunk
 
+Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
 Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes]
 
 #: A stream, which comes at its sender's pace, has this long on top of its time-out.
@@ -211,6 +213,21 @@ async def items_of(
             fed = FedSource(_fetch_of(runner, name, sized.stream), runner.lock, rereadable=False)
             return [PutItem(name, fed, sized.size)]
     return await runner.offload(_read_whole, pages)
+
+
+def give_extra(item: PutItem, extra: Extra) -> None:
+    """A function is asked at the end of a stream; of any other source at once."""
+    if not callable(extra):
+        item.packed_extra = pack_extra(extra)
+    elif item.source.rereadable:
+        item.packed_extra = pack_extra(extra())
+    else:
+
+        def on_end() -> None:
+            item.source.on_end = None  # a cycle, which would keep the stream until the next collection
+            item.packed_extra = pack_extra(extra())
+
+        item.has_late_extra, item.source.on_end = True, on_end
 
 
 def _fetch_of(runner: Dispatcher, name: str, stream: Any) -> Fetch:

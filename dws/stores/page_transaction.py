@@ -47,6 +47,7 @@ from dws.stores.store_directory import sync_directory
 _DIGEST_BYTES: Final = 32
 # What may be written for a page beside its bytes: its record, in a frame, in the log and in the index.
 _RECORD_BYTES: Final = 4 * KIB
+_RECORD_WRITES: Final = 3
 
 
 class Parts(NamedTuple):
@@ -261,7 +262,8 @@ class PageTransaction:
         taken as they were written."""
         wanted = sum(blob.record.size for blob in blobs if blob.data is not None)
         inline = sum(blob.record.size for blob in blobs if blob.record.size <= INLINE_MAX_BYTES)
-        written = inline + len(blobs) * _RECORD_BYTES
+        extras = sum(len(blob.record.packed_extra) for blob in blobs)
+        written = inline + len(blobs) * _RECORD_BYTES + extras * _RECORD_WRITES
         if wanted and wanted > self._quota_room:
             return full(wanted, self._quota_room, "under the quota")
         if written > self._disk_room:

@@ -24,6 +24,7 @@ from msgspec import Struct
 from dws.config import Config
 from dws.effects import Answer, Effects, Purpose
 from dws.errors import BadRequest, DwsError, IntegrityError, NotHeld, OverBound, Stale, TryAgain
+from dws.extras import is_extra
 from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, INLINE_MAX_BYTES, PAGE_MAX_BYTES, RECORD_FORMAT
 from dws.messages import (
     Commit,
@@ -182,6 +183,8 @@ class Staging:
         check_name(said.name)
         if not is_content_type(said.content_type):
             raise BadRequest(f"{said.name}: a content type is printable ASCII")
+        if said.packed_extra and not is_extra(said.packed_extra):
+            raise BadRequest(f"{said.name}: an extra is a msgpack map of texts to texts")
         page = upload.pages.get(said.page)
         if page is None and said.size == 0:
             page = _Page()
@@ -196,6 +199,7 @@ class Staging:
         record = Record(
             said.name, upload.version, upload.batch, said.size, page.digest,
             blake3(joined).digest() if joined else b"", said.content_type, said.modified, RECORD_FORMAT,
+            packed_extra=said.packed_extra,
         )  # fmt: skip
         return Blob(record, None if page.handle else page.data, page.handle, joined)
 

@@ -15,7 +15,7 @@ from typing import Any, assert_never
 from dws.config import Config
 from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import NotHeld, OverBound, Stale
-from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, REACH_S
+from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, MANIFEST_TOLD_RECORDS, REACH_S
 from dws.messages import (
     NO_ROOM,
     NOT_HELD,
@@ -234,7 +234,8 @@ class WebServer:
             case Sums():
                 return [Answer(token, SumsAre(*self.store.summary()))]
             case Manifest():
-                records, after = self.store.manifest(message.bucket, message.after, message.limit)
+                limit = min(message.limit, MANIFEST_TOLD_RECORDS)
+                records, after = self.store.manifest(message.bucket, message.after, limit)
                 return [Answer(token, ManifestPage(message.bucket, records, after))]
             case Changes():
                 changes = changes_after(self.store, message.since)

@@ -13,16 +13,17 @@ from dws.balancer import order
 from dws.balancer.catalog import Catalog
 from dws.balancer.events import Tick
 from dws.balancer.groups import Groups
+from dws.balancer.listing import Listings
 from dws.balancer.order import STEP, Order
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List
 from tests.balancer.desk import Desk, record
 
-NAMES = st.text("ab/é", min_size=0, max_size=4).map(lambda text: f"/{text}")
+NAMES = st.text("ab/é\U0010ffff", min_size=0, max_size=4).map(lambda text: f"/{text}")
 
 
 def wanted(names: set[str], prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
-    found = sorted(name for name in names if name.startswith(prefix) and name > after)
+    found = sorted((name for name in names if name.startswith(prefix) and name > after), key=str.encode)
     return found[:limit], len(found) > limit
 
 
@@ -36,6 +37,7 @@ class OrderBesideAModel(RuleBasedStateMachine):
         self.patch.setattr(order, "_RENEWAL", 2)
         self.patch.setattr(order, "_MANY", 8)
         self.patch.setattr(order, "_FEW", 4)
+        self.patch.setattr(order, "_RENEWALS", 1)
         self.there: set[str] = set()
         self.version = 0
 
@@ -70,6 +72,25 @@ class OrderBesideAModel(RuleBasedStateMachine):
     @rule(prefix=st.just("") | NAMES, after=st.just("") | NAMES, limit=st.integers(1, 10))
     def list(self, prefix: str, after: str, limit: int) -> None:
         assert self.catalog.names_from(prefix, after, limit) == wanted(self.there, prefix, after, limit)
+
+    @rule(
+        prefix=st.sampled_from(["", "/", "/a", "/a/"]),
+        after=st.just("") | NAMES,
+        limit=st.integers(1, 10),
+        delimiter=st.sampled_from(["/", "é", "ab", "aa"]),
+    )
+    def list_folders(self, prefix: str, after: str, limit: int, delimiter: str) -> None:
+        parts = [name[len(prefix) :].partition(delimiter) for name in self.there if name.startswith(prefix)]
+        is_folder = {prefix + head + cut: bool(cut) for head, cut, _ in parts}
+        names, more = wanted(set(is_folder), prefix, after, limit)
+        listings = Listings(self.catalog)
+        answers = listings.asked(1, List(prefix, after, limit, delimiter), 0.0)
+        while not answers:
+            answers = listings.step(0.0)
+        listing = answers[0].message
+        assert listing.folders == [name for name in names if is_folder[name]]
+        assert [each.name for each in listing.records] == [name for name in names if not is_folder[name]]
+        assert (listing.more, listing.last) == (more, max(names, default=""))
 
     @invariant()
     def all_is_where_it_belongs(self) -> None:

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
+from dws.balancer.events import Tick
 from dws.http.listing import Folder, folder_of, shown
 from dws.http.urls import exact
 from dws.messages import List, Listing, Record
+from tests.balancer.desk import Desk
 
 
 def record(name: str) -> Record:
@@ -16,7 +18,7 @@ def record(name: str) -> Record:
 
 
 class Balancer:
-    """Answers with as many names as are asked for, in order."""
+    """Of an earlier release: it heeds no delimiter."""
 
     def __init__(self, *names: str) -> None:
         self.names = sorted(names)
@@ -53,6 +55,22 @@ def test_a_large_folder_below_costs_one_question_more_not_a_thousand() -> None:
     folder = listed(balancer, "/")
     assert (folder.folders, [file.name for file in folder.files]) == (["a"], ["/a0", "/b"])
     assert len(balancer.asked) == 2
+
+
+def test_a_balancer_tells_a_thousand_folders_a_question() -> None:
+    desk, asked = Desk(), []
+    folders = [f"{number:04}" for number in range(1_100)]
+    for name in ("/0500", "/_dws/s3/a", "/z", *(f"/{folder}/{file}" for folder in folders for file in "ab")):
+        desk.balancer.catalog.show(record(name), [], desk.now)
+
+    async def ask(message: List) -> Any:
+        asked.append(desk.ask(message))
+        while asked[-1] not in desk.answers:
+            desk.happen(Tick())
+        return desk.answers[asked[-1]]
+
+    found = asyncio.run(folder_of(ask, "/"))
+    assert (found.folders, [file.name for file in found.files], len(asked)) == (folders, ["/0500", "/z"], 2)
 
 
 def test_a_listing_has_a_bound_and_says_so() -> None:

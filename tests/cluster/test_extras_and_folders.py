@@ -1,0 +1,104 @@
+"""Extras and listings by folders, with a real cluster."""
+
+import asyncio
+import io
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+import dws
+from dws.cli.program import program
+from dws.errors import BadRequest, ConfigError, OverBound
+from dws.limits import MIB
+from dws.nodes.sources import SizedStream
+from tests.cluster.conftest import ClusterUnderTest, running_cluster
+
+pytestmark = pytest.mark.slow
+
+#: For what hangs.
+WITHIN_S = 120.0
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    with running_cluster(tmp_path_factory.mktemp("extras")) as running:
+        yield running
+
+
+@pytest.fixture
+def client(running: ClusterUnderTest) -> Iterator[dws.Client]:
+    with running.client(timeout_s=WITHIN_S) as client:
+        yield client
+
+
+def extras_below(client: dws.Client, prefix: str) -> dict[str, dict[str, str]]:
+    return {record.name: record.extra for record in client.list(prefix)}
+
+
+@pytest.mark.parametrize("size", [0, 5, 2 * MIB])
+@pytest.mark.parametrize("is_sized", [False, True])
+def test_a_stream_tells_its_extra_at_its_end(client: dws.Client, size: int, is_sized: bool) -> None:
+    stream = io.BytesIO(bytes(size))
+    source = SizedStream(stream, size) if is_sized else stream
+    client.put({"/stream": source}, extras={"/stream": lambda: {"read": str(stream.tell())}})
+    assert extras_below(client, "/stream") == {"/stream": {"read": str(size)}}
+
+
+def test_nothing_is_stored_with_an_extra_that_cannot_be(client: dws.Client) -> None:
+    with pytest.raises(OverBound, match="4,096"):
+        client.put({"/no": io.BytesIO(bytes(2 * MIB))}, extras={"/no": lambda: {"a": "x" * 5000}})
+    with pytest.raises(ConfigError, match="'author' is no page"):
+        client.put({"/no": b""}, extras={"author": "Ada"})
+    assert client.stat(["/no"]) == [None]
+
+
+def test_a_listing_goes_on_after_its_last(client: dws.Client) -> None:
+    client.put(dict.fromkeys(["/f/a", "/f/a/1", "/f/a/2", "/f/\uffff", "/f/😀/1"], b""))
+    first = client.listing("/f/", delimiter="/", limit=2)
+    second = client.listing("/f/", delimiter="/", limit=2, after=first.last)
+    assert [([each.name for each in part.records], part.folders, part.more) for part in (first, second)] == [
+        (["/f/a"], ["/f/a/"], True),
+        (["/f/\uffff"], ["/f/😀/"], False),
+    ]
+    with pytest.raises(ConfigError, match="1 to 1,000"):
+        client.listing(limit=0)
+    with pytest.raises(BadRequest, match="UTF-8"):
+        client.listing(after="\udc80")
+
+
+def test_more_than_a_batch_holds_survive_restore_restart_and_rebuild(
+    cluster: Callable[..., ClusterUnderTest], tmp_path: Path
+) -> None:
+    running = cluster(rebuild_quiet_s=2.0)
+    extras = {f"/many/{number}": {"n": str(number), "ä": "x" * 4000} for number in range(600)}
+
+    async def put_each() -> None:
+        async with dws.connect_async(running.endpoint, timeout_s=WITHIN_S) as shared:
+            await asyncio.gather(*(shared.put({name: b""}, extras={name: extras[name]}) for name in extras))
+
+    def run(*arguments: str) -> str:
+        done = CliRunner().invoke(program, ["-b", running.endpoint, *arguments], env={"DWS_CONFIG": ""})
+        assert done.exit_code == 0, done.output
+        return done.stdout
+
+    asyncio.run(put_each())
+    assert "  extra     n: 7\n" in run("stat", "/many/7")
+    run("backup", str(tmp_path / "backup"))
+    with running.client(timeout_s=WITHIN_S) as client:
+        client.put(dict.fromkeys(extras, b""))
+        assert not any(extras_below(client, "/many/").values())
+        run("restore", str(tmp_path / "backup"), "--overwrite")
+
+        running.kill("balancer")
+        running.start("balancer")
+        assert extras_below(client, "/many/") == extras
+
+        running.stop("balancer")
+        shutil.rmtree(running.data("balancer"))
+        running.nodes["balancer"].arguments.append("--rebuild")
+        running.start("balancer")
+        running.wait_alive()
+        assert extras_below(client, "/many/") == extras
