@@ -1,0 +1,49 @@
+"""Answers in XML: at once, or after work that may take longer than a client waits for a byte."""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, Final
+
+from dws.errors import DwsError
+from dws.s3.errors import S3Error, s3_error
+from dws.s3.request import Request
+from dws.s3.xml import DECLARATION, element, fields, root
+
+#: Access keys are no accounts, so all is of one owner.
+ACCOUNT: Final = fields(ID="dws", DisplayName="dws")
+OWNER: Final = element("Owner", ACCOUNT)
+
+_HEADERS: Final = [("content-type", "application/xml")]
+_SILENCE_S: Final = 5.0
+
+
+def answer_xml(request: Request, name: str, *children: str) -> None:
+    request.answer(200, _HEADERS, (DECLARATION + root(name, *children)).encode())
+
+
+async def answer_when_done(
+    request: Request, name: str, work: Coroutine[Any, Any, str], silence_s: float = _SILENCE_S
+) -> None:
+    """work: gives the children. If it takes long, 200 is sent and then white space, as S3 does; clients know
+    that an error may follow."""
+    task = asyncio.create_task(work)
+    try:
+        await asyncio.wait([task], timeout=silence_s)
+        if task.done():
+            answer_xml(request, name, task.result())
+            return
+        stream = request.stream(200, _HEADERS)
+        await stream.send_bytes(DECLARATION.encode())
+        while not task.done():
+            await stream.send_bytes(b" ")
+            await asyncio.wait([task], timeout=silence_s)
+        try:
+            document = root(name, task.result()).encode()
+        except S3Error as error:
+            document = error.document()
+        except DwsError as error:
+            document = s3_error(error).document()
+        await stream.send_bytes(document)
+        stream.end()
+    finally:
+        task.cancel()

@@ -1,0 +1,32 @@
+"""Arguments that several operations take. Each is right, or raises an S3Error that names it."""
+
+from collections.abc import Callable, Mapping
+from urllib.parse import quote
+
+from dws.limits import LIST_MAX_ENTRIES
+from dws.s3.errors import S3Error
+
+
+def whole_number(name: str, text: str) -> int:
+    text = text.strip()
+    if not (text.isascii() and text.isdigit() and len(text) < 20):
+        raise S3Error("InvalidArgument", f"{name}: {text[:40]!r} is no whole number of 0 or more")
+    return int(text)
+
+
+def limit_of(query: Mapping[str, str], name: str) -> int:
+    """Of one page of a listing."""
+    return min(whole_number(name, query[name]), LIST_MAX_ENTRIES) if query.get(name) else LIST_MAX_ENTRIES
+
+
+def key_encoder(query: Mapping[str, str]) -> Callable[[str], str]:
+    """How a listing is to write keys."""
+    encoding = query.get("encoding-type", "")
+    if encoding not in ("", "url"):
+        raise S3Error("InvalidArgument", f"encoding-type is url, not {encoding[:40]!r}")
+    return quote if encoding else str
+
+
+def check_version(version: str | None) -> None:
+    if version and version != "null":
+        raise S3Error("NoSuchVersion", "dws keeps one version of an object, whose id is null")

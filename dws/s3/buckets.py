@@ -1,0 +1,50 @@
+"""Operations on buckets. A bucket is a folder at the top of the names, or the marker of an empty one."""
+
+from dws.s3.answers import OWNER, answer_xml
+from dws.s3.errors import S3Error
+from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket, is_bucket
+from dws.s3.request import Request
+from dws.s3.storage import Storage
+from dws.s3.xml import XML_MAX_BYTES, element, fields, parse, timestamp
+
+
+async def list_buckets(storage: Storage, request: Request) -> None:
+    """Those that the access key may read. Nobody knows when a mere folder was made."""
+    created = {folder: 0.0 async for folder in storage.folders("/")}
+    created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
+    buckets = [
+        element("Bucket", fields(Name=name, CreationDate=timestamp(at)))
+        for name, at in sorted(created.items())
+        if is_bucket(name) and name.startswith(request.query.get("prefix", "")) and request.may_read(name)
+    ]
+    answer_xml(request, "ListAllMyBucketsResult", OWNER, element("Buckets", *buckets))
+
+
+async def create_bucket(storage: Storage, request: Request) -> None:
+    """One that exists is no error: rclone creates before it writes. Any region will do."""
+    if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
+        raise S3Error("NotImplemented", "dws does not lock objects")
+    if body := await request.body.whole(XML_MAX_BYTES):
+        parse(body)
+    if not await storage.is_marked(request.bucket):
+        if not await storage.has_pages(request.bucket):
+            check_new_bucket(request.bucket)
+        await storage.mark(request.bucket)
+    request.answer(200)
+
+
+async def head_bucket(storage: Storage, request: Request) -> None:
+    await storage.require_bucket(request.bucket)
+    request.answer(200)
+
+
+async def delete_bucket(storage: Storage, request: Request) -> None:
+    """With its uploads that were never completed."""
+    bucket = request.bucket
+    await storage.require_bucket(bucket)
+    if await storage.has_pages(bucket):
+        raise S3Error("BucketNotEmpty", f"the bucket {bucket!r} still has objects")
+    await storage.remove_below(f"{UPLOADS}{bucket}/")
+    await storage.remove_below(f"{PARTS}{bucket}/")
+    await storage.unmark(bucket)
+    request.answer(204)

@@ -1,0 +1,89 @@
+"""Listings of a bucket in their three forms. A page of one is one question to the balancer."""
+
+from base64 import b64decode, urlsafe_b64encode
+
+from dws.limits import NAME_MAX_BYTES
+from dws.messages import Listing
+from dws.s3.answers import OWNER, answer_xml
+from dws.s3.arguments import key_encoder, limit_of
+from dws.s3.errors import S3Error
+from dws.s3.metadata import etag_of
+from dws.s3.names import key_of, span_of
+from dws.s3.request import Request
+from dws.s3.storage import Storage
+from dws.s3.xml import element, escaped, fields, timestamp
+
+
+async def list_objects(storage: Storage, request: Request) -> None:
+    query, encode = request.query, key_encoder(request.query)
+    if query.get("list-type") == "2":
+        token, start = query.get("continuation-token"), query.get("start-after")
+        listing, last = await _page(storage, request, _key_in(token) if token else start or "")
+        own = fields(
+            KeyCount=len(listing.records) + len(listing.folders),
+            StartAfter=start and encode(start),
+            ContinuationToken=token,
+            NextContinuationToken=last and urlsafe_b64encode(last.encode()).decode(),
+        )
+        owner = OWNER if query.get("fetch-owner") == "true" else ""
+    else:
+        marker = query.get("marker", "")
+        listing, last = await _page(storage, request, marker)
+        own, owner = fields(Marker=encode(marker), NextMarker=last and encode(last)), OWNER
+    answer_xml(request, "ListBucketResult", own, *_entries(request, listing, "Contents", owner))
+
+
+async def list_versions(storage: Storage, request: Request) -> None:
+    """As of a bucket that never had versions: tools empty one by this."""
+    marker, encode = request.query.get("key-marker", ""), key_encoder(request.query)
+    listing, last = await _page(storage, request, marker)
+    own = fields(
+        KeyMarker=encode(marker), NextKeyMarker=last and encode(last), NextVersionIdMarker=last and "null"
+    )
+    only = fields(VersionId="null", IsLatest=True)
+    answer_xml(request, "ListVersionsResult", own, *_entries(request, listing, "Version", only + OWNER))
+
+
+def _key_in(token: str) -> str:
+    try:
+        return b64decode(token, b"-_", validate=True).decode()
+    except ValueError:
+        raise S3Error("InvalidArgument", "the continuation token is none that a listing gave") from None
+
+
+async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing, str | None]:
+    """With its last key or folder, if more follow."""
+    query, bucket = request.query, request.bucket
+    limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
+    if delimiter.endswith(" ") or len(delimiter) > NAME_MAX_BYTES:
+        # It would match the space by which a folder's marker has a name.
+        raise S3Error("InvalidArgument", "a delimiter is no longer than a key, and does not end in a space")
+    prefix, after = span_of(bucket, query.get("prefix", ""), after)
+    listing = Listing([], False)
+    if limit and len(prefix) <= NAME_MAX_BYTES:
+        listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
+    if not (listing.records or listing.folders):
+        await storage.require_bucket(bucket)
+    return listing, key_of(bucket, listing.last) if listing.more else None
+
+
+def _entries(request: Request, listing: Listing, tag: str, of_each: str) -> list[str]:
+    """What all forms have in common."""
+    query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
+    head = fields(
+        Name=bucket,
+        Prefix=encode(query.get("prefix", "")),
+        Delimiter=encode(query.get("delimiter", "")) or None,
+        MaxKeys=limit_of(query, "max-keys"),
+        EncodingType=query.get("encoding-type") or None,
+        IsTruncated=listing.more,
+    )
+    # Written out, since there are a thousand, and only the key has to be escaped.
+    objects = [
+        f"<{tag}><Key>{escaped(encode(key_of(bucket, record.name)))}</Key>"
+        f'<LastModified>{timestamp(record.modified)}</LastModified><ETag>"{etag_of(record)}"</ETag>'
+        f"<Size>{record.size}</Size><StorageClass>STANDARD</StorageClass>{of_each}</{tag}>"
+        for record in listing.records
+    ]
+    folders = [fields(Prefix=encode(key_of(bucket, folder))) for folder in listing.folders]
+    return [head, *objects, *(element("CommonPrefixes", folder) for folder in folders)]

@@ -1,0 +1,99 @@
+"""What is said of an object besides its bytes: from a request to a page's `extra`, and from there to answers.
+
+The pairs are header fields, and `etag`. A page that came by other means may have any pairs, or none: only
+those that are safe as fields of an object are told.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from dws.http.heads import Fields
+from dws.limits import CONTENT_TYPE_MAX
+from dws.messages import Record
+from dws.names import is_content_type
+from dws.nodes.content_types import bare_type
+from dws.s3.errors import S3Error
+
+ETAG: Final = "etag"
+METADATA_MAX_BYTES: Final = 2_560
+"""Names and values, as they are stored. The rest of an `extra` is for the key of an upload in parts."""
+
+_OWN: Final = "x-amz-meta-"
+_CHECKSUM: Final = "x-amz-checksum-"
+_STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
+_OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
+#: What clients say when they know nothing.
+_NO_TYPES: Final = ("binary/octet-stream", "application/x-www-form-urlencoded")
+#: To ignore these would let a client believe that its object is encrypted, locked or appended to.
+_PROMISES: Final = ("x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes")
+_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
+_TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+
+
+class Metadata(Struct, frozen=True):
+    """content_type: if empty, the name tells it."""
+
+    content_type: str
+    pairs: dict[str, str]
+
+    def plus(self, pairs: Mapping[str, str]) -> "Metadata":
+        return Metadata(self.content_type, {**self.pairs, **pairs})
+
+
+def sent_metadata(headers: Fields) -> Metadata:
+    """Raises S3Error for what cannot be kept."""
+    pairs = {}
+    for name in headers:
+        if name.startswith(_OWN) or name in _STANDARD:
+            pairs[name] = ",".join(headers.get_all(name))
+            _check_field(name, pairs[name])
+        elif name.startswith(_PROMISES):
+            raise S3Error("NotImplemented", f"{name[:80]}: dws does not encrypt, lock or append to objects")
+    if sum(len(name) + len(value.encode()) for name, value in pairs.items()) > METADATA_MAX_BYTES:
+        raise S3Error("MetadataTooLarge", f"an object's metadata has at most {METADATA_MAX_BYTES:,} bytes")
+    kind = headers.get("content-type", "").strip()
+    if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
+        raise S3Error("InvalidArgument", f"Content-Type has at most {CONTENT_TYPE_MAX} characters of ASCII")
+    return Metadata("" if bare_type(kind) in _NO_TYPES else kind, pairs)
+
+
+def stored_metadata(record: Record) -> Metadata:
+    pairs = {
+        name: value
+        for name, value in record.extra.items()
+        if (name.startswith(_OWN) or name in _STANDARD) and _is_field(name, value)
+    }
+    return Metadata(record.content_type, pairs)
+
+
+def checksums_of(record: Record) -> dict[str, str]:
+    pairs = record.extra.items()
+    return {name: value for name, value in pairs if name.startswith(_CHECKSUM) and _is_field(name, value)}
+
+
+def etag_of(record: Record) -> str:
+    """Without quotes. Where no MD5 is known it looks like that of an upload in parts, which clients do not
+    hold against the bytes."""
+    etag = record.extra.get(ETAG, "")
+    return etag if _TAG.fullmatch(etag) else f"{record.digest[:16].hex()}-1"
+
+
+def overrides_of(query: Mapping[str, str]) -> dict[str, str]:
+    """Fields that an address asks to be answered with, such as the name of a download."""
+    fields = {_OVERRIDES[name]: query[name].encode().decode("latin-1") for name in query.keys() & _OVERRIDES}
+    for name, value in fields.items():
+        _check_field(name, value)
+    return fields
+
+
+def _is_field(name: str, value: str) -> bool:
+    return bool(_NAME.fullmatch(name) and _VALUE.fullmatch(value))
+
+
+def _check_field(name: str, value: str) -> None:
+    if not _is_field(name, value):
+        raise S3Error("InvalidArgument", f"the field {name[:80]!r} has a character that HTTP does not allow")

@@ -1,0 +1,111 @@
+"""GetObject and HeadObject: head and bytes are of one version, which was visible after the request came.
+
+Bytes are sent as they are stored, never compressed, and in constant memory. Small objects are read together
+with those of other requests, and remembered by their digests, which cannot go out of date.
+"""
+
+import time
+from collections import OrderedDict
+from typing import Final
+
+from blake3 import blake3
+
+from dws.client.download import LocatePages, Page
+from dws.errors import NotFound, OverBound
+from dws.http.serving import Headers, Verdict, http_date, page_type
+from dws.limits import INLINE_MAX_BYTES, MIB
+from dws.messages import Record
+from dws.nodes.fetching import Fetching
+from dws.nodes.loop_runner import LoopRunner
+from dws.s3.conditions import judge_read
+from dws.s3.errors import S3Error
+from dws.s3.metadata import checksums_of, etag_of, overrides_of, stored_metadata
+from dws.s3.request import Request
+from dws.s3.storage import Storage
+
+#: For an object that is replaced between the question about it and that for its bytes.
+_ATTEMPTS: Final = 16
+#: Each has a few MiB on the way.
+_STREAMS_MAX: Final = 256
+_KEPT_MAX_BYTES: Final = 64 * MIB
+_KEPT_MAX: Final = 65_536
+
+
+class Reading:
+    def __init__(self, storage: Storage, runner: LoopRunner) -> None:
+        self._storage = storage
+        self._runner = runner
+        self._fetching = Fetching(runner.loop, runner)
+        self._streams = 0
+        self._kept: OrderedDict[bytes, bytes] = OrderedDict()
+        self._kept_bytes = 0
+
+    async def get_object(self, request: Request) -> None:
+        if request.query.get("partNumber", "1") != "1":
+            raise S3Error("InvalidPartNumber", "a complete object is one part: ask for a range")
+        for _ in range(_ATTEMPTS):
+            record = await self._storage.require_object(request.bucket, request.key)
+            verdict = judge_read(request.headers, record)
+            headers = _headers(request, record, verdict)
+            if request.method == "HEAD" or verdict.start == verdict.end:
+                return request.answer(verdict.status, headers)
+            if record.size > INLINE_MAX_BYTES:
+                if page := await self._located(record):
+                    return await self._stream(request, page, verdict, headers)
+            elif body := self._kept.get(record.digest) or await self._fetched(record):
+                return request.answer(verdict.status, headers, body[verdict.start : verdict.end])
+        raise S3Error("SlowDown", "the object is replaced faster than it can be read")
+
+    async def _fetched(self, record: Record) -> bytes | None:
+        """None: it was replaced or removed."""
+        try:
+            body = await self._storage.client.get(record.name)
+        except (NotFound, OverBound):
+            return None
+        digest = blake3(body).digest()
+        if len(body) <= INLINE_MAX_BYTES and digest not in self._kept:
+            self._kept[digest] = body
+            self._kept_bytes += len(body)
+            while self._kept_bytes > _KEPT_MAX_BYTES or len(self._kept) > _KEPT_MAX:
+                self._kept_bytes -= len(self._kept.popitem(last=False)[1])
+        return body if digest == record.digest else None
+
+    async def _located(self, record: Record) -> Page | None:
+        """None: it was replaced or removed."""
+        deadline = time.monotonic() + self._storage.client.timeout_s
+        try:
+            [page] = await self._runner.result(LocatePages(self._runner.directory, deadline, [record.name]))
+        except NotFound:
+            return None
+        return page if page.digest == record.digest else None
+
+    async def _stream(self, request: Request, page: Page, verdict: Verdict, headers: Headers) -> None:
+        if self._streams >= _STREAMS_MAX:
+            raise S3Error("SlowDown", f"{_STREAMS_MAX} large objects are being sent already")
+        self._streams += 1
+        try:
+            reader = self._fetching.open(page, verdict.start, verdict.end)
+            # Before the head, while a failure can still be told.
+            chunk = await reader.next()
+            stream = request.stream(verdict.status, headers)
+            while chunk:
+                await stream.send_bytes(chunk)
+                chunk = await reader.next()
+            stream.end()
+        finally:
+            self._streams -= 1
+
+
+def _headers(request: Request, record: Record, verdict: Verdict) -> Headers:
+    status, start, end = verdict
+    fields = {"etag": f'"{etag_of(record)}"', "last-modified": http_date(record.modified // 1)}
+    if status == 304:
+        return list(fields.items())
+    fields |= {"content-type": page_type(record), "content-length": str(end - start)}
+    fields["accept-ranges"] = "bytes"
+    fields |= stored_metadata(record).pairs | overrides_of(request.query)
+    if status == 206:
+        fields["content-range"] = f"bytes {start}-{end - 1}/{record.size}"
+    elif request.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
+        fields |= checksums_of(record)
+    return list(fields.items())

@@ -1,0 +1,134 @@
+"""The cluster as all operations use it: which buckets and objects there are, and how one is written.
+
+Objects are asked for every time. That a bucket exists is believed for a second, so a put or get costs no
+question about it; an object that is put into one that was just deleted brings it back.
+"""
+
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import Final
+
+from dws.messages import ANY, Record
+from dws.nodes.async_client import AsyncClient
+from dws.nodes.transfers import Source
+from dws.s3.conditions import version_to_replace
+from dws.s3.errors import S3Error
+from dws.s3.metadata import ETAG, Metadata
+from dws.s3.names import BUCKETS, name_of
+from dws.s3.request import Request
+
+#: Without progress. Less than the minute for which clients wait, so that they hear why.
+_WRITE_S: Final = 45.0
+_BELIEVED_S: Final = 1.0
+_BELIEVED_MAX: Final = 4_096
+
+
+class Storage:
+    def __init__(self, client: AsyncClient) -> None:
+        self.client = client
+        self._marked_until: dict[str, float] = {}
+
+    # -- buckets: one exists while it has a marker, or a page ----------------------------------------
+
+    async def is_marked(self, bucket: str) -> bool:
+        self._marked_until.pop(bucket, None)
+        if await self.record(BUCKETS + bucket) is None:
+            return False
+        if len(self._marked_until) >= _BELIEVED_MAX:
+            self._marked_until.clear()
+        self._marked_until[bucket] = time.monotonic() + _BELIEVED_S
+        return True
+
+    async def has_pages(self, bucket: str) -> bool:
+        return bool((await self.client.listing(f"/{bucket}/", limit=1)).records)
+
+    async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
+        """for_writing: a mere folder gets its marker, so that it outlasts its last object."""
+        if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
+            return
+        if not await self.has_pages(bucket):
+            raise S3Error("NoSuchBucket", f"there is no bucket {bucket!r}")
+        if for_writing:
+            await self.mark(bucket)
+
+    async def mark(self, bucket: str) -> None:
+        await self.client.put({BUCKETS + bucket: b""}, timeout_s=_WRITE_S)
+
+    async def unmark(self, bucket: str) -> None:
+        await self.client.remove([BUCKETS + bucket], timeout_s=_WRITE_S)
+        self._marked_until.pop(bucket, None)
+
+    # -- asking --------------------------------------------------------------------------------------
+
+    async def record(self, name: str) -> Record | None:
+        [stat] = await self.client.stat([name])
+        return None if stat is None else stat.record
+
+    async def require_object(self, bucket: str, key: str) -> Record:
+        record = await self.record(name_of(bucket, key))
+        if record is None:
+            await self.require_bucket(bucket)
+            raise S3Error("NoSuchKey", f"there is no object {key[:80]!r} in the bucket {bucket!r}")
+        return record
+
+    async def folders(self, prefix: str) -> AsyncIterator[str]:
+        """Those directly below, by their own names."""
+        after, more = "", True
+        while more:
+            listing = await self.client.listing(prefix, after=after, delimiter="/")
+            for folder in listing.folders:
+                yield folder[len(prefix) : -1]
+            after, more = listing.last, listing.more
+
+    async def condition(self, request: Request, name: str) -> int:
+        """For a write. Raises S3Error if the request's conditions do not hold now."""
+        if_match, if_none_match = request.headers.get("if-match"), request.headers.get("if-none-match")
+        if if_match is None and if_none_match is None:
+            return ANY
+        return version_to_replace(await self.record(name), if_match, if_none_match)
+
+    # -- writing: what a client that has left sent never undoes what came after it ---------------------
+
+    async def put(
+        self, request: Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
+        expires: int = 0, late_pairs: Callable[[], Mapping[str, str]] = dict,
+    ) -> float:  # fmt: skip
+        """Returns the page's time. late_pairs: those that are known at the source's end."""
+        now = time.time()
+
+        async def is_skipped(pairs: dict[str, str]) -> bool:
+            result = await self.client.put(
+                {name: source}, conditions={name: condition}, content_types={name: metadata.content_type},
+                extras={name: lambda: {**pairs, **late_pairs()}}, modified={name: now},
+                expires={name: expires}, timeout_s=_WRITE_S, is_wanted=request.exchange.is_awaited,
+            )  # fmt: skip
+            return bool(result.skipped)
+
+        if await is_skipped(metadata.pairs):
+            # A page that is the same keeps its time, and `aws s3 sync` would send a newer file for ever.
+            await is_skipped(metadata.pairs | {"again": repr(now)})
+        return now
+
+    async def put_body(
+        self, request: Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0
+    ) -> list[tuple[str, str]]:
+        """Returns the fields of the answer."""
+        body = request.body
+
+        def sums(quote: str = "") -> dict[str, str]:
+            return {ETAG: f"{quote}{body.md5.hex()}{quote}"} | dict([body.checksum] if body.checksum else [])
+
+        source = await body.source()
+        await self.put(request, name, source, metadata, condition=condition, expires=expires, late_pairs=sums)
+        return list(sums('"').items())
+
+    async def remove(self, request: Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
+        is_wanted = request.exchange.is_awaited
+        await self.client.remove(names, conditions=conditions, timeout_s=_WRITE_S, is_wanted=is_wanted)
+
+    async def remove_below(self, prefix: str) -> None:
+        after, more = "", True
+        while more:
+            listing = await self.client.listing(prefix, after=after)
+            await self.client.remove([record.name for record in listing.records], timeout_s=_WRITE_S)
+            after, more = listing.last, listing.more

@@ -1,0 +1,65 @@
+"""What S3 has and dws has not: versions, ACLs, lifecycles, tags and their like.
+
+A client that asks is told what S3 tells where nothing was set, and goes on. One that sets something gets
+NotImplemented, so that nobody relies on it.
+"""
+
+from typing import Final
+
+from dws.s3.answers import ACCOUNT, OWNER, answer_xml
+from dws.s3.errors import S3Error
+from dws.s3.request import Request
+from dws.s3.storage import Storage
+from dws.s3.xml import element, fields
+
+_GRANT: Final = (
+    '<Grant><Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser">'
+    f"{ACCOUNT}</Grantee><Permission>FULL_CONTROL</Permission></Grant>"
+)
+_ACL: Final = ("AccessControlPolicy", OWNER + element("AccessControlList", _GRANT))
+#: Subresource → the root of its answer, and what is in it.
+_OF_OBJECT: Final = {"acl": _ACL, "tagging": ("Tagging", element("TagSet"))}
+_OF_BUCKET: Final = {
+    "accelerate": ("AccelerateConfiguration", ""),
+    "acl": _ACL,
+    "location": ("LocationConstraint", ""),
+    "logging": ("BucketLoggingStatus", ""),
+    "notification": ("NotificationConfiguration", ""),
+    "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
+    "versioning": ("VersioningConfiguration", ""),
+}
+#: Subresource → the code of the error that says that it is not set.
+_NOT_SET: Final = {
+    "cors": "NoSuchCORSConfiguration",
+    "encryption": "ServerSideEncryptionConfigurationNotFoundError",
+    "lifecycle": "NoSuchLifecycleConfiguration",
+    "object-lock": "ObjectLockConfigurationNotFoundError",
+    "ownershipControls": "OwnershipControlsNotFoundError",
+    "policy": "NoSuchBucketPolicy",
+    "policyStatus": "NoSuchBucketPolicy",
+    "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
+    "replication": "ReplicationConfigurationNotFoundError",
+    "tagging": "NoSuchTagSet",
+    "website": "NoSuchWebsiteConfiguration",
+}
+UNSUPPORTED: Final = frozenset({
+    *_OF_BUCKET, *_NOT_SET, "analytics", "attributes", "intelligent-tiering", "inventory", "legal-hold",
+    "metrics", "restore", "retention", "select", "session", "torrent",
+})  # fmt: skip
+
+
+async def answer_unsupported(storage: Storage, request: Request, subresource: str) -> None:
+    if request.key:
+        await storage.require_object(request.bucket, request.key)
+    else:
+        await storage.require_bucket(request.bucket)
+    defaults = _OF_OBJECT if request.key else _OF_BUCKET
+    text = f"dws does not have S3's {subresource[:40]!r}"
+    if request.method == "GET" and subresource in defaults:
+        answer_xml(request, *defaults[subresource])
+    elif request.method == "GET" and subresource in _NOT_SET:
+        raise S3Error(_NOT_SET[subresource], text)
+    elif request.method == "DELETE" and subresource in _NOT_SET:
+        request.answer(204)
+    else:
+        raise S3Error("NotImplemented", text)

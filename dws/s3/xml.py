@@ -1,0 +1,89 @@
+"""The XML of S3: answers in which text stays text, and requests that are read within bounds.
+
+A request has no document type, and so no entities of its own; it is given up at the first element too many.
+"""
+
+import re
+import time
+from functools import lru_cache
+from typing import Final
+from xml.etree.ElementTree import Element, TreeBuilder
+from xml.parsers import expat
+
+from dws.limits import MIB
+from dws.s3.errors import S3Error
+
+DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
+#: Room for 10,000 parts with their checksums, and for 1,000 keys of the greatest length.
+XML_MAX_BYTES: Final = 4 * MIB
+ELEMENTS_MAX: Final = 60_000
+_DEPTH_MAX: Final = 8
+_NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
+_SPECIAL: Final = re.compile("[&<>\x00-\x08\x0b-\x1f\ud800-\udfff\ufffe\uffff]")
+_ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
+
+
+def escaped(text: str) -> str:
+    """What XML cannot carry becomes U+FFFD."""
+    return _SPECIAL.sub(lambda found: _ESCAPED.get(found[0], "\ufffd"), text)
+
+
+def fields(**values: str | int | None) -> str:
+    """An element of text for each that is not None."""
+    return "".join(
+        f"<{name}>{escaped(value) if isinstance(value, str) else str(value).lower()}</{name}>"
+        for name, value in values.items()
+        if value is not None
+    )
+
+
+def element(name: str, *children: str) -> str:
+    return f"<{name}>{''.join(children)}</{name}>"
+
+
+def root(name: str, *children: str) -> str:
+    return f'<{name} xmlns="{_NAMESPACE}">{"".join(children)}</{name}>'
+
+
+def timestamp(seconds: float) -> str:
+    """In whole seconds, so that a listing says what Last-Modified does."""
+    return _timestamp(int(seconds))
+
+
+@lru_cache(4_096)
+def _timestamp(seconds: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S.000Z", time.gmtime(seconds))
+
+
+def malformed(why: str) -> S3Error:
+    return S3Error("MalformedXML", f"the request's XML {why}")
+
+
+def parse(body: bytes) -> Element:
+    """Without namespaces and attributes. Raises S3Error."""
+    builder, parser = TreeBuilder(), expat.ParserCreate()
+    count = depth = 0
+
+    def start(name: str, attributes: object) -> None:
+        nonlocal count, depth
+        count, depth = count + 1, depth + 1
+        if count > ELEMENTS_MAX or depth > _DEPTH_MAX:
+            raise malformed(f"has over {ELEMENTS_MAX:,} elements, or over {_DEPTH_MAX} within each other")
+        builder.start(name.rpartition(":")[2], {})
+
+    def end(name: str) -> None:
+        nonlocal depth
+        depth -= 1
+        builder.end(name.rpartition(":")[2])
+
+    def refuse(*declared: object) -> None:
+        raise malformed("has a document type")
+
+    parser.buffer_text = True
+    parser.StartElementHandler, parser.EndElementHandler = start, end
+    parser.CharacterDataHandler, parser.StartDoctypeDeclHandler = builder.data, refuse
+    try:
+        parser.Parse(body, True)
+    except (expat.ExpatError, LookupError, ValueError) as error:  # the last two for its encoding
+        raise malformed(f"cannot be read: {error}") from None
+    return builder.close()
