@@ -22,6 +22,7 @@ from dws.config import Config
 from dws.errors import ConfigError
 from dws.names import below
 from dws.nodes.cluster_options import check_private
+from dws.nodes.http_extra import has_s3, how_to_install
 from dws.nodes.processes import AccessLogSettings
 
 if TYPE_CHECKING:
@@ -490,8 +491,55 @@ def gateway(
     )
 
 
+@serve.command(
+    epilog="""\b
+Examples:
+  dws serve s3
+  dws serve s3 --bind 192.0.2.10 --keys /etc/dws/keys --tls-cert tls.pem --tls-key tls.key
+"""
+)
+@workers_option
+@tls_options
+@access_log_options
+@click.option("--name", metavar="NAME", help="What it is called in its log.  [env DWS_NAME; default s3]")
+@node_options
+@place_option
+@balancer_option
+@pass_session
+def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...], **flags: Any) -> int:
+    """Start a door for S3 clients: buckets are prefixes, objects are pages.
+
+    Port 9000 unless told otherwise. It keeps nothing: any number may run. `dws token --s3` makes access keys;
+    in a cluster without keys any will do. With --data it writes there where it is, in node.json.
+    """
+    if not has_s3():
+        raise ConfigError(how_to_install())
+    from dws.s3.process import DoorSettings
+    from dws.s3.process import serve as run
+
+    settings = session.settings.of("s3")
+    config_of(settings, flags, pairs)
+    port = settings.get("serve.port", flags["port"])
+    door = DoorSettings(
+        name=settings.get("serve.name", flags["name"]) or "s3",
+        balancer=session.balancer,
+        bind=settings.get("serve.bind", flags["bind"]),
+        advertise=settings.get("serve.advertise", flags["advertise"]),
+        port=9000 if port is None else port,
+        data=settings.get("serve.data", flags["data"]),
+        keys=session.keys,
+        place=session.place,
+        access_log=access_log_settings(settings, flags),
+        workers=settings.get("serve.http_workers", flags["workers"]),
+        **tls_of(settings, flags),
+    )
+    _begin(settings, lifeline, flags)
+    _look_up(door.balancer)
+    return run(door)
+
+
 @serve.command("http-worker", hidden=True)
-@click.argument("role", type=click.Choice(["gateway", "http"]))
+@click.argument("role", type=click.Choice(["gateway", "http", "s3"]))
 @click.argument("worker")
 @click.argument("settings")
 @click.option("--log-level")
@@ -500,7 +548,7 @@ def gateway(
 def http_worker(
     session: Session, /, role: str, worker: str, settings: str, lifeline: int | None, **flags: Any
 ) -> None:
-    """One process of a gateway or of a web server's HTTP. They start it: see --workers there."""
+    """One process of a gateway, an S3 door or a web server's HTTP. They start it: see --workers there."""
     _begin(session.settings, lifeline, flags)
     from dws.http.workers import Worker, decoded
 
@@ -508,6 +556,10 @@ def http_worker(
         from dws.http import gateway
 
         gateway.serve_as_worker(decoded(settings, gateway.GatewaySettings), decoded(worker, Worker))
+    elif role == "s3":
+        from dws.s3.process import DoorSettings, serve_on
+
+        serve_on(decoded(settings, DoorSettings), decoded(worker, Worker).listening_socket())
     else:
         from dws.http import endpoint
         from dws.nodes.endpoint_process import EndpointProcessSettings

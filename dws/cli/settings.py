@@ -56,7 +56,7 @@ FILE_VARIABLE: Final = "DWS_CONFIG"
 SYSTEM_FILE: Final = Path("/etc/dws") / FILE_NAME
 
 #: Nodes that run side by side on one host: `[serve.gateway]` is a gateway's, and goes before `[serve]`.
-ROLES: Final = ("balancer", "webserver", "gateway", "app")
+ROLES: Final = ("balancer", "webserver", "gateway", "app", "s3")
 
 _PREFIX: Final = "DWS_"
 #: As alike as DWS_COPYS and DWS_COPIES. Less alike are variables that others own.
@@ -280,6 +280,10 @@ class Settings:
 
     def is_set(self, key: str) -> bool:
         return bool(self._environ.get(SETTINGS[key].variable)) or key in self._table
+
+    def own(self, key: str) -> Any:
+        """What the file says for this role alone; None if nothing."""
+        return self._table.get(_with_role(key, self._role))
 
     def config(self, flags: Mapping[str, Any], pairs: tuple[str, ...] = ()) -> Config:
         """The whole Config: named flags (None: not given), then `key=value` pairs, go before the rest."""

@@ -1,12 +1,12 @@
-"""token: lets somebody write or read pages by HTTP, below a prefix and for a while.
+"""token: lets somebody write or read pages by HTTP or S3, below a prefix and for a while.
 
-What lives here: the command. What must not: what a token says (dws/http/tokens.py), and who may do what
-(dws/http/access.py).
+What lives here: the command. What must not: what a token says (dws/http/tokens.py) or an access key
+(dws/s3/access_keys.py), and who may do what (dws/http/access.py).
 """
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -15,6 +15,9 @@ from dws.cli.session import Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
 from dws.names import below
+
+if TYPE_CHECKING:
+    from dws.nodes.keys import Secret
 
 _FOR_MAX_S: Final = 10 * 366 * 86_400
 
@@ -41,6 +44,7 @@ def _prefix_option(
 Examples:
   dws token --write /site/ --for 30d > site.token
   dws token --read /internal/ --read /_dws/ --for 8h
+  export $(dws token --s3 /backups/ --for 90d)
 
 \b
 With curl, and the token in no list of processes:
@@ -50,6 +54,8 @@ With curl, and the token in no list of processes:
 )
 @_prefix_option("--write", "Pages below it may be written, removed and read")
 @_prefix_option("--read", "Pages below it may be read, if they are private")
+@_prefix_option("--s3", "An access key for S3 instead, which may write and read this bucket, or with / all")
+@_prefix_option("--s3-read", "The same, for reading alone")
 @click.option(
     "--for",
     "for_s",
@@ -61,12 +67,19 @@ With curl, and the token in no list of processes:
 @json_option
 @keys_option
 @pass_session
-def token(session: Session, /, write: _Prefixes, read: _Prefixes, for_s: float) -> None:
-    """Print a token with which pages can be written or read by HTTP.
+def token(
+    session: Session, /, write: _Prefixes, read: _Prefixes, s3: _Prefixes, s3_read: _Prefixes, for_s: float
+) -> None:
+    """Print a token with which pages can be written or read by HTTP, or an access key for S3.
 
     Runs on a host that has the nodes' keys. A token cannot be taken back: it ends when its time is over, or
     with the keys that it was made with (`dws keys rotate`). Browsers ask for it as a password, for any name.
     """
+    is_for_s3 = bool(s3 or s3_read)
+    if is_for_s3:
+        if write or read:
+            raise click.UsageError("--write and --read are for HTTP: an access key takes --s3 and --s3-read")
+        write, read = s3, s3_read
     if not write and not read:
         raise click.UsageError("for what? Say --write PREFIX or --read PREFIX, such as --write /site/")
     if session.keys is None:
@@ -74,31 +87,49 @@ def token(session: Session, /, write: _Prefixes, read: _Prefixes, for_s: float) 
             "a token is made with the cluster's keys: say --keys FILE, DWS_KEYS or `keys` in dws.toml."
             " Without keys everybody may write"
         )
-    from dws.nodes.http_extra import how_to_install
     from dws.nodes.keys import ClusterKeys
 
-    try:
-        from dws.http.tokens import Grant, issue
-    except ImportError:
-        raise ConfigError(how_to_install()) from None
     now = datetime.now(UTC)
     until = now + timedelta(seconds=for_s)
     # The key that lasts longest, as clients get it.
     secret = ClusterKeys.load(session.keys).valid(now)[0]
-    made = issue(Grant(write, read, until.timestamp()), secret)
+    made = (_access_key if is_for_s3 else _token)(write, read, until.timestamp(), secret)
     if session.json:
         told = {
-            "token": made,
+            **made,
             "write": write,
             "read": read,
             "until": until.replace(microsecond=0).isoformat(),
         }
         output.emit_json(told)
         return
-    output.data(made)
+    if is_for_s3:
+        output.data(f"AWS_ACCESS_KEY_ID={made['access_key']}")
+        output.data(f"AWS_SECRET_ACCESS_KEY={made['secret_key']}")
+    else:
+        output.data(made["token"])
     for verb, prefixes in (("write", write), ("read", read)):
         if prefixes:
             output.say(f"may {verb} below {', '.join(map(output.printable, prefixes))}")
     output.say(f"until {until:%Y-%m-%d %H:%M:%S} UTC")
     if secret.used_from > now:
         output.say("the keys are new: hosts that have the old file refuse it until they get this one")
+    if s3:
+        output.say("objects are pages: gateways show them to everybody, unless the bucket is in `private`")
+
+
+def _token(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
+    from dws.nodes.http_extra import how_to_install
+
+    try:
+        from dws.http.tokens import Grant, issue
+    except ImportError:
+        raise ConfigError(how_to_install()) from None
+    return {"token": issue(Grant(write, read, until), secret)}
+
+
+def _access_key(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:
+    from dws.s3.access_keys import Rights, buckets_of, issue
+
+    access_key, secret_key = issue(Rights(buckets_of(write), buckets_of(read), until), secret)
+    return {"access_key": access_key, "secret_key": secret_key}

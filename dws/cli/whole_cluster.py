@@ -99,6 +99,12 @@ Examples:
     help="The gateway's: redirect or proxy; see `dws serve gateway --help`.  [default: redirect]",
 )
 @max_stale_option
+@click.option(
+    "--s3-port",
+    metavar="PORT",
+    help="Start a door for S3 clients on this port, such as 9000; 0 takes a free one."
+    "  [default: `port` of [serve.s3] in dws.toml, or no door]",
+)
 @click.option("--no-http", is_flag=True, help="Start no gateway, and web servers without HTTP endpoints.")
 @click.option(
     "--site",
@@ -141,7 +147,7 @@ def run(
     webservers: int, balancers: int, data: Path, host: str, advertise: str, port: str, http_port: str,
     http_mode: str | None, max_stale_s: str | None, no_http: bool, site: Path | None, restart: str,
     rebuild: bool, record: Path | None, keys: str | None, log_level: str | None, pairs: tuple[str, ...],
-    places: tuple[str, ...], listings: bool | None, **flags: Any,
+    places: tuple[str, ...], listings: bool | None, s3_port: str | None, **flags: Any,
 ) -> int:  # fmt: skip
     """Run balancers, web servers and a gateway for browsers on this machine, until Ctrl-C or SIGTERM.
 
@@ -149,7 +155,8 @@ def run(
     """
     settings = load_settings().of("gateway")
     front = front_of(settings, http_mode, listings, max_stale_s=max_stale_s)
-    tls = {} if no_http else tls_of(settings, flags)
+    door_port = settings.of("s3").own("serve.port") if s3_port is None else s3_port
+    tls = {} if no_http and door_port is None else tls_of(settings, flags)
     supervisor = Supervisor(
         ClusterOptions(
             data=data,
@@ -160,6 +167,7 @@ def run(
             advertise=advertise,
             port=_port("--port", port),
             http_port=None if no_http else _port("--http-port", http_port),
+            s3_port=None if door_port is None else _port("--s3-port", str(door_port)),
             http_mode=front["mode"],
             listings=front["listings"],
             public_urls=front["public_urls"],

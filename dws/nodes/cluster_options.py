@@ -38,6 +38,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     rebuild: make the catalog anew from what the web servers hold, once, at this start.
     record: a directory in which the balancer and the web servers record all that happens to them.
     http_port: the gateway's; 0 takes a free one; None: no gateway, and web servers without HTTP endpoints.
+    s3_port: that of a door for S3, with the gateway's certificate, log and place; None: there is none.
     http_mode, listings, public_urls, sites, max_stale_s: as in the gateway's settings.
     tls_cert, tls_key: for HTTPS, at the gateway and the web servers.
     access_log: one for the gateway and the web servers.
@@ -52,6 +53,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     advertise: str = ""
     port: int = 5600
     http_port: int | None = None
+    s3_port: int | None = None
     http_mode: str = REDIRECT
     listings: bool = False
     public_urls: tuple[str, ...] = ()
@@ -139,6 +141,12 @@ def check_http_port(host: str, port: int) -> None:
             f"port {port} on {host}: {fault}. The gateway needs it: stop what uses it, or choose another"
             " --http-port (0 takes a free one; --no-http starts no gateway)"
         )
+
+
+def check_s3_port(host: str, port: int) -> None:
+    """The same for the S3 door's."""
+    if fault := fault_of_port(host, port):
+        raise DwsError(f"port {port} on {host}: {fault}. Stop what uses it, or choose another --s3-port")
 
 
 def check_ports(host: str, port: int) -> None:

@@ -23,6 +23,11 @@ def has_tokens() -> bool:
     return importlib.util.find_spec("jwt") is not None
 
 
+def has_s3() -> bool:
+    """The same for the checksums of S3."""
+    return is_installed() and importlib.util.find_spec("awscrt") is not None
+
+
 def how_to_install() -> str:
     packages = _packages()
     # Without a distribution this is a bare checkout.

@@ -1,4 +1,4 @@
-"""A whole cluster on one machine: balancers, web servers, if wanted a gateway, each a process.
+"""A whole cluster on one machine: balancers, web servers, if wanted a gateway and an S3 door, each a process.
 
 What lives here: which nodes there are and where their data lie, starting them
 and waiting until all are in sync, starting again what dies, stopping in order,
@@ -16,7 +16,7 @@ members of their etcd etcd-1/ …. A thread watches the nodes from
 start to stop. One that dies is started again at once, then after 3 s, doubling up to 60 s;
 also while the cluster starts, if it was killed. One that ends by itself then ends the start.
 
-Stopping: the gateway and then the balancers first, then the web servers at once. After
+Stopping: the door, the gateway and then the balancers first, then the web servers at once. After
 the balancers have gone nothing new is acknowledged, and what was acknowledged is on disks.
 The members of etcd come last, one after the other: each that leads hands over to one that is there.
 """
@@ -47,6 +47,7 @@ from dws.nodes.cluster_options import (
     check_http_port,
     check_ports,
     check_private,
+    check_s3_port,
     config_flags,
     front_flags,
     number_of,
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
 
 BALANCER: Final = "balancer"
 GATEWAY: Final = "gateway"
+S3: Final = "s3"
 WEBSERVER: Final = "webserver"
 ETCD: Final = "etcd"
 
@@ -72,7 +74,7 @@ ETCD: Final = "etcd"
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
 
 #: In this order.
-_STOPPED_AT_ONCE: Final = (GATEWAY, BALANCER, WEBSERVER)
+_STOPPED_AT_ONCE: Final = (S3, GATEWAY, BALANCER, WEBSERVER)
 
 _POLL_S: Final = 0.05
 #: For one question whether a balancer leads yet.
@@ -103,6 +105,8 @@ class Supervisor:
         """The balancer's; of several, all, with commas between them."""
         self.url = ""
         """The gateway's, without a path; empty if there is none."""
+        self.s3_url = ""
+        """The same of the S3 door."""
         self.keys: Path | None = None
         """The nodes' file, once they have one."""
         self._say = say or (lambda line: None)
@@ -133,8 +137,7 @@ class Supervisor:
             if self.options.record is not None:
                 self.options.record.mkdir(parents=True, exist_ok=True)
             self._start_balancers()
-            if self.options.http_port is not None:
-                self._start_gateway(self.options.http_port)
+            self._start_fronts()
             self._start_webservers()
             self.wait_until_alive(self.options.start_timeout_s, starting=True)
             for node in self._balancers:
@@ -156,6 +159,8 @@ class Supervisor:
             check_ports(options.host, options.port + BALANCERS_APART * number)
         if options.http_port:
             check_http_port(options.host, options.http_port)
+        if options.s3_port:
+            check_s3_port(options.host, options.s3_port)
 
     def _lock(self) -> None:
         self.options.data.mkdir(parents=True, exist_ok=True)
@@ -269,20 +274,29 @@ class Supervisor:
             self._say(f"{BALANCER} goes on with the catalog of {taken}, which is newer than its own")
         return NO_PEERS
 
-    def _start_gateway(self, port: int) -> None:
+    def _start_fronts(self) -> None:
+        options = self.options
+        if options.http_port is not None:
+            self.url = self._start_front(GATEWAY, options.http_port, front_flags(options))
+        if options.s3_port is not None:
+            flags = tls_flags(options.tls_cert, options.tls_key) + options.access_log.flags()
+            self.s3_url = self._start_front(S3, options.s3_port, flags)
+
+    def _start_front(self, role: str, port: int, flags: list[str]) -> str:
+        """The gateway or the S3 door; its URL."""
         arguments = [
-            *(GATEWAY, "--name", GATEWAY, "--balancer", self.endpoint, "--port", str(port)),
+            *(role, "--name", role, "--balancer", self.endpoint, "--port", str(port)),
             *("--bind", address(self.options.host)),
             *("--advertise", self.options.advertise or self.options.host),
-            *front_flags(self.options),
+            *flags,
             *place_flags(self.options),
         ]
-        node = self._node(GATEWAY, GATEWAY, arguments)
+        node = self._node(role, role, arguments)
         node.start()
         self._await_announced(node)
-        self.url = node.endpoint
-        # Links to a gateway that is started again must still lead to it.
-        node.arguments[node.arguments.index("--port") + 1] = self.url.rpartition(":")[2]
+        # Links to one that is started again must still lead to it.
+        node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
+        return node.endpoint
 
     def _start_webservers(self) -> None:
         http = ["--http-port", "0"] if self.url else []
@@ -317,7 +331,7 @@ class Supervisor:
             common += ["--record", str(options.record)]
         backoff = Backoff(options.restart_first_s, options.restart_most_s)
         node = NodeProcess(name, role, [*arguments, *common], data, log, backoff)
-        node.shares_stdout = role in (GATEWAY, WEBSERVER) and options.access_log.path == STANDARD_OUTPUT
+        node.shares_stdout = role in (GATEWAY, S3, WEBSERVER) and options.access_log.path == STANDARD_OUTPUT
         node.rotate_log()
         self._nodes.append(node)
         return node
@@ -544,6 +558,7 @@ class Supervisor:
             "schema": 1,
             "balancers": self.endpoint.split(","),
             "gateways": [self.url] if self.url else [],
+            "s3": self.s3_url or None,
             "keys": str(self.keys) if self.keys else None,
             "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
         }

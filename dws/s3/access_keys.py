@@ -6,6 +6,7 @@ letters and digits alone, so they stand in URLs and settings as they are. What m
 """
 
 import hmac
+import re
 import struct
 from base64 import b32decode, b32encode
 from functools import lru_cache
@@ -16,6 +17,7 @@ from msgspec import Struct
 from dws.errors import ConfigError
 from dws.nodes.keys import Secret
 from dws.s3.errors import S3Error
+from dws.s3.names import is_bucket
 
 #: In place of a bucket's name, which it cannot be.
 EVERY_BUCKET: Final = "."
@@ -39,6 +41,17 @@ class Rights(Struct, frozen=True):
 
     def may_read(self, bucket: str) -> bool:
         return self.may_write(bucket) or bucket in self.read or EVERY_BUCKET in self.read
+
+
+def buckets_of(prefixes: tuple[str, ...]) -> tuple[str, ...]:
+    """Of `/bucket/`, `/s3:/bucket/` (what becomes of its URL), or `/` for all. Raises ConfigError."""
+    buckets = [re.sub("^/s3:(?=/.)", "", prefix).strip("/") for prefix in prefixes]
+    for bucket in buckets:
+        if "/" in bucket:
+            raise ConfigError(f"an access key is for whole buckets: say /{bucket.partition('/')[0]}/")
+        if bucket and not is_bucket(bucket):
+            raise ConfigError(f"no bucket can have the name {bucket!r}")
+    return tuple(bucket or EVERY_BUCKET for bucket in buckets)
 
 
 def issue(rights: Rights, secret: Secret) -> tuple[str, str]:

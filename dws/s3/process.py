@@ -1,0 +1,124 @@
+"""The door as a process: its port, its workers, and its connection to the cluster.
+
+It tells everybody whether it is up and whether the balancer answers, at paths that no bucket can have.
+All else goes to door.py.
+"""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct
+
+from dws.errors import DwsError
+from dws.http.access_log import AccessLog, access_log_of
+from dws.http.certificates import certificate_of, url_of
+from dws.http.exchange import Exchange
+from dws.http.origins import own_hosts
+from dws.http.pages import RETRY_AFTER, TEXT_HEADERS
+from dws.http.server import listeners_for, run_http
+from dws.http.workers import run_workers
+from dws.messages import Ping
+from dws.nodes.endpoints import announce, withdraw
+from dws.nodes.keyring import keyring_of
+from dws.nodes.leader_calls import LeaderCalls
+from dws.nodes.loop_runner import LoopRunner
+from dws.nodes.processes import AccessLogSettings
+from dws.s3.bodies import Intake
+from dws.s3.door import Door
+from dws.s3.operations import Operations
+from dws.s3.request import READS
+
+_log = logging.getLogger(__name__)
+
+_ROLE: Final = "s3"
+_LIVE: Final = "/_dws/livez"
+_READY: Final = "/_dws/readyz"
+
+
+class DoorSettings(Struct, frozen=True, kw_only=True):
+    """As those of a gateway (dws/http/gateway.py)."""
+
+    name: str
+    balancer: str
+    bind: str
+    advertise: str
+    port: int
+    data: Path | None = None
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    keys: Path | None = None
+    place: str = ""
+    access_log: AccessLogSettings = AccessLogSettings()
+    workers: int = 1
+
+
+class _Application:
+    """As dws/http/service.py wants it."""
+
+    def __init__(self, settings: DoorSettings, access_log: AccessLog | None) -> None:
+        self.access_log = access_log
+        self._settings = settings
+        self._keyring = keyring_of(settings.keys)
+        self._intake = Intake()
+
+    def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        settings, keyring = self._settings, self._keyring
+        secure = keyring.secure if keyring else None
+        self._calls = LeaderCalls(loop, settings.balancer, secure, place=settings.place)
+        self._runner = LoopRunner(self._calls, key=keyring.key if keyring else None)
+        hosts = own_hosts(settings.advertise or settings.bind)
+        self._door = Door(Operations(self._runner).answer, keyring, self._intake, hosts)
+
+    async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
+        if exchange.path not in (_LIVE, _READY) or exchange.method not in READS:
+            await self._door.answer(exchange)
+            return
+        try:
+            if exchange.path == _READY:
+                await self._calls.ask(self._settings.balancer, Ping(), self._calls.patience_s)
+            exchange.response_str(200, TEXT_HEADERS, "ok\n")
+        except DwsError as error:
+            exchange.response_str(503, [*TEXT_HEADERS, RETRY_AFTER], f"{error}\n")
+
+    def ending(self) -> None:
+        self._intake.ending()
+
+    def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._runner.close()
+
+
+def serve(settings: DoorSettings) -> int:
+    """Run a door until SIGINT or SIGTERM."""
+    # It sends nobody anywhere, so unlike a gateway it need not know its address.
+    host = settings.advertise or settings.bind
+
+    def listening(port: int) -> None:
+        url = url_of(host, port, certificate_of(settings.tls_cert, settings.tls_key))
+        _log.info("%s serves %s by S3 at %s", settings.name, settings.balancer, url)
+        if settings.data is not None:
+            announce(settings.data, _ROLE, settings.name, url)
+
+    if keyring_of(settings.keys) is None:
+        _log.info("there are no keys: any access key may read and write all buckets")
+    listeners = listeners_for(settings.workers, settings.bind, settings.port)
+    try:
+        if settings.workers > 1:
+            return run_workers(_ROLE, settings, listeners, listening)
+        serve_on(settings, listeners[0], listening)
+        return 0
+    finally:
+        if settings.data is not None:
+            withdraw(settings.data)
+
+
+def serve_on(
+    settings: DoorSettings, listener: socket.socket, listening: Callable[[int], None] = lambda port: None
+) -> None:
+    """The only process, or one of the workers."""
+    with listener, access_log_of(settings.access_log) as access_log:
+        certificate = certificate_of(settings.tls_cert, settings.tls_key)
+        run_http(_Application(settings, access_log), listener, listening, certificate=certificate)
