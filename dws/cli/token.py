@@ -26,7 +26,7 @@ _Prefixes = tuple[str, ...]
 
 def _prefixes(_context: click.Context, parameter: click.Parameter, texts: _Prefixes) -> _Prefixes:
     try:
-        return tuple(dict.fromkeys(below(text) for text in texts))
+        return tuple(dict.fromkeys(below(text.removeprefix("s3://")) for text in texts))
     except ValueError as error:
         raise click.BadParameter(str(error), param=parameter) from None
 

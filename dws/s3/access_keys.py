@@ -6,7 +6,6 @@ letters and digits alone, so they stand in URLs and settings as they are. What m
 """
 
 import hmac
-import re
 import struct
 from base64 import b32decode, b32encode
 from functools import lru_cache
@@ -44,8 +43,8 @@ class Rights(Struct, frozen=True):
 
 
 def buckets_of(prefixes: tuple[str, ...]) -> tuple[str, ...]:
-    """Of `/bucket/`, `/s3:/bucket/` (what becomes of its URL), or `/` for all. Raises ConfigError."""
-    buckets = [re.sub("^/s3:(?=/.)", "", prefix).strip("/") for prefix in prefixes]
+    """Of `/bucket/`, or `/` for all. Raises ConfigError."""
+    buckets = [prefix.strip("/") for prefix in prefixes]
     for bucket in buckets:
         if "/" in bucket:
             raise ConfigError(f"an access key is for whole buckets: say /{bucket.partition('/')[0]}/")

@@ -12,6 +12,7 @@ from dws.cli import exits
 from dws.cli.program import program
 from dws.http.tokens import check
 from dws.nodes.keys import ClusterKeys
+from dws.s3 import access_keys
 
 NOW = datetime.now(UTC)
 
@@ -64,3 +65,28 @@ def test_what_it_refuses(arguments: list[str], why: str) -> None:
     assert result.exit_code == exits.USAGE
     assert why in result.stderr
     assert not result.stdout
+
+
+@pytest.mark.parametrize("bucket", ["/a,b/", "a,b", "s3://a,b"])
+def test_for_s3_it_prints_the_variables_of_aws(keys: Path, bucket: str) -> None:
+    result = token("--s3", bucket, "--s3-read", "/", "--for", "90d", "--keys", str(keys))
+    told = dict(line.split("=") for line in result.stdout.splitlines())
+    rights, secret = access_keys.check(told["AWS_ACCESS_KEY_ID"], ClusterKeys.load(keys).secrets, time.time())
+    assert secret == told["AWS_SECRET_ACCESS_KEY"]
+    assert rights.may_write("a,b") and rights.may_read("a") and not rights.may_write("a")
+    assert "may write below /a,b/\n" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "why"),
+    [
+        (["--s3", "/a/b/"], "for whole buckets: say /a/"),
+        (["--s3", "/_dws/"], "no bucket can have the name"),
+        (["--s3", "/a/", "--read", "/a/"], "takes --s3 and --s3-read"),
+        (["--s3", "a" * 40, "--s3", "b" * 40], "over the bound of 128"),
+    ],
+)
+def test_which_access_keys_it_refuses(keys: Path, arguments: list[str], why: str) -> None:
+    result = token(*arguments, "--for", "1h", "--keys", str(keys))
+    assert (result.exit_code, result.stdout) == (exits.USAGE, "")
+    assert why in result.stderr
