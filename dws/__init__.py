@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
+    from dws.messages import Span as Span
     from dws.nodes.async_client import AsyncClient as AsyncClient
     from dws.nodes.async_client import connect_async as connect_async
     from dws.nodes.client import Client as Client
@@ -29,6 +30,7 @@ __version__ = "0.1.0"
 _EXPORTS = {
     "AsyncClient": "dws.nodes.async_client",
     "Client": "dws.nodes.client",
+    "Span": "dws.messages",
     "connect": "dws.nodes.client",
     "connect_async": "dws.nodes.async_client",
 }

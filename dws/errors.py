@@ -72,6 +72,12 @@ class Conflict(DwsError):
     code = "conflict"
 
 
+class SourceChanged(DwsError):
+    """A page that a put was to take bytes from has another version, or none; nothing was stored."""
+
+    code = "source-changed"
+
+
 class NeverStored(DwsError):
     """The batch was not decided in time and now never will be."""
 
@@ -161,7 +167,7 @@ BY_CODE: Final[dict[str, type[DwsError]]] = {
     for kind in (
         BadName, BadRequest, OverBound, NotFound, Unavailable, TryAgain, TooFewServers, Full, Conflict,
         NeverStored, IntegrityError, Stale, NotHeld, WrongCluster, WrongVersion, BehindCatalog, Refused,
-        NotAllowed, Unreachable, TimedOut, OutcomeUnknown,
+        NotAllowed, Unreachable, TimedOut, OutcomeUnknown, SourceChanged,
     )
 }  # fmt: skip
 

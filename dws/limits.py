@@ -43,6 +43,11 @@ GET_MAX_BYTES: Final = 64 * MIB
 # Up to here a page lies in a segment with others, above it is a file of its own.
 INLINE_MAX_BYTES: Final = 256 * KIB
 
+# Spans of stored pages that make one new page: as many as an upload to S3 has parts.
+SPANS_MAX: Final = 10_000
+# An Assemble is sent again for each answer, so it is kept small.
+ASSEMBLE_MAX_PARTS: Final = 100
+
 LOCATE_MAX_NAMES: Final = 1000
 FETCH_MAX_PAGES: Final = 1000
 # A Fetch reply is one data frame, so this and CHUNK_BYTES bound all data frames.
@@ -114,3 +119,5 @@ TIME_MAX: Final = 253_402_300_799
 LEVEL: Final = 2
 #: From which on it keeps a page's extra.
 EXTRA_LEVEL: Final = 2
+#: From which on it does its part in an Assemble.
+SPANS_LEVEL: Final = 2

@@ -18,6 +18,7 @@ from msgspec import Meta, Struct
 from dws.extras import unpack_extra
 from dws.limits import (
     APPS_MAX,
+    ASSEMBLE_MAX_PARTS,
     BALANCERS_MAX,
     BATCH_MAX_PAGES,
     CHOICES_MAX,
@@ -96,6 +97,8 @@ Place = Annotated[str, Meta(max_length=PLACE_MAX)]
 WholePlace = Annotated[str, Meta(max_length=PLACE_MAX + TEXT_MAX)]
 # Pages with their true visits: a download is one, and what a gateway had in memory is none.
 Demand = Annotated[list[tuple[Name, Count]], Meta(max_length=VISITS_MAX_PAGES)]
+# Stored pages with the same bytes as pages of a batch, perhaps: a server that holds one can link its file.
+Origins = Annotated[list[tuple[Name, Version]], Meta(max_length=BATCH_MAX_PAGES)]
 ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
 Extra = Annotated[bytes, Meta(max_length=EXTRA_MAX_BYTES)]
 # Requests answered within each bound of RESPONSE_BOUNDS_S but not within the one before it, and beyond all.
@@ -274,6 +277,7 @@ class Reserve(_Message, tag="reserve"):
     direct: bool = False
     place: Place = ""  # the writer's
     keep_s: Annotated[float, Meta(ge=0, le=KEEP_MAX_S)] = 0.0  # from its decision on; 0: for good
+    origins: Origins = []
 
 
 class Reserved(_Message, tag="reserved"):
@@ -757,6 +761,7 @@ class CatalogData(_Message, tag="catalog-data"):
 
 class Relayed(_Message, tag="relayed"):
     """Another balancer asks for one of its clients. The answer is a RelayReply, never that of a third one.
+    A web server looks up the sources of an Assemble in this way.
 
     user: by which key the client is known there, for this balancer to judge; `node`: of one; empty: there
         are no keys.
@@ -856,6 +861,44 @@ class Staged(_Message, tag="staged"):
 
     page: Count
     have: Size
+
+
+class Span(_Message):
+    """The bytes of one version of a stored page from `start` up to, and without, `end`."""
+
+    name: Name
+    version: Version
+    start: Size
+    end: Size
+
+    @property
+    def size(self) -> int:
+        return self.end - self.start
+
+
+class AssemblePart(_Message):
+    """A span, for `offset` of a new page. alone: the page has no other."""
+
+    page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
+    offset: Size
+    span: Span
+    alone: bool = False
+
+
+class Assemble(_Message, tag="assemble"):
+    """A Stage without bytes: the primary reads them from stored pages. To be repeated until it is done."""
+
+    batch: Id
+    version: Version
+    incarnation: U64
+    parts: Annotated[list[AssemblePart], Meta(min_length=1, max_length=ASSEMBLE_MAX_PARTS)]
+
+
+class Assembled(_Message, tag="assembled"):
+    """How much of the parts is staged. digests: once all is, of each of their pages as far as it goes."""
+
+    done_bytes: Count
+    digests: Annotated[list[tuple[Count, Digest]], Meta(max_length=ASSEMBLE_MAX_PARTS)] = []
 
 
 class CommitPage(_Message):
@@ -1029,6 +1072,7 @@ class Copy(_Message, tag="copy"):
     source: ServerRef
     records: Annotated[list[Record], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
     job: U64 = 0
+    origins: Origins = []
 
 
 class Drop(_Message, tag="drop"):
@@ -1257,11 +1301,11 @@ ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply
 PageRequest = (
     Fetch | Read | Digests | Stage | Commit | Unstage | Sums | Manifest | Verify | Doubt | NodeStats | Visits
-    | Ping | Changes | Reach
+    | Ping | Changes | Reach | Assemble
 )  # fmt: skip
 PageReply = (
     Fetched | ReadData | DigestList | Staged | Committed | Unstaged | SumsAre | ManifestPage | Verified
-    | NodeStatsAre | Counted | Pong | Error | ChangesAre | Reached
+    | NodeStatsAre | Counted | Pong | Error | ChangesAre | Reached | Assembled
 )  # fmt: skip
 AppReply = AppTold | Error
 Job = Copy | Drop

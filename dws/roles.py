@@ -13,6 +13,7 @@ from dws.messages import (
     AppHello,
     Apps,
     AppTalk,
+    Assemble,
     Await,
     Beat,
     Changes,
@@ -78,7 +79,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Ping: READ, NodeStats: READ,
     # to a web server
     Fetch: READ, Read: READ, Digests: READ, Doubt: READ,
-    Stage: WRITE, Commit: WRITE, Unstage: WRITE,
+    Stage: WRITE, Assemble: WRITE, Commit: WRITE, Unstage: WRITE,
     Sums: NODE, Manifest: NODE, Changes: NODE, Verify: NODE, Visits: NODE, Copy: NODE, Drop: NODE,
     Reach: NODE,
 }  # fmt: skip

@@ -55,6 +55,7 @@ class Batch(Struct):
     keep_s: float = 0.0  # 0: for good
     skipped: list[PutPage] = []
     renewed: dict[str, Record] = {}  # skipped pages that get another end
+    origins: list[tuple[str, int]] = []  # as in its Reserve
     is_awaited: bool = False
     targets: list[int] = []  # primary first
     state: str = OPEN
@@ -98,7 +99,7 @@ class Batch(Struct):
     @property
     def memory_bytes(self) -> int:
         """About what it takes in memory; does not change while it is open."""
-        names = itertools.chain(self.pages, self.conditions, self.removes)
+        names = itertools.chain(self.pages, self.conditions, self.removes, (name for name, _ in self.origins))
         # Each is in the request and in a record.
         extras_bytes = 2 * sum(len(page.packed_extra) for page in (*self.pages.values(), *self.skipped))
         return _BATCH_BYTES + extras_bytes + sum(_NAME_BYTES + len(name) for name in names)

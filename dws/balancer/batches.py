@@ -132,7 +132,7 @@ class Batches:
         version = self._next_version()
         batch = Batch(
             request.batch, version, pages, conditions, [], copies, deadline, copies_asked=request.copies,
-            keep_s=request.keep_s, skipped=[request.pages[index] for index in skip],
+            keep_s=request.keep_s, skipped=[request.pages[index] for index in skip], origins=request.origins,
         )  # fmt: skip
         if pages:
             targets = self._placement.place(batch, set(request.avoid), now)

@@ -5,6 +5,8 @@ order carries against a wrong catalog. What must not: why a job is ordered
 (placement.py, repair.py, garbage.py, surplus.py).
 """
 
+from collections.abc import Sequence
+
 from dws.balancer.effects import Push
 from dws.config import Config
 from dws.effects import Effects
@@ -39,9 +41,10 @@ class Orders:
         return self._dispatchers[number].has_room()
 
     def copy(
-        self, number: int, version: int, source: ServerRef, records: list[Record], decision: int
-    ) -> None:
-        job = Copy(self._head.nonce, decision, source, records)
+        self, number: int, version: int, source: ServerRef, records: list[Record], decision: int,
+        origins: Sequence[tuple[str, int]] = (),
+    ) -> None:  # fmt: skip
+        job = Copy(self._head.nonce, decision, source, records, origins=list(origins))
         self._add(number, ("copy", version), job)
 
     def repair(

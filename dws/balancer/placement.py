@@ -142,7 +142,7 @@ class Placement:
             source = by_number[next(reached, sources[0])]
             batch.ordered[number] = source.number
             records = list(batch.records.values())
-            self._orders.copy(number, batch.version, source.ref(), records, decision)
+            self._orders.copy(number, batch.version, source.ref(), records, decision, batch.origins)
 
     def _backups(
         self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
@@ -223,7 +223,7 @@ class Placement:
         went, if that was a moment ago."""
         run, size_bytes = self._run, batch.size_bytes
         if not batch.may_be_direct:
-            return self.targets(size_bytes, batch.copies, avoid)
+            return self.targets(size_bytes, batch.copies, avoid | self._without_origin(batch, avoid))
         if now < run.until and run.left and self._may_go_on(run, size_bytes, batch.copies, avoid):
             run.left -= 1
             self._reserve(run.targets, size_bytes)
@@ -232,6 +232,14 @@ class Placement:
         if not isinstance(targets, Error):
             self._run = _Run(targets, _RUN_BATCHES - 1, now + _RUN_S)
         return targets
+
+    def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
+        """Servers that would have to fetch what others can link; none if there are no such others."""
+        if not batch.origins:
+            return set()
+        candidates = set(self.candidates(batch.size_bytes)) - avoid
+        holders = {number for number in candidates if self._catalog.holds(number, *batch.origins[0])}
+        return candidates - holders if holders else set()
 
     def _may_go_on(self, run: _Run, size_bytes: int, copies: int, avoid: set[int]) -> bool:
         by_number = self._members.by_number

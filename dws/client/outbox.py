@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.client.spans import SpanOutbox, SpanSource
 from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES
 from dws.messages import ANY, StagePart
 from patterns.line import Share
@@ -33,7 +34,7 @@ class PutItem(Struct):
     """A page to put. size -1: not known before its end is read; digest empty: not known yet."""
 
     name: str
-    source: Any  # a Source
+    source: Any  # a Source, or a SpanSource
     size: int = -1
     digest: bytes = b""
     condition: int = ANY
@@ -67,7 +68,9 @@ class Outbox:
         self._items = items
         self._wanted = [index for index in range(len(items)) if index not in skip]
         self._in_pieces = in_pieces
-        self._unsent = deque(self._wanted)
+        spans = {i: items[i].source for i in self._wanted if isinstance(items[i].source, SpanSource)}
+        self.spans = SpanOutbox(spans)
+        self._unsent = deque(index for index in self._wanted if index not in spans)
         self._offset = 0
         """Of the first of them, how much was sent."""
         self._again: deque[int] = deque()
@@ -93,12 +96,14 @@ class Outbox:
     def described(self) -> list[tuple[int, PutItem, int, bytes]]:
         """(index, item, size, digest) of every page to commit."""
         return [
-            (
-                index, self._items[index], self._sizes.get(index, self._items[index].size),
-                self._hashes[index].digest() if index in self._hashes else self._items[index].digest,
-            )
+            (index, self._items[index], self._sizes.get(index, self._items[index].size), self._digest(index))
             for index in self._wanted
-        ]  # fmt: skip
+        ]
+
+    def _digest(self, index: int) -> bytes:
+        if index in self._hashes:
+            return bytes(self._hashes[index].digest())
+        return self.spans.digests.get(index, self._items[index].digest)
 
     def next_messages(self, share: Share) -> list[tuple[int, list[StagePart], bytes]]:
         """(serial, parts, data) of Stage messages to send now, which count as under way on the share."""

@@ -14,10 +14,13 @@ from msgspec import Struct
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Send
 from dws.client.outbox import Outbox, PutItem
 from dws.client.outcome import NEWS_S, Decided
-from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, from_code
-from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, KIB
+from dws.client.spans import SpanSource
+from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, Unreachable, from_code
+from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, KIB, SPANS_LEVEL
 from dws.messages import (
     ANY,
+    Assemble,
+    Assembled,
     Await,
     Commit,
     CommitPage,
@@ -37,6 +40,8 @@ from dws.messages import (
 from patterns.line import Share
 
 _COMMIT_TIMEOUT_S: Final = 5.0
+#: A primary answers an Assemble twice a second, unless its disk holds it up.
+_ASSEMBLE_TIMEOUT_S: Final = 3.0
 #: For what the primary may forget, and is not waited for.
 _UNSTAGE_S: Final = 1.0
 #: Times that the primary may be silent, with nothing done in between, before another one is asked for.
@@ -86,6 +91,7 @@ class PutBatch(Decided):
     ) -> None:
         super().__init__(directory, deadline, new_id, patience_s)
         self._items = items
+        self._span_sources = [item.source for item in items if isinstance(item.source, SpanSource)]
         self._copies = copies
         self._keep_s = keep_s
         self._on_staged = on_staged
@@ -97,7 +103,7 @@ class PutBatch(Decided):
         self._outbox: Outbox | None = None
         self._share: Share | None = None
         self._committed = False
-        self._direct = direct
+        self._direct = direct and not self._span_sources
         self._with_bytes = False
         """Whether the Commit that is on the way brings the bytes itself."""
         self._owing: dict[int, float] = {}
@@ -107,6 +113,7 @@ class PutBatch(Decided):
         self._placement = 0
         self._tries = 0
         self._met_full = False
+        self._met_unreachable = False
         self._has_read = False
 
     @property
@@ -130,7 +137,7 @@ class PutBatch(Decided):
         avoid = self._avoid if self._why else self._avoid.union(self.directory.avoid(now))
         request = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
-            self.directory.place, self._keep_s,
+            self.directory.place, self._keep_s, [each.origin for each in self._span_sources if each.origin],
         )  # fmt: skip
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
 
@@ -155,7 +162,7 @@ class PutBatch(Decided):
         return sends + super().tick(now)
 
     def is_of_balancer(self, what: str) -> bool:
-        return what not in ("staged", "committed", "backed")
+        return what not in ("staged", "assembled", "committed", "backed")
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
         if tag[0] == "reserved":
@@ -171,6 +178,8 @@ class PutBatch(Decided):
             return self._take_news(message, now)
         if tag[0] == "staged":
             return self._take_staged(self._outbox, tag, message, now)
+        if tag[0] == "assembled":
+            return self._take_assembled(self._outbox, message, now)
         return self._take_committed(self._outbox, message, now)
 
     def missed(self, tag: Any, now: float) -> list[Send]:
@@ -182,6 +191,8 @@ class PutBatch(Decided):
             return self._ask_for_news()
         if tag[0] == "staged" and tag[3] is not self._share:
             return []
+        if tag[0] == "assembled":
+            self._outbox.spans.is_asked = False
         return self._primary_silent(self._outbox, tag, now)
 
     def hoped_until(self, tag: Any) -> float:
@@ -259,6 +270,9 @@ class PutBatch(Decided):
             return "the balancer is of an earlier release, in which no page has an extra"
         if primary is not None and primary.level < EXTRA_LEVEL and any(item.has_late_extra for item in items):
             return f"web server {primary.name} is of an earlier release, in which no page has an extra"
+        if self._span_sources and primary is not None and min(reserved.level, primary.level) < SPANS_LEVEL:
+            node = "the balancer" if reserved.level < SPANS_LEVEL else f"web server {primary.name}"
+            return f"{node} is of an earlier release, in which no page is made of spans"
         return ""
 
     # -- stage ---------------------------------------------------------------------------
@@ -276,6 +290,8 @@ class PutBatch(Decided):
         except OSError as error:
             return self.give_up(DwsError(f"cannot read what is to be put: {error}"), now)
         self._has_read |= outbox.made > made
+        if outbox.spans.parts:
+            return sends + self._assemble(outbox, primary)
         if outbox.all_sent and not self._committed:
             self._committed = True
             sends += self._commit(now)
@@ -296,8 +312,35 @@ class PutBatch(Decided):
                 return self._restage(Error(NotHeld.code, "the primary lost what was staged"), now)
             if not outbox.acknowledged(serial, message.have):
                 self._committed = False
-            self._on_staged(outbox.bytes_done)
+            self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
         return self._stage_on(now)
+
+    def _assemble(self, outbox: Outbox, primary: ServerRef) -> list[Send]:
+        if outbox.spans.is_asked:
+            return []
+        outbox.spans.is_asked = True
+        request = Assemble(self._batch, outbox.version, primary.incarnation, outbox.spans.parts)
+        tag = "assembled", self._attempt, self._placement
+        return [Send(primary.number, request, tag, _ASSEMBLE_TIMEOUT_S)]
+
+    def _take_assembled(self, outbox: Outbox, message: Any, now: float) -> list[Send]:
+        assert self._primary is not None
+        outbox.spans.is_asked = False
+        self._tries = 0
+        self._why = ""
+        if isinstance(message, Assembled):
+            outbox.spans.told(message)
+            self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
+            return self._stage_on(now)
+        if not isinstance(message, Error) or message.code not in (TryAgain.code, Unreachable.code):
+            return self._restage(message, now)
+        if message.code == Unreachable.code and not self._met_unreachable:
+            # Another primary may reach the sources. If that does not either, they are waited for.
+            self._met_unreachable = True
+            self.directory.complain(self._primary.number, now)
+            return self.place(now)
+        self._why = message.text
+        return self.pause(now, message.retry_s or _AGAIN_S)
 
     def _restage(self, error: Any, now: float) -> list[Send]:
         """The primary does not have what we thought: begin again, unless nothing can be read twice."""

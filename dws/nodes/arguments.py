@@ -5,13 +5,22 @@ cannot be. What must not: the rules of names, keys and places, which their modul
 """
 
 import io
-from collections.abc import AsyncIterable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any
 
 from dws.errors import BadRequest, ConfigError, OverBound
-from dws.limits import BATCH_MAX_PAGES, KEEP_MAX_S, LIST_MAX_ENTRIES, NAME_MAX_BYTES, TIME_MAX
+from dws.limits import (
+    BATCH_MAX_PAGES,
+    KEEP_MAX_S,
+    LIST_MAX_ENTRIES,
+    NAME_MAX_BYTES,
+    PAGE_MAX_BYTES,
+    SPANS_MAX,
+    TIME_MAX,
+)
+from dws.messages import Span
 from dws.names import check_name
 from dws.nodes.keys import ClientKey
 from dws.nodes.sources import SizedStream
@@ -46,12 +55,15 @@ def checked_names(names: Iterable[str]) -> list[str]:
 
 
 def check_pages(pages: Any, *, can_await: bool) -> None:
-    """What `put` takes: page name → bytes, Path or binary stream; on an event loop also an async one."""
+    """What `put` takes: name → bytes, Path, spans or binary stream; on an event loop also an async one."""
     if not isinstance(pages, Mapping):
         raise TypeError(f"pages: expected a mapping of page names to sources, not {_kind(pages)}")
     for name, source in pages.items():
         check_is_name(name)
         if isinstance(source, bytes | bytearray | memoryview | Path):
+            continue
+        if isinstance(source, Span | list | tuple):
+            _check_spans(f"pages[{name!r}]", [source] if isinstance(source, Span) else source)
             continue
         # What a sized stream holds is a stream, too.
         stream = source.stream if isinstance(source, SizedStream) else source
@@ -62,6 +74,22 @@ def check_pages(pages: Any, *, can_await: bool) -> None:
         elif not callable(read) or isinstance(stream, io.TextIOBase):
             what = f"pages[{name!r}]: expected bytes, a pathlib.Path or a binary stream"
             raise TypeError(f"{what}, not {_kind(source)}")
+
+
+def _check_spans(what: str, spans: Sequence[Any]) -> None:
+    if not 1 <= len(spans) <= SPANS_MAX:
+        raise OverBound(f"{what}: a page is made of 1 to {SPANS_MAX:,} spans, not {len(spans):,}")
+    for span in spans:
+        if not isinstance(span, Span):
+            raise TypeError(f"{what}: expected a list of dws.Span, not of {_kind(span)}")
+        check_is_name(span.name)
+        check_name(span.name)
+        if any(type(number) is not int for number in (span.version, span.start, span.end)):
+            raise TypeError(f"{what}: expected integers as version, start and end, not {span}")
+        if not (0 < span.version < 1 << 64 and 0 <= span.start <= span.end <= PAGE_MAX_BYTES):
+            raise BadRequest(f"{what}: wanted are a page's version and 0 <= start <= end <= size, not {span}")
+    if (size := sum(span.size for span in spans)) > PAGE_MAX_BYTES:
+        raise OverBound(f"{what}: {size:,} bytes, over the bound of {PAGE_MAX_BYTES:,}")
 
 
 def check_batch(pages: Mapping[str, object]) -> None:

@@ -8,7 +8,7 @@ there are (client_calls.py), and how it is waited (the runners).
 import os
 import time
 from collections import deque
-from collections.abc import AsyncIterable, Callable, Mapping
+from collections.abc import AsyncIterable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from inspect import iscoroutinefunction
 from pathlib import Path
@@ -19,17 +19,19 @@ from blake3 import blake3
 from dws.client.download import Page
 from dws.client.outbox import PutItem
 from dws.client.page_stream import StreamPage
+from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
 from dws.errors import OverBound
 from dws.extras import pack_extra
 from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
+from dws.messages import Span
 from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress
 from dws.nodes.sources import BytesSource, FedSource, Fetch, SizedStream, fetch_from
 from patterns.pieces import Chunk
 
 Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
-Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes]
+Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes] | Span | Sequence[Span]
 
 #: A stream, which comes at its sender's pace, has this long on top of its time-out.
 _STREAM_S: Final = 3600.0
@@ -208,7 +210,7 @@ async def items_of(
             size = os.fstat(file.fileno()).st_size
             digest = await _digest_of(fetch, size) if has_end else b""
             return [PutItem(name, FedSource(fetch, runner.lock, rereadable=True), size, digest)]
-        if not isinstance(source, (*_BYTES, Path)):
+        if not isinstance(source, (*_BYTES, Path, Span, list, tuple)):
             sized = source if isinstance(source, SizedStream) else SizedStream(source, -1)
             fed = FedSource(_fetch_of(runner, name, sized.stream), runner.lock, rereadable=False)
             return [PutItem(name, fed, sized.size)]
@@ -243,6 +245,10 @@ def _fetch_of(runner: Dispatcher, name: str, stream: Any) -> Fetch:
 def _read_whole(pages: Mapping[str, Any]) -> list[PutItem]:
     items = []
     for name, source in pages.items():
+        if isinstance(source, Span | list | tuple):
+            spans = SpanSource([source] if isinstance(source, Span) else source)
+            items.append(PutItem(name, spans, spans.size))
+            continue
         if isinstance(source, _BYTES):
             data = bytes(source)
         elif isinstance(source, Path):

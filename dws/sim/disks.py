@@ -33,6 +33,7 @@ from dws.stores.interface import (
     Identity,
     KeepCursor,
     KnownServer,
+    LinkStaged,
     OpResult,
     PageStoreOp,
     Part,
@@ -68,7 +69,7 @@ class PageDisk:
         """Pages that were found damaged, and are pages no more."""
         self._cursor = b""
         self.log: list[Change] = []
-        self.staged: dict[int, bytearray] = {}
+        self.staged: dict[int, bytearray | bytes] = {}
         self._number = 0
         self._bytes = 0
         self._sums = [0] * MANIFEST_BUCKETS
@@ -189,6 +190,8 @@ class PageDisk:
                 return OpResult()
             case WriteStaged():
                 return self._stage(op)
+            case LinkStaged():
+                return self._link(op)
             case DiscardStaged():
                 for handle in op.handles:
                     self.staged.pop(handle, None)
@@ -207,6 +210,8 @@ class PageDisk:
 
     def _stage(self, op: WriteStaged) -> OpResult:
         staged = self.staged.setdefault(op.handle, bytearray())
+        if isinstance(staged, bytes):
+            return OpResult(code="bad-request", text="a link takes no writes")
         if op.offset > len(staged):
             return OpResult(code="bad-request", text="a gap in a staged file")
         if len(op.data) > self.usage()[2]:
@@ -215,6 +220,17 @@ class PageDisk:
             staged += op.data
         else:
             staged[op.offset : op.offset + len(op.data)] = op.data
+        return OpResult()
+
+    def _link(self, op: LinkStaged) -> OpResult:
+        key = op.part.name, op.part.version
+        # Also what has rotted behind the check: a fault of this simulation spoils one page, never two.
+        if self._check(op.part) != GOOD or (op.is_last and key in self.rotten):
+            return OpResult(code="not-held", text="there is no good copy to link")
+        if self.held[key].record.size > self.usage()[2]:
+            return OpResult(code="full", text="over the quota")
+        if op.is_last:
+            self.staged[op.handle] = self.held[key].data
         return OpResult()
 
     def _store(self, op: StoreBatch) -> OpResult:

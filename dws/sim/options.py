@@ -121,6 +121,8 @@ class Options(Struct, frozen=True, kw_only=True):
     """Processes that hold a lease, and read from memory; without any, leases are turned off."""
     callers: int = 0
     """So many more call through the first client, and share its messages."""
+    spans: bool = False
+    """Some pages of puts are made of spans of pages that are visible."""
 
     def __post_init__(self) -> None:
         unknown = [fault for fault in self.faults if fault not in FAULTS]

@@ -38,6 +38,7 @@ from dws.webserver.events import (
     unanswered,
 )
 from dws.webserver.following import Endpoints
+from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.webserver import WebServer
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
@@ -47,6 +48,13 @@ from patterns.sim.network import PUB, PULL, Frames, Socket
 _BEATS_HWM = 16
 _JOBS_PORT, _PAGES_PORT = 30_000, 10_000
 _FIGURES = Figures()
+
+
+def _asker(tag: object) -> object:
+    """Which of a server's transfers a request belongs to: several may want the same bytes."""
+    if isinstance(tag, SpanQuestion):
+        return tag.key, tag.attempt
+    return tag.key if isinstance(tag, Question) else None
 
 
 class ServerNode(Node):
@@ -185,8 +193,7 @@ class ServerNode(Node):
 
     def _do_ask_peer(self, effect: AskPeer) -> None:
         deadline = self.now + effect.timeout_s
-        copy = effect.tag.key if isinstance(effect.tag, Question) else None
-        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=copy)
+        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=_asker(effect.tag))
 
     def _do_write(self, effect: Write) -> None:
         if not self.writer.submit(effect.kind, effect, max(1, effect.cost_bytes)):

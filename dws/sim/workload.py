@@ -18,10 +18,11 @@ from dws.client.operation import Call as Request
 from dws.client.operation import Operation
 from dws.client.outbox import PutItem
 from dws.client.page_stream import StreamPage
+from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch, RemovePages
 from dws.errors import Conflict, NotFound, OutcomeUnknown
 from dws.limits import KIB, MIB
-from dws.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Stat, Status
+from dws.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Span, Stat, Status
 from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
 from dws.sim.holder_node import HolderNode, Visit
@@ -85,6 +86,7 @@ class Workload:
         self._rng = world.rng_work
         self._rng_visits = Random(f"visits {world.seed}")
         self._rng_callers = Random(f"callers' work {world.seed}")
+        self._rng_spans = Random(f"spans {world.seed}")
         self._call_of: dict[Caller, Call] = {}
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
         self.calls: dict[bytes, Call] = {}
@@ -228,6 +230,9 @@ class Workload:
         for name, data in call.pages.items():
             size, digest = (len(data), blake3(data).digest()) if known else (-1, b"")
             items.append(PutItem(name, Bytes(data, rereadable), size, digest, self._condition(name)))
+        for item in items:
+            if self._world.options.spans and rereadable and self._rng_spans.random() < 0.5:
+                self._make_of_spans(item, call)
         call.conditions = {item.name: item.condition for item in items if item.condition != ANY}
         call.copies = self._world.options.copies
         deadline = self._world.clock.now + self._deadline_s()
@@ -236,6 +241,21 @@ class Workload:
         return PutBatch(
             client.directory, deadline, new_id, items, call.copies, on_stored=watch, direct=rng.random() < 0.5
         )
+
+    def _make_of_spans(self, item: PutItem, call: Call) -> None:
+        """Of pages that are visible now, and may not be when the put needs them."""
+        rng, contents = self._rng_spans, self._world.contents
+        visible = [key for key in self._world.truth.items() if key in contents]
+        if not visible:
+            return
+        spans, data = [], b""
+        for key in rng.choices(visible, k=rng.choice([1, 1, 3])):
+            size = min(len(contents[key]), max(self.large_sizes) - len(data))
+            start, end = rng.choice([[0, size], sorted(rng.choices(range(size + 1), k=2))])
+            spans.append(Span(*key, start, end))
+            data += contents[key][start:end]
+        item.source, item.size, item.digest = SpanSource(spans), len(data), b""
+        call.pages[item.name] = data
 
     def _remove(self, client: ClientNode, call: Call) -> Operation:
         call.names = self._rng.sample(self.names, self._rng.randint(1, 2))

@@ -79,6 +79,15 @@ class WriteStaged(Struct):
     data: bytes | memoryview
 
 
+class LinkStaged(Struct):
+    """Read back a part of a page that has a file of its own; after the last part that file is also the staged
+    file `handle`, which takes no writes. Refused if the part is not GOOD, or no link can be made."""
+
+    handle: int
+    part: "Part"
+    is_last: bool
+
+
 class DiscardStaged(Struct):
     """Delete staged files; unknown handles are passed over."""
 
@@ -107,7 +116,9 @@ class KeepCursor(Struct):
     cursor: bytes = field(name="place")  # as recordings have it
 
 
-PageStoreOp = StoreBatch | DropRecords | Remember | WriteStaged | DiscardStaged | SetAside | KeepCursor
+PageStoreOp = (
+    StoreBatch | DropRecords | Remember | WriteStaged | LinkStaged | DiscardStaged | SetAside | KeepCursor
+)
 
 
 class OpResult(Struct):

@@ -33,10 +33,11 @@ class Gap(Exception):
 class _Staged:
     """One staged file: its length, and how much of it no sync has covered."""
 
-    __slots__ = ("descriptor", "path", "size", "unsynced")
+    __slots__ = ("descriptor", "is_link", "path", "size", "unsynced")
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.is_link = False
         self.size = 0
         self.unsynced = 0
         self.descriptor = -1
@@ -89,6 +90,8 @@ class StagedFiles:
             raise Gap(f"offset {offset:,} is past the end of the staged file, at {size:,}")
         if staged is None:
             staged = self._files[handle] = _Staged(self.directory / str(handle))
+        elif staged.is_link:
+            raise Gap("the staged file is also a stored page's, and takes no more bytes")
         self._opened(handle, staged)
         view = memoryview(data).cast("B")
         while view:
@@ -100,6 +103,16 @@ class StagedFiles:
             staged.size = max(staged.size, offset)
         if staged.unsynced >= SYNC_EVERY_BYTES:
             staged.sync()
+
+    def link(self, handle: int, page: Path, size_bytes: int) -> None:
+        """Make a new staged file that is a hard link to a page's. Raises OSError."""
+        staged = _Staged(self.directory / str(handle))
+        os.link(page, staged.path)
+        staged.is_link = True
+        # Its bytes are durable, but its count of links has yet to be synced.
+        staged.size = staged.unsynced = size_bytes
+        self._files[handle] = staged
+        self.bytes += size_bytes
 
     def read(self, handle: int) -> bytes:
         """All bytes of a staged file that is small enough to lie in a segment."""

@@ -27,10 +27,12 @@ from dws.limits import GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.messages import decode_record
 from dws.stores.cleaning import Cleaner
 from dws.stores.interface import (
+    GOOD,
     DiscardStaged,
     DropRecords,
     Identity,
     KeepCursor,
+    LinkStaged,
     OpResult,
     PageStoreOp,
     Remember,
@@ -101,6 +103,8 @@ class Group:
 
     def must_go_before(self, op: PageStoreOp) -> bool:
         """Whether `op` would find something else if the group were settled after it."""
+        if isinstance(op, LinkStaged):
+            return bool(self.ops)
         if isinstance(op, WriteStaged):
             return op.handle in self._handles
         if isinstance(op, DiscardStaged):
@@ -274,6 +278,8 @@ class LmdbPageStore(PageReader):
                 group = Group()
             if isinstance(op, WriteStaged | DiscardStaged):
                 results[index] = self._stage(op)
+            elif isinstance(op, LinkStaged):
+                results[index] = self._link(op)
             else:
                 group.add(index, op)
         self._settle(group, results)
@@ -371,6 +377,21 @@ class LmdbPageStore(PageReader):
             if not _is_no_room(error):
                 raise
             return full(growth, disk, f"on the disk: {error}")
+        return OpResult()
+
+    def _link(self, op: LinkStaged) -> OpResult:
+        record = self.record(op.part.name, op.part.version)
+        if record is None or self.check([op.part]) != [GOOD]:
+            return OpResult(code="not-held", text="there is no good copy to link")
+        # Each page counts in full, since the other one may go.
+        if record.size > self._quota_room():
+            return full(record.size, self._quota_room(), "under the quota")
+        if op.is_last:
+            try:
+                self._staged.link(op.handle, self.page_file(record), record.size)
+            except OSError as error:
+                # The file system may have no hard links, or the file as many as it can.
+                return OpResult(code="refused", text=f"no link can be made: {error}")
         return OpResult()
 
     # -- room ----------------------------------------------------------------------------

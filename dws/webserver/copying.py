@@ -4,7 +4,7 @@ What lives here: which pages to ask for next, and what becomes of every byte tha
 copies run (jobs.py), how much is under way (patterns/line.py), disks (operations go out as values).
 
 Small pages come many to a Fetch. One that would hold up the line comes in pieces; of more than CHUNK_BYTES it
-is checked and written to a staged file chunk by chunk.
+is checked and written to a staged file chunk by chunk. One whose bytes are here under another name is linked.
 """
 
 import itertools
@@ -20,8 +20,9 @@ from dws.errors import IntegrityError
 from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
 from dws.messages import Copy, DigestList, Digests, Error, Fetch, Fetched, Read, ReadData, Record
 from dws.page_reading import PageReading, WrongBytes
-from dws.stores.interface import Blob, WriteStaged
+from dws.stores.interface import Blob, OpResult, WriteStaged
 from dws.webserver.effects import AskPeer, Write
+from dws.webserver.linking import Linking
 from patterns.line import Line, Share
 
 #: Pages asked for at once, unless one is larger: readers wait behind each such answer at the source.
@@ -42,6 +43,13 @@ class ChunkWrite(Purpose, frozen=True):
     """A chunk goes to a staged file of the copy with this key."""
 
     key: int
+
+
+class CopyLink(Purpose, frozen=True):
+    """A step towards linking a page of the copy with this key."""
+
+    key: int
+    name: str
 
 
 class CopyFault(IntegrityError):
@@ -83,6 +91,7 @@ class Copying:
         """Pages in pieces, of which the last may have some left to ask for."""
         self._asked: dict[int, list[Record] | _InPieces | tuple[_InPieces, Read]] = {}
         """What each question was about: whole pages, a list of digests, or a piece."""
+        self._links: dict[str, tuple[Record, Linking]] = {}
         self._serials = itertools.count(1)
         self._has_come = False
         """Whether anything has, since the source was silent."""
@@ -94,6 +103,27 @@ class Copying:
     @property
     def all_blobs(self) -> list[Blob]:
         return [self.blobs[record.name] for record in self._records]
+
+    def link(self, link: Linking) -> Effects:
+        """Have the origin's file for a page with the same bytes, if one is yet to be asked for."""
+        record = next((each for each in self._waiting if each.digest == link.origin.digest), None)
+        if record is None:
+            return []
+        self._waiting.remove(record)
+        self._links[record.name] = record, link
+        self.handles.append(link.handle)
+        return [link.step("copy", CopyLink(self.key, record.name))]
+
+    def linked(self, step: CopyLink, result: OpResult) -> Effects:
+        record, link = self._links[step.name]
+        if result.code:
+            self._waiting.append(record)
+        elif link.is_asked:
+            self.blobs[record.name] = Blob(record, None, link.handle, link.digest_list)
+        else:
+            return [link.step("copy", step)]
+        del self._links[step.name]
+        return []
 
     def ask(self, now: float) -> Effects:
         """Requests to send now."""
@@ -213,7 +243,8 @@ class Copying:
         for page in self._open.values():
             page.reading.check()
         fetching = [record for about in self._asked.values() if isinstance(about, list) for record in about]
-        assert len(self._waiting) + len(fetching) + len(self._open) + len(self.blobs) == len(self._records)
+        begun = len(fetching) + len(self._open) + len(self._links)
+        assert len(self._waiting) + begun + len(self.blobs) == len(self._records)
 
     def _staged(self) -> int:
         self.handles.append(self._new_handle())

@@ -13,10 +13,11 @@ from typing import Any, Final
 from dws.config import Config
 from dws.effects import Effects, Log, Purpose
 from dws.messages import Copy, CopyFailed
-from dws.stores.interface import OpResult, StoreBatch
-from dws.webserver.copying import ChunkWrite, CopyFault, Copying, Question
+from dws.stores.interface import OpResult, PageStore, StoreBatch
+from dws.webserver.copying import ChunkWrite, CopyFault, Copying, CopyLink, Question
 from dws.webserver.effects import Report, Write, discard
 from dws.webserver.following import REPORT_TIMEOUT_S
+from dws.webserver.linking import linking_to
 from patterns.line import Line
 
 _WAITING_MAX: Final = 64
@@ -36,12 +37,13 @@ class CopyJobs:
     """new_handle: a name for a staged file. leader: the balancer that is told of failures."""
 
     def __init__(
-        self, incarnation: int, config: Config, new_handle: Callable[[], int], leader: Callable[[], int]
+        self, store: PageStore, config: Config, new_handle: Callable[[], int], leader: Callable[[], int]
     ) -> None:
         self.failed = 0
         self.heard: Counter[int] = Counter()
         """Answers of each source, by its number."""
-        self._incarnation = incarnation
+        self._store = store
+        self._incarnation = store.identity.incarnation
         self._config = config
         self._new_handle = new_handle
         self._leader = leader
@@ -92,6 +94,9 @@ class CopyJobs:
                 break
             self._waiting.popleft()
             self._running[copying.key] = copying
+            for origin in job.origins:
+                if link := linking_to(self._store, self._new_handle, *origin):
+                    effects += copying.link(link)
             effects += copying.ask(now)
         return effects
 
@@ -129,6 +134,10 @@ class CopyJobs:
         if result.code:
             return self._fail(copying, result.code, result.text, now)
         return self._go_on(copying, now)
+
+    def linked(self, step: CopyLink, result: OpResult, now: float) -> Effects:
+        copying = self._running.get(step.key)
+        return [] if copying is None else copying.linked(step, result) + self._go_on(copying, now)
 
     def stored(self, commit: CopyCommit, result: OpResult, now: float) -> Effects:
         """The batch was stored, or refused."""

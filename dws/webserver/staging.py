@@ -27,6 +27,7 @@ from dws.errors import BadRequest, DwsError, IntegrityError, NotHeld, OverBound,
 from dws.extras import is_extra
 from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, INLINE_MAX_BYTES, PAGE_MAX_BYTES, RECORD_FORMAT
 from dws.messages import (
+    Assemble,
     Commit,
     CommitPage,
     Committed,
@@ -41,6 +42,7 @@ from dws.messages import (
 from dws.names import check_name, epoch_of, is_content_type
 from dws.stores.interface import Blob, OpResult, PageStore, StoreBatch, WriteStaged
 from dws.webserver.effects import Write, discard
+from dws.webserver.linking import Linking
 
 _RETRY_S: Final = 0.1
 #: Uploads open on one server at once.
@@ -76,6 +78,9 @@ class _Page(Struct):
             self.chunks.append(self.open_chunk.digest())
             self.open_chunk = None
 
+    def digest_so_far(self) -> bytes:
+        return self.digest or (self.whole or blake3(self.data)).digest()
+
     @property
     def digest_list(self) -> bytes:
         last = [self.open_chunk.digest()] if self.open_chunk is not None else []
@@ -101,6 +106,9 @@ class Staging:
 
     def __len__(self) -> int:
         return len(self._uploads)
+
+    def __contains__(self, batch: bytes) -> bool:
+        return batch in self._uploads
 
     def new_handle(self) -> int:
         """A name for a staged file, never used before in this life of the server."""
@@ -130,7 +138,7 @@ class Staging:
         upload.touched = now
         return (request.parts[-1].page, page.have, writes) if request.parts else (0, 0, [])
 
-    def _upload(self, peer: bytes, request: Stage, now: float) -> Upload:
+    def _upload(self, peer: bytes, request: Stage | Assemble, now: float) -> Upload:
         upload = self._uploads.get(request.batch)
         if upload is not None and upload.version != request.version:
             raise BadRequest("under this batch id another version is being staged")
@@ -140,6 +148,27 @@ class Staging:
             upload = Upload(request.batch, request.version, peer, now)
             self._uploads[request.batch] = upload
         return upload
+
+    def open(self, peer: bytes, request: Assemble, now: float) -> None:
+        """Have its upload be there, and not idle. Raises BadRequest or TryAgain."""
+        self._upload(peer, request, now).touched = now
+
+    def have(self, batch: bytes, page: int) -> int:
+        """Bytes that are staged of a page."""
+        upload = self._uploads.get(batch)
+        return upload.pages[page].have if upload is not None and page in upload.pages else 0
+
+    def digest(self, batch: bytes, page: int) -> bytes:
+        """Of those bytes."""
+        return self._uploads[batch].pages.get(page, _Page()).digest_so_far()
+
+    def adopt(self, batch: bytes, page: int, link: Linking) -> None:
+        """A link that was made is all of this page. Raises NotHeld."""
+        if batch not in self._uploads or self.have(batch, page):
+            raise NotHeld("the upload has changed while a page of it was linked")
+        size, digest = link.origin.size, link.origin.digest
+        staged = _Page(size, handle=link.handle, digest=digest, chunks=[link.digest_list])
+        self._uploads[batch].pages[page] = staged
 
     def _take(self, page: _Page, part: StagePart, data: memoryview) -> list[WriteStaged]:
         if part.offset != page.have:
@@ -191,8 +220,7 @@ class Staging:
         if page is None or page.have != said.size:
             have = page.have if page else 0
             raise NotHeld(f"{said.name}: {have} of {said.size} bytes are staged")
-        if not page.digest:
-            page.digest = page.whole.digest() if page.whole else blake3(page.data).digest()
+        page.digest = page.digest_so_far()
         if page.digest != said.digest:
             raise IntegrityError(f"{said.name}: staged bytes have another digest, {page.digest.hex()}")
         joined = page.digest_list if said.size > CHUNK_BYTES else b""
@@ -292,24 +320,24 @@ class Uploads:
         self._store = store
         self._config = config
         self._epoch = epoch
-        self._staging = Staging(config)
+        self.staging = Staging(config)
         self._committing: dict[bytes, list[int]] = {}  # batch → tokens that wait for its commit
         self._writing_bytes = 0  # handed to the writer, not yet written
         self._faults: dict[int, Error] = {}  # token → what befell a part of its message
 
     def new_handle(self) -> int:
-        return self._staging.new_handle()
+        return self.staging.new_handle()
 
     # -- requests ------------------------------------------------------------------------
 
     def stage(self, peer: bytes, token: int, request: Stage, data: memoryview, now: float) -> Effects:
         try:
-            self._fence(request.version, request.incarnation)
+            self.fence(request.version, request.incarnation)
             if self._writing_bytes + len(data) > self._config.write_queue_bytes:
                 raise TryAgain("the disk is behind")
-            page, have, writes = self._staging.stage(peer, request, data, now)
+            page, have, writes = self.staging.stage(peer, request, data, now)
         except DwsError as error:
-            return [Answer(token, _error(error.code, str(error)))]
+            return [Answer(token, error_reply(error.code, str(error)))]
         if not writes:
             return [Answer(token, Staged(page, have))]
         effects: Effects = []
@@ -326,14 +354,14 @@ class Uploads:
             waiting.append(token)
             return []
         try:
-            self._fence(request.version, request.incarnation)
+            self.fence(request.version, request.incarnation)
             if all(self._store.record(page.name, request.version) for page in request.pages):
                 return [Answer(token, Committed(self._store.number))]
             if request.with_bytes:
-                self._staging.stage(peer, _stage_of(request), data, now)
-            blobs = self._staging.blobs(request)
+                self.staging.stage(peer, _stage_of(request), data, now)
+            blobs = self.staging.blobs(request)
         except DwsError as error:
-            effects: Effects = [Answer(token, _error(error.code, str(error)))]
+            effects: Effects = [Answer(token, error_reply(error.code, str(error)))]
             return effects if isinstance(error, NotHeld) else effects + self._end(request.batch)
         self._committing[request.batch] = [token]
         op = StoreBatch(blobs, request.incarnation, epoch_of(request.version))
@@ -343,7 +371,8 @@ class Uploads:
     def unstage(self, token: int, request: Unstage) -> Effects:
         return [Answer(token, Unstaged()), *self._end(request.batch)]
 
-    def _fence(self, version: int, incarnation: int) -> None:
+    def fence(self, version: int, incarnation: int) -> None:
+        """Raises Stale for a request of a time that has passed."""
         epoch = self._epoch()
         if incarnation != self._store.identity.incarnation:
             raise Stale(f"{self._name} has restarted since this batch was placed here")
@@ -356,20 +385,20 @@ class Uploads:
         self._writing_bytes -= write.size_bytes
         effects: Effects = []
         if result.code:
-            self._faults.setdefault(write.token, _error(result.code, result.text))
-            effects += discard("upload", self._staging.end_of(write.batch, write.handle))
+            self._faults.setdefault(write.token, error_reply(result.code, result.text))
+            effects += discard("upload", self.staging.end_of(write.batch, write.handle))
         if write.answer is not None:
             effects.append(Answer(write.token, self._faults.pop(write.token, None) or write.answer))
         return effects
 
     def committed(self, commit: BatchCommit, result: OpResult) -> Effects:
-        error = _error(result.code, result.text) if result.code else None
+        error = error_reply(result.code, result.text) if result.code else None
         tokens = self._committing.pop(commit.batch)
         answers: Effects = [Answer(token, error or Committed(self._store.number)) for token in tokens]
         if result.code == TryAgain.code:
             # It never got to the disk: what is staged is there for the next attempt.
             return answers
-        handles = self._staging.end(commit.batch)
+        handles = self.staging.end(commit.batch)
         return answers + (discard("upload", handles) if error else [])
 
     # -- time --------------------------------------------------------------------------------
@@ -377,17 +406,17 @@ class Uploads:
     def expire(self, now: float) -> Effects:
         """Drop uploads without progress, and those of another epoch."""
         effects: Effects = []
-        for batch in self._staging.expired(now, self._epoch()):
+        for batch in self.staging.expired(now, self._epoch()):
             if batch not in self._committing:
                 self.expired += 1
                 effects += self._end(batch)
         return effects
 
     def _end(self, batch: bytes) -> Effects:
-        return discard("upload", self._staging.end(batch))
+        return discard("upload", self.staging.end(batch))
 
     def check(self) -> None:
-        self._staging.check()
+        self.staging.check()
         assert self._writing_bytes >= 0
 
 
@@ -401,6 +430,6 @@ def _stage_of(request: Commit) -> Stage:
     return Stage(request.batch, request.version, request.incarnation, parts)
 
 
-def _error(code: str, text: str) -> Error:
+def error_reply(code: str, text: str) -> Error:
     """Only what passes by itself is worth asking for again, after a moment."""
     return Error(code, text, _RETRY_S if code == TryAgain.code else 0.0)

@@ -19,6 +19,7 @@ from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, MANIFEST_TOLD_RECORDS, REAC
 from dws.messages import (
     NO_ROOM,
     NOT_HELD,
+    Assemble,
     Beat,
     Changes,
     ChangesAre,
@@ -53,7 +54,8 @@ from dws.messages import (
 )
 from dws.names import sums_digest
 from dws.stores.interface import DropRecords, OpResult, PageStore
-from dws.webserver.copying import ChunkWrite, Question
+from dws.webserver.assembling import Assemblies, SourcesLookup, SpanLink, SpanWrite
+from dws.webserver.copying import ChunkWrite, CopyLink, Question
 from dws.webserver.effects import AnswerData, AskPeer, FilesDiscard, Publish, Report, Write
 from dws.webserver.events import (
     BalancerAdded,
@@ -83,6 +85,7 @@ from dws.webserver.following import (
 from dws.webserver.integrity import Integrity, SmallWrite
 from dws.webserver.jobs import CopyCommit, CopyJobs, FailureReport
 from dws.webserver.loadbook import LoadBook
+from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.staging import BatchCommit, PartWrite, Uploads
 from dws.webserver.suspects import PageSetAside
 from patterns.jobs import Gate
@@ -125,10 +128,12 @@ class WebServer:
         self._beat_s = config.beat_s
         self._uploads = Uploads(name, store, config, lambda: self._following.epoch)
         self._following = Following(name, store, endpoints, now, balancers)
-        self._copies = CopyJobs(
-            store.identity.incarnation, config, self._uploads.new_handle, lambda: self._following.leader
-        )
+        self._copies = CopyJobs(store, config, self._uploads.new_handle, lambda: self._following.leader)
         self._integrity = Integrity(store, config, self.counters, now)
+        self._assemblies = Assemblies(
+            store, self._uploads, config, endpoints.place, lambda: self._following.leader, self._copies.lines,
+            lambda name, version: self._integrity.doubt([(name, version)], "a put met wrong bytes of it"),
+        )  # fmt: skip
         self._beat_at = now
         self._sums_digest = (-1, 0)
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
@@ -152,7 +157,9 @@ class WebServer:
         return effects + self._following.push_changes(now)
 
     def wake_at(self) -> float:
-        return min(self._beat_at, self._following.wake_at(), self._integrity.wake_at())
+        return min(
+            self._beat_at, self._following.wake_at(), self._integrity.wake_at(), self._assemblies.wake_at()
+        )
 
     @property
     def epoch(self) -> int:
@@ -210,6 +217,8 @@ class WebServer:
                 return self._uploads.stage(event.peer, token, message, event.data, now)
             case Commit():
                 return self._uploads.commit(event.peer, token, message, event.data, now)
+            case Assemble():
+                return self._assemblies.assemble(event.peer, token, message, now)
             case Unstage():
                 return self._uploads.unstage(token, message)
             case Digests():
@@ -295,6 +304,8 @@ class WebServer:
             # Another server at that address, or another life of it, is not the one that was meant.
             is_meant = isinstance(event.message, Pong) and event.message.incarnation == event.tag.incarnation
             return [Answer(event.tag.token, Reached(is_meant))]
+        if isinstance(event.tag, SpanQuestion):
+            return self._assemblies.answered(event.tag, event.message, event.data, now)
         return self._copies.answered(event.tag, event.message, event.data, now)
 
     def _peer_unanswered(self, event: PeerUnanswered, now: float) -> Effects:
@@ -302,11 +313,15 @@ class WebServer:
             # A line that is full of pages may keep the answer waiting, so a part of a copy counts as one.
             has_sent = self._copies.heard.get(event.tag.server, 0) > event.tag.heard
             return [Answer(event.tag.token, Reached(has_sent))]
+        if isinstance(event.tag, SpanQuestion):
+            return self._assemblies.unanswered(event.tag, now)
         return self._copies.unanswered(event.tag, now)
 
     def hoped_until(self, asked: Report | AskPeer) -> float:
         """Asked when a request's time is over, before PeerUnanswered: until when its answer may still
         come."""
+        if isinstance(asked.tag, SpanQuestion):
+            return self._assemblies.hoped_until(asked.tag)
         return self._copies.hoped_until(asked.tag) if isinstance(asked.tag, Question) else 0.0
 
     # -- what the writer did -----------------------------------------------------------------------------
@@ -319,8 +334,14 @@ class WebServer:
                 return self._uploads.written(tag, result)
             case BatchCommit():
                 return self._uploads.committed(tag, result)
+            case SpanWrite():
+                return self._assemblies.written(tag, result, now)
+            case SpanLink():
+                return self._assemblies.linked(tag, result, now)
             case ChunkWrite():
                 return self._copies.written(tag, result, now)
+            case CopyLink():
+                return self._copies.linked(tag, result, now)
             case CopyCommit():
                 return self._copies.stored(tag, result, now)
             case StartWrite(welcome):
@@ -357,6 +378,8 @@ class WebServer:
         match event.tag:
             case Greeting() | ChangesReport():
                 return self._following.answered(event.tag, event.balancer, event.message, now)
+            case SourcesLookup():
+                return self._assemblies.located(event.tag, event.message, now)
             case FailureReport():
                 return []
         assert_never(event.tag)
@@ -365,6 +388,8 @@ class WebServer:
         match event.tag:
             case Greeting() | ChangesReport():
                 return self._following.unanswered(event.tag, event.balancer, now)
+            case SourcesLookup():
+                return self._assemblies.located(event.tag, None, now)
             case FailureReport():
                 return []
         assert_never(event.tag)
@@ -384,6 +409,7 @@ class WebServer:
             self.book.turn(now)
             effects.append(Publish(self._beat(event.figures, now)))
             effects += self._uploads.expire(now)
+        effects += self._assemblies.poll(now)
         return effects + self._integrity.poll(self.book.waiting, now)
 
     def _beat(self, figures: Figures, now: float) -> Beat:
@@ -407,5 +433,6 @@ class WebServer:
 
     def check(self) -> None:
         self._uploads.check()
+        self._assemblies.check()
         self._copies.check()
         self._integrity.check()

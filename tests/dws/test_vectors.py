@@ -46,6 +46,9 @@ from dws.messages import (
     AppTalk,
     AppTold,
     AppWelcome,
+    Assemble,
+    Assembled,
+    AssemblePart,
     Await,
     BalancerStatus,
     Beat,
@@ -116,6 +119,7 @@ from dws.messages import (
     ServerRef,
     ServerStatus,
     SilentPair,
+    Span,
     Stage,
     Staged,
     StagePart,
@@ -301,6 +305,12 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (REPLY, DigestList(2), LARGE_LIST),
     (REQUEST, Stage(BATCH, VERSION, INCARNATION, [StagePart(0, 0, len(SMALL_BODY))]), SMALL_BODY),
     (REPLY, Staged(0, len(SMALL_BODY)), None),
+    (
+        REQUEST,
+        Assemble(BATCH, VERSION, INCARNATION, [AssemblePart(0, 0, Span("/a", VERSION - 1, 2, 7))]),
+        None,
+    ),
+    (REPLY, Assembled(5, [(0, blake3(b"hello").digest())]), None),
     (
         REQUEST,
         Commit(

@@ -44,6 +44,12 @@ def test_nothing_promised_is_broken_and_all_comes_to_rest(first: int) -> None:
 
 
 @pytest.mark.slow
+def test_puts_of_spans_keep_the_same_promises() -> None:
+    for seed in range(GROUP):
+        played(seed, drawn(seed, spans=True))
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_hundreds_of_seeds_from_anywhere_on_two_processes(
     seed: int, capsys: pytest.CaptureFixture[str]

@@ -19,8 +19,10 @@ from dws.stores.interface import (
     Damaged,
     DiscardStaged,
     KeepCursor,
+    LinkStaged,
     OpResult,
     PageStore,
+    Part,
     Remember,
     SetAside,
     WriteStaged,
@@ -91,6 +93,17 @@ def store(opener: Opener) -> PageStore:
 
 
 # Storing
+
+
+def test_a_link_takes_no_writes_and_outlives_its_origin(store: PageStore, opener: Opener) -> None:
+    put(store, "/a", 1, CHUNK + 1)
+    copy = blob("/a", 1, CHUNK + 1, 7)
+    copy.record.name = "/copy"
+    whole = Part("/a", 1, 0, 2)
+    ops = [LinkStaged(7, whole, True), WriteStaged(7, 0, b"other"), dropping(store, ("/a", 1))]
+    ops += [LinkStaged(8, whole, True), storing(store, copy)]
+    assert codes(store.commit(ops)) == ["", "bad-request", "", "not-held", ""]
+    assert opener().get("/copy", 1) == content("/a", 1, CHUNK + 1)
 
 
 def test_what_it_was_told_lasts_and_its_incarnation_rises(opener: Opener) -> None:

@@ -60,7 +60,7 @@ class Bench:
         self.pages = pages
         self.store = PageDisk(Random(1))
         self._handle = 0
-        self.jobs = CopyJobs(self.store.identity.incarnation, Config(**config), self._new_handle, lambda: 0)
+        self.jobs = CopyJobs(self.store, Config(**config), self._new_handle, lambda: 0)
         self.asked: deque[AskPeer] = deque()
         self.all_asked: list[AskPeer] = []
         self.to_write: deque[Write] = deque()

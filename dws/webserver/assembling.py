@@ -1,0 +1,400 @@
+"""Uploads whose bytes are in the cluster already: an Assemble stages spans of stored pages.
+
+Guarantees
+  - What is staged are the bytes of the versions that were named, or there is an error. From the Commit on it
+    is an upload like any other.
+  - The balancer says where sources are. A client cannot make a server connect to an address of its choice.
+  - An Assemble may be repeated, also after an error: it goes on from what is staged.
+  - A round of the loop stages about one chunk of each assembly, so readers are served in between.
+  - An Assemble is answered within _NEWS_S, unless the disk hangs: then its client turns to another server.
+What must not live here: how bytes are fetched and checked (span_reading.py, linking.py).
+"""
+
+import itertools
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from math import inf
+from typing import Any, Final
+
+from dws.config import Config
+from dws.effects import Answer, Effects, Purpose
+from dws.errors import (
+    BadRequest,
+    DwsError,
+    NotHeld,
+    SourceChanged,
+    TryAgain,
+    Unavailable,
+    Unreachable,
+    from_code,
+)
+from dws.limits import CHUNK_BYTES
+from dws.messages import (
+    Assemble,
+    Assembled,
+    AssemblePart,
+    Error,
+    Locate,
+    Located,
+    MalformedMessage,
+    Relayed,
+    RelayReply,
+    Span,
+    Stage,
+    StagePart,
+    decode_balancer_reply,
+    encode,
+)
+from dws.names import format_version
+from dws.roles import NODE
+from dws.stores.interface import OpResult, PageStore
+from dws.webserver.effects import Report, Write, discard
+from dws.webserver.linking import Linking, linking_to
+from dws.webserver.span_reading import Piece, Source, SpanQuestion, SpanReading
+from dws.webserver.staging import Staging, Uploads, error_reply
+from patterns.line import Line
+
+#: At work on one server at once; each has up to 16 chunks in memory.
+ASSEMBLIES_MAX: Final = 16
+_NEWS_S: Final = 0.5
+_LOOKUP_S: Final = 2.0
+#: Work that nobody has asked about for so long stops. What it has staged stays, as that of any upload.
+_UNASKED_S: Final = 5.0
+
+
+class SourcesLookup(Purpose, frozen=True):
+    """The balancer is asked where the sources of the assembly with this key are."""
+
+    key: int
+
+
+class SpanWrite(Purpose, frozen=True):
+    """Bytes of the assembly with this key go to a staged file."""
+
+    key: int
+    batch: bytes
+    handle: int
+    size_bytes: int
+
+
+class SpanLink(Purpose, frozen=True):
+    """A step towards linking a page of the assembly with this key."""
+
+    key: int
+    page: int
+
+
+class _Assembly:
+    """The work on one Assemble. It appends to `effects`; a DwsError that it raises ends it."""
+
+    def __init__(
+        self, key: int, peer: bytes, request: Assemble, staging: Staging, reading: SpanReading,
+        effects: Effects,
+    ) -> None:  # fmt: skip
+        self.key = key
+        self.request = request
+        self.reading = reading
+        self.token: int | None = None
+        """Of the request that waits for an answer."""
+        self.asked_at = 0.0
+        self.work_at = inf
+        self.has_moved = False
+        """Since the last answer."""
+        self.unwritten_bytes = 0
+        self.result: Assembled | Error | None = None
+        self._peer = peer
+        self._staging = staging
+        self._effects = effects
+        self._links: dict[int, tuple[Linking, Source, AssemblePart]] = {}
+        self.unlocated = [part for part in request.parts if self._is_wanted(part)]
+
+    def _is_wanted(self, part: AssemblePart) -> bool:
+        """The source of an empty span is looked up like any other."""
+        return not part.span.size or self._staged_bytes(part) < part.span.size
+
+    def _staged_bytes(self, part: AssemblePart) -> int:
+        return min(part.span.size, max(0, self._staging.have(self.request.batch, part.page) - part.offset))
+
+    def begin(self, sources: list[Source], store: PageStore) -> None:
+        """sources: of the parts that were `unlocated`."""
+        parts, self.unlocated = self.unlocated, []
+        for part, source in zip(parts, sources, strict=True):
+            start = part.span.start + self._staged_bytes(part)
+            is_whole = part.alone and (start, part.span.end) == (0, source.size)
+            new_handle = self._staging.new_handle
+            if is_whole and (link := linking_to(store, new_handle, source.name, source.version)):
+                self._links[part.page] = link, source, part
+                self._effects.append(link.step("upload", SpanLink(self.key, part.page)))
+            else:
+                self.reading.add(source, part, start)
+
+    def linked(self, page: int, result: OpResult) -> None:
+        link, source, part = self._links[page]
+        if result.code:
+            self.reading.add(source, part, 0)
+        else:
+            self.has_moved = True
+            if not link.is_asked:
+                self._effects.append(link.step("upload", SpanLink(self.key, page)))
+                return
+            self._staging.adopt(self.request.batch, page, link)
+        del self._links[page]
+
+    def work(self, unwritten_max_bytes: int, now: float) -> None:
+        """Stage what is there, up to about a chunk."""
+        self.work_at = inf
+        cost_bytes = 0
+        while self.unwritten_bytes < unwritten_max_bytes and (piece := self.reading.take(now)):
+            self._stage(piece, now)
+            cost_bytes += piece.cost_bytes
+            if cost_bytes >= CHUNK_BYTES:
+                self.work_at = now
+                return
+        if self.reading.done and not (self.unlocated or self._waits_for_disk):
+            request = self.request
+            pages = dict.fromkeys(part.page for part in request.parts)
+            digests = [(page, self._staging.digest(request.batch, page)) for page in pages]
+            self.end(Assembled(self._done_bytes(), digests))
+
+    def _stage(self, piece: Piece, now: float) -> None:
+        request, page, offset, length = self.request, piece.page, piece.offset, len(piece.data)
+        if self._staging.have(request.batch, page) != offset:
+            raise NotHeld("a span does not join what is staged")
+        first = min(length, CHUNK_BYTES - offset % CHUNK_BYTES)
+        parts = [StagePart(page, offset, first)]
+        if first < length:
+            parts.append(StagePart(page, offset + first, length - first))
+        stage = Stage(request.batch, request.version, request.incarnation, parts)
+        # A view of a few bytes would keep their whole chunk in memory until they are written.
+        data = piece.data if length == piece.cost_bytes else memoryview(bytes(piece.data))
+        for write in self._staging.stage(self._peer, stage, data, now)[2]:
+            self.unwritten_bytes += len(write.data)
+            tag = SpanWrite(self.key, request.batch, write.handle, len(write.data))
+            self._effects.append(Write("upload", write, tag, len(write.data)))
+        self.has_moved = True
+
+    @property
+    def _waits_for_disk(self) -> bool:
+        return bool(self.unwritten_bytes or self._links)
+
+    def _done_bytes(self) -> int:
+        linked_bytes = sum(link.asked_bytes for link, _, _ in self._links.values())
+        return linked_bytes + sum(map(self._staged_bytes, self.request.parts))
+
+    def answer_at(self) -> float:
+        if self.token is None:
+            return inf
+        if self.result is not None:
+            return self.asked_at
+        return self.asked_at + _NEWS_S if self.has_moved or not self._waits_for_disk else inf
+
+    def answer(self) -> None:
+        """Tell the request that waits, if there is one, how it stands."""
+        if self.token is None:
+            return
+        waiting = error_reply(TryAgain.code, "the bytes of its sources have yet to come")
+        news = Assembled(self._done_bytes()) if self.has_moved else waiting
+        self._effects.append(Answer(self.token, self.result or news))
+        self.token, self.has_moved = None, False
+
+    def end(self, result: Assembled | Error) -> None:
+        self.result = self.result or result
+        self.work_at = inf
+        self.reading.let_go()
+        self._effects += discard("upload", [link.handle for link, _, _ in self._links.values()])
+        self._links.clear()
+
+
+class Assemblies:
+    """place: this server's. leader: the balancer that is asked. lines, doubt: as of SpanReading.
+
+    Events only note what has come; `poll` stages it, and answers."""
+
+    def __init__(
+        self, store: PageStore, uploads: Uploads, config: Config, place: str, leader: Callable[[], int],
+        lines: dict[str, Line], doubt: Callable[[str, int], Effects],
+    ) -> None:  # fmt: skip
+        self._store = store
+        self._uploads = uploads
+        self._staging = uploads.staging
+        self._config = config
+        self._place = place
+        self._leader = leader
+        self._lines = lines
+        self._doubt = doubt
+        self._running: dict[int, _Assembly] = {}
+        self._keys = itertools.count(1)
+        self._effects: Effects = []
+
+    def assemble(self, peer: bytes, token: int, request: Assemble, now: float) -> Effects:
+        try:
+            self._uploads.fence(request.version, request.incarnation)
+            assembly = self._assembly(peer, request, now)
+        except DwsError as error:
+            self._effects.append(Answer(token, error_reply(error.code, str(error))))
+        else:
+            assembly.answer()
+            assembly.token, assembly.asked_at = token, now
+        return self._collect()
+
+    def _assembly(self, peer: bytes, request: Assemble, now: float) -> _Assembly:
+        """The one that works on this request, begun if need be. A batch has one at a time."""
+        _check_parts(request.parts)
+        self._staging.open(peer, request, now)
+        known = next((each for each in self._running.values() if each.request.batch == request.batch), None)
+        if known is None and len(self._running) >= ASSEMBLIES_MAX:
+            raise TryAgain(f"{ASSEMBLIES_MAX} uploads are being assembled here, the bound")
+        if known is not None:
+            if known.request == request:
+                return known
+            self._drop(known, TryAgain("other spans of the batch were named since"))
+        key = next(self._keys)
+        reading = SpanReading(key, self._store, self._lines, self._doubt, self._effects)
+        assembly = self._running[key] = _Assembly(key, peer, request, self._staging, reading, self._effects)
+        assembly.work_at = now
+        if assembly.unlocated:
+            locate = Locate([part.span.name for part in assembly.unlocated], place=self._place)
+            lookup = Relayed(encode(locate), NODE)
+            self._effects.append(Report(lookup, SourcesLookup(key), _LOOKUP_S, self._leader()))
+        return assembly
+
+    # -- what has come -------------------------------------------------------------------------
+
+    def located(self, lookup: SourcesLookup, reply: Any, now: float) -> Effects:
+        """reply: None if there was none in time."""
+        if assembly := self._wake(lookup.key, now):
+            with _ending_on_error(assembly):
+                spans = [part.span for part in assembly.unlocated]
+                sources = _sources(spans, _located(reply, len(spans)), self._store.identity.incarnation)
+                assembly.begin(sources, self._store)
+        return self._collect()
+
+    def answered(self, question: SpanQuestion, message: Any, data: memoryview, now: float) -> Effects:
+        if assembly := self._wake(question.key, now):
+            with _ending_on_error(assembly):
+                assembly.has_moved |= assembly.reading.answered(question, message, data, now)
+        return self._collect()
+
+    def unanswered(self, question: SpanQuestion, now: float) -> Effects:
+        if assembly := self._wake(question.key, now):
+            with _ending_on_error(assembly):
+                assembly.reading.unanswered(question, now)
+        return self._collect()
+
+    def hoped_until(self, question: SpanQuestion) -> float:
+        assembly = self._running.get(question.key)
+        return 0.0 if assembly is None else assembly.reading.hoped_until(question)
+
+    def written(self, write: SpanWrite, result: OpResult, now: float) -> Effects:
+        if result.code:
+            self._effects += discard("upload", self._staging.end_of(write.batch, write.handle))
+        if assembly := self._wake(write.key, now):
+            assembly.unwritten_bytes -= write.size_bytes
+            assembly.has_moved = True
+            if result.code:
+                assembly.end(error_reply(result.code, result.text))
+        return self._collect()
+
+    def linked(self, link: SpanLink, result: OpResult, now: float) -> Effects:
+        if assembly := self._wake(link.key, now):
+            with _ending_on_error(assembly):
+                assembly.linked(link.page, result)
+        return self._collect()
+
+    def _wake(self, key: int, now: float) -> _Assembly | None:
+        """None: it has ended, and what comes for it is late."""
+        assembly = self._running.get(key)
+        if assembly is None or assembly.result is not None:
+            return None
+        assembly.work_at = now
+        return assembly
+
+    # -- time ----------------------------------------------------------------------------------
+
+    def wake_at(self) -> float:
+        if not self._running:
+            return inf
+        return min(min(each.work_at, each.answer_at()) for each in self._running.values())
+
+    def poll(self, now: float) -> Effects:
+        for assembly in list(self._running.values()):
+            with _ending_on_error(assembly):
+                if assembly.request.batch not in self._staging:
+                    raise NotHeld("what was staged under this batch was dropped")
+                if now >= assembly.work_at:
+                    assembly.work(self._config.copy_credit_bytes, now)
+            if now >= assembly.answer_at():
+                assembly.answer()
+                if assembly.result is not None:
+                    del self._running[assembly.key]
+            elif now >= assembly.asked_at + _UNASKED_S:
+                self._drop(assembly, TryAgain("the disk is behind"))
+        return self._collect()
+
+    def _drop(self, assembly: _Assembly, why: DwsError) -> None:
+        assembly.end(error_reply(why.code, str(why)))
+        assembly.answer()
+        del self._running[assembly.key]
+
+    def _collect(self) -> Effects:
+        effects = list(self._effects)
+        self._effects.clear()
+        return effects
+
+    def check(self) -> None:
+        assert len(self._running) <= ASSEMBLIES_MAX
+        for assembly in self._running.values():
+            assembly.reading.check()
+            assert 0 <= assembly.unwritten_bytes <= self._config.copy_credit_bytes + 2 * CHUNK_BYTES
+
+
+@contextmanager
+def _ending_on_error(assembly: _Assembly) -> Iterator[None]:
+    try:
+        yield
+    except DwsError as error:
+        assembly.end(error_reply(error.code, str(error)))
+
+
+def _check_parts(parts: list[AssemblePart]) -> None:
+    if any(part.span.size < 0 or (part.alone and part.offset) for part in parts):
+        raise BadRequest("a span ends before it starts, or is alone and not at the start of its page")
+    for before, part in itertools.pairwise(parts):
+        joins = part.offset == before.offset + before.span.size and not (before.alone or part.alone)
+        if part.page < before.page or (part.page == before.page and not joins):
+            raise BadRequest("parts come in the order of their pages, each where the one before it ends")
+
+
+def _located(reply: Any, names: int) -> Located:
+    if reply is None:
+        raise Unreachable("the balancer does not tell the primary where the sources are")
+    try:
+        answer = decode_balancer_reply(reply.reply) if isinstance(reply, RelayReply) else reply
+    except MalformedMessage as error:
+        raise BadRequest(f"the balancer's answer to a lookup is malformed: {error}") from None
+    if isinstance(answer, Error):
+        raise TryAgain(answer.text) if answer.retry_s else from_code(answer.code, answer.text)
+    if not isinstance(answer, Located) or len(answer.pages) != names:
+        raise BadRequest("the balancer answered a lookup with something else")
+    return answer
+
+
+def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[Source]:
+    others = {each.number: each for each in located.servers or () if each.incarnation != own_incarnation}
+    coming = {later.index for later in located.later if later.retry_s}
+    sources = []
+    for index, (span, page) in enumerate(zip(spans, located.pages, strict=True)):
+        if page is None:
+            raise SourceChanged(f"the source {span.name} does not exist")
+        version, size, digest, list_digest, holders = page
+        if version != span.version:
+            versions = f"{format_version(version)}, not {format_version(span.version)}"
+            raise SourceChanged(f"the source {span.name} has version {versions}")
+        if span.end > size:
+            raise BadRequest(f"a span ends at {span.end:,}, and {span.name} has {size:,} bytes")
+        if not holders:
+            kind = TryAgain if index in coming else Unavailable
+            raise kind(f"no live server holds the source {span.name}")
+        known = [others[number] for number in holders if number in others]
+        sources.append(Source(span.name, version, size, digest, list_digest, known))
+    return sources

@@ -1,0 +1,267 @@
+"""The bytes of spans of stored pages, from this server's disk or else from their holders.
+
+Guarantees
+  - Bytes are handed on in order, and none of a chunk whose digest is wrong.
+  - At most _AHEAD_CHUNKS chunks are under way or in memory, and `take` reads at most one from the disk.
+  - A copy that is missing, silent or damaged is left for the next one. A damaged one is reported to its
+    server.
+What must not live here: where sources are, and what becomes of the bytes (assembling.py).
+"""
+
+import itertools
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from blake3 import blake3
+from msgspec import Struct
+
+from dws.effects import Effects, Purpose
+from dws.errors import IntegrityError, Unreachable
+from dws.limits import CHUNK_BYTES
+from dws.messages import AssemblePart, DigestList, Digests, Doubt, Read, ReadData, ServerRef
+from dws.page_reading import PageReading, WrongBytes
+from dws.stores.interface import PageStore
+from dws.webserver.effects import AskPeer
+from patterns.line import Line, Share
+
+_AHEAD_CHUNKS: Final = 8
+#: For what helps the other server, and is not waited for.
+_DOUBT_S: Final = 1.0
+
+
+class SpanQuestion(Purpose, frozen=True):
+    """A holder was asked for the assembly with this key. attempt: at one chunk; 0: the answer is of no use.
+    read: None if the list of digests was asked for."""
+
+    key: int
+    attempt: int
+    read: Read | None
+    asked_at: float
+
+
+class Source(Struct):
+    """A located page, for one span of it. holders: other servers, best first."""
+
+    name: str
+    version: int
+    size: int
+    digest: bytes
+    list_digest: bytes
+    holders: list[ServerRef]
+    is_here: bool = True
+    """Until that proves wrong."""
+    digest_list: bytes = b""
+
+    @property
+    def lacks_digests(self) -> bool:
+        return self.size > CHUNK_BYTES and not self.digest_list
+
+
+class Piece(Struct):
+    """Bytes for `offset` of a new page. cost_bytes: those of the chunk that they were cut from."""
+
+    page: int
+    offset: int
+    data: memoryview
+    cost_bytes: int
+
+
+class _Chunk(Struct):
+    """The bytes start..end of a source, all within one of its chunks."""
+
+    source: Source
+    part: AssemblePart
+    start: int
+    end: int
+    untried: list[ServerRef]
+    data: bytes | memoryview | None = None
+    is_remote: bool = False
+    damaged_copies: int = 0
+    missed_copies: int = 0
+
+
+class _Attempt(Struct):
+    chunk: _Chunk
+    holder: ServerRef
+    reading: PageReading
+    share: Share
+
+
+class SpanReading:
+    """lines: the ways from other servers, by endpoint. doubt: has this server look at a page of its own.
+    effects: where requests are appended.
+
+    `take`, `answered` and `unanswered` raise IntegrityError or Unreachable when a chunk has no copy left.
+    """
+
+    def __init__(
+        self, key: int, store: PageStore, lines: dict[str, Line], doubt: Callable[[str, int], Effects],
+        effects: Effects,
+    ) -> None:  # fmt: skip
+        self._key = key
+        self._store = store
+        self._lines = lines
+        self._doubt = doubt
+        self._effects = effects
+        self._waiting: deque[tuple[Source, AssemblePart, int]] = deque()
+        self._open: deque[_Chunk] = deque()
+        self._attempts: dict[int, _Attempt] = {}
+        self._numbers = itertools.count(1)
+        self._failed: set[int] = set()
+        """Holders that are asked last."""
+
+    @property
+    def done(self) -> bool:
+        return not (self._waiting or self._open)
+
+    def add(self, source: Source, part: AssemblePart, start: int) -> None:
+        """The part's span, from `start` of its source on."""
+        if start < part.span.end:
+            self._waiting.append((source, part, start))
+
+    def take(self, now: float) -> Piece | None:
+        """The next bytes; None if they have not come."""
+        self._look_ahead(now)
+        if not self._open:
+            return None
+        chunk = self._open[0]
+        if not chunk.is_remote:
+            self._read_here(chunk, now)
+        if chunk.data is None:
+            return None
+        self._open.popleft()
+        data = memoryview(chunk.data)[chunk.start % CHUNK_BYTES :][: chunk.end - chunk.start]
+        part = chunk.part
+        return Piece(part.page, part.offset + chunk.start - part.span.start, data, len(chunk.data))
+
+    def _look_ahead(self, now: float) -> None:
+        while self._waiting and len(self._open) < _AHEAD_CHUNKS:
+            source, part, start = self._waiting[0]
+            if source.is_here and not source.digest_list:
+                self._look_here(source)
+            if source.lacks_digests and self._open and self._open[-1].source is source:
+                return  # they come with the chunk before
+            end = min(part.span.end, start - start % CHUNK_BYTES + CHUNK_BYTES)
+            self._waiting.popleft()
+            if end < part.span.end:
+                self._waiting.appendleft((source, part, end))
+            self._open.append(_Chunk(source, part, start, end, list(source.holders)))
+            if not source.is_here:
+                self._try_next(self._open[-1], now)
+
+    # -- this server's copy ------------------------------------------------------------------
+
+    def _look_here(self, source: Source) -> None:
+        listed = self._store.digest_list(source.name, source.version)
+        if listed is None:
+            source.is_here = False
+        elif source.lacks_digests and blake3(listed).digest() != source.list_digest:
+            source.is_here = False
+            self._effects += self._doubt(source.name, source.version)
+        else:
+            source.digest_list = listed
+
+    def _read_here(self, chunk: _Chunk, now: float) -> None:
+        source, index = chunk.source, chunk.start // CHUNK_BYTES
+        data = self._store.read(source.name, source.version, index * CHUNK_BYTES, CHUNK_BYTES)
+        if data is not None:
+            if blake3(data).digest() == (source.digest_list[32 * index : 32 * index + 32] or source.digest):
+                chunk.data = data
+                return
+            chunk.damaged_copies += 1
+            self._effects += self._doubt(source.name, source.version)
+        source.is_here = False
+        self._try_next(chunk, now)
+
+    # -- other servers' copies ---------------------------------------------------------------
+
+    def _try_next(self, chunk: _Chunk, now: float) -> None:
+        source = chunk.source
+        if not chunk.untried:
+            if chunk.damaged_copies and not chunk.missed_copies:
+                raise IntegrityError(f"every live copy of the source {source.name} is damaged")
+            raise Unreachable(f"no holder of the source {source.name} delivers it")
+        holder = min(chunk.untried, key=lambda each: each.number in self._failed)
+        chunk.untried.remove(holder)
+        chunk.is_remote = True
+        reading = PageReading(source, (chunk.start, chunk.end), source.digest_list)
+        share = Share(self._lines.setdefault(holder.endpoint, Line()))
+        number = next(self._numbers)
+        self._attempts[number] = _Attempt(chunk, holder, reading, share)
+        if reading.digests_request is not None:
+            self._ask(number, reading.digests_request, now)
+        self._read_on(number, now)
+
+    def _read_on(self, number: int, now: float) -> None:
+        attempt = self._attempts[number]
+        for read in attempt.reading.ask(attempt.share):
+            self._ask(number, read, now)
+
+    def _ask(self, number: int, message: Read | Digests, now: float) -> None:
+        attempt = self._attempts[number]
+        question = SpanQuestion(self._key, number, message if isinstance(message, Read) else None, now)
+        patience_s = attempt.share.line.patience_s
+        self._effects.append(AskPeer(attempt.holder.endpoint, message, question, patience_s))
+
+    def answered(self, question: SpanQuestion, message: Any, data: memoryview, now: float) -> bool:
+        """Whether it brought some of the bytes that are next."""
+        attempt = self._attempts.get(question.attempt)
+        if attempt is None:
+            return False
+        chunk, holder, reading = attempt.chunk, attempt.holder, attempt.reading
+        if not isinstance(message, ReadData | DigestList):
+            chunk.missed_copies += 1
+            self._leave(question.attempt, now)
+            return False
+        try:
+            if question.read is None:
+                reading.take_digests(bytes(data), holder.number)
+                chunk.source.digest_list = reading.digests
+            else:
+                attempt.share.came(question.read.length, question.asked_at, now)
+                reading.came(question.read, data, holder.number)
+        except WrongBytes:
+            doubt = Doubt([(chunk.source.name, chunk.source.version)])
+            unawaited = SpanQuestion(self._key, 0, None, now)
+            self._effects.append(AskPeer(holder.endpoint, doubt, unawaited, _DOUBT_S))
+            chunk.damaged_copies += 1
+            self._leave(question.attempt, now)
+            return False
+        if reading.done:
+            chunk.data = reading.ready.popleft()
+            self._attempts.pop(question.attempt).share.end()
+        else:
+            self._read_on(question.attempt, now)
+        return chunk is self._open[0]
+
+    def hoped_until(self, question: SpanQuestion) -> float:
+        """Until when an answer may still come: a holder that brings other things is not silent."""
+        attempt = self._attempts.get(question.attempt)
+        return 0.0 if attempt is None else attempt.share.line.silent_at(question.asked_at)
+
+    def unanswered(self, question: SpanQuestion, now: float) -> None:
+        attempt = self._attempts.get(question.attempt)
+        if attempt is not None:
+            attempt.share.line.reset()
+            attempt.chunk.missed_copies += 1
+            self._leave(question.attempt, now)
+
+    def _leave(self, number: int, now: float) -> None:
+        attempt = self._attempts.pop(number)
+        attempt.share.end()
+        self._failed.add(attempt.holder.number)
+        self._try_next(attempt.chunk, now)
+
+    def let_go(self) -> None:
+        """Nothing more is read, or waited for."""
+        for attempt in self._attempts.values():
+            attempt.share.end()
+        self._attempts.clear()
+        self._waiting.clear()
+        self._open.clear()
+
+    def check(self) -> None:
+        """Each chunk that others owe is asked of one of them."""
+        assert len(self._open) <= _AHEAD_CHUNKS
+        assert len(self._attempts) == sum(chunk.is_remote and chunk.data is None for chunk in self._open)

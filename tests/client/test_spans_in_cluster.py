@@ -1,0 +1,157 @@
+"""Puts of spans of stored pages, through a whole simulated cluster (dws/sim)."""
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from dws.client.outbox import PutItem
+from dws.client.spans import SpanSource
+from dws.client.upload import PutBatch
+from dws.errors import BadRequest, Conflict, IntegrityError, Refused, SourceChanged, Unavailable
+from dws.limits import ASSEMBLE_MAX_PARTS, KIB, MIB
+from dws.messages import ABSENT, Span
+from dws.sim.server_node import ServerNode
+from dws.webserver.assembling import ASSEMBLIES_MAX
+from tests.client.test_upload_in_cluster import Cluster
+from tests.client.upload_by_hand import item
+
+PAGES = {"/large": Random(1).randbytes(2 * MIB + 5), "/small": b"0123456789", "/empty": b""}
+WHOLE = "/large", 0, 2 * MIB + 5
+MOST = "/large", 1, 2 * MIB + 5
+
+Cut = tuple[str, int, int]
+
+
+class Stocked(Cluster):
+    """Has PAGES."""
+
+    def __init__(self, servers: int = 3) -> None:
+        super().__init__(servers)
+        self.finish(self.begin(*(item(name, data) for name, data in PAGES.items())))
+        self.version = self.truth["/large"]
+        self.holding = [each for each in self.servers if each.disk.held]
+        self.other = next(each for each in self.servers if not each.disk.held)
+
+    def spans(self, *cuts: Cut, name: str = "/new", **fields: Any) -> PutItem:
+        source = SpanSource([Span(page, self.version, start, end) for page, start, end in cuts])
+        return PutItem(name, source, source.size, **fields)
+
+    def begin(self, *items: PutItem, primary: ServerNode | None = None, copies: int = 2) -> PutBatch:
+        client = self.clients[0]
+        for number, server in self.balancer.machine.members.by_number.items():
+            if primary is not None and server.name != primary.name:
+                client.directory.complain(number, self.now)
+        put = PutBatch(client.directory, self.now + 30, lambda: self.rng_work.randbytes(16), [*items], copies)
+        client.run(put, lambda _: None)
+        return put
+
+    def finish(self, put: PutBatch) -> Any:
+        """Its error."""
+        assert self.run(35, until=lambda: put.finished)
+        return put.error
+
+    def has(self, *cuts: Cut, name: str = "/new") -> bool:
+        return self.holders(name, b"".join(PAGES[page][start:end] for page, start, end in cuts)) >= 2
+
+    def served(self) -> int:
+        return sum(each.machine.book.served for each in self.servers)
+
+
+@pytest.mark.parametrize("is_held", [True, False])
+def test_spans_of_any_size_make_pages_beside_one_that_is_sent(is_held: bool) -> None:
+    made: dict[str, list[Cut]] = {
+        "/whole": [WHOLE],
+        "/start": [("/large", 0, 300 * KIB)],
+        "/across": [("/small", 1, 4), ("/empty", 0, 0), WHOLE, ("/large", MIB - 1, MIB + 1)],
+        "/many": [("/small", n % 10, 10) for n in range(ASSEMBLE_MAX_PARTS + 1)],
+        "/nothing": [("/empty", 0, 0)],
+        "/small": [("/small", 0, 10), ("/small", 0, 10)],
+    }
+    cluster = Stocked()
+    items = [item("/sent", b"sent"), *(cluster.spans(*cuts, name=name) for name, cuts in made.items())]
+    primary = cluster.holding[0] if is_held else cluster.other
+    assert cluster.finish(cluster.begin(*items, primary=primary)) is None
+    assert [name for name, cuts in made.items() if not cluster.has(*cuts, name=name)] == []
+    assert cluster.holders("/sent", b"sent") == 2
+
+
+def test_a_whole_page_is_linked_by_its_holders_and_nothing_is_sent() -> None:
+    cluster = Stocked(servers=6)
+    served = cluster.served()
+    assert cluster.finish(cluster.begin(cluster.spans(WHOLE))) is None
+    assert cluster.has(WHOLE) and cluster.served() == served
+
+
+@pytest.mark.parametrize("cut", [WHOLE, MOST])
+@pytest.mark.parametrize("primary", [0, 1])
+def test_a_damaged_copy_is_not_passed_on(cut: Cut, primary: int) -> None:
+    cluster = Stocked()
+    cluster.holding[0].disk.rot("/large", cluster.version)
+    assert cluster.finish(cluster.begin(cluster.spans(cut), primary=cluster.holding[primary])) is None
+    assert cluster.has(cut)
+
+
+def test_with_every_copy_damaged_nothing_is_stored_and_the_holders_hear_of_it() -> None:
+    cluster = Stocked()
+    for holder in cluster.holding:
+        holder.disk.rot("/small", cluster.version)
+    put = cluster.begin(cluster.spans(("/small", 0, 10)), primary=cluster.holding[0])
+    assert isinstance(cluster.finish(put), IntegrityError)
+    assert cluster.run(5, until=lambda: all(holder.disk.aside for holder in cluster.holding))
+
+
+def test_what_cannot_be_has_its_error_and_leaves_nothing() -> None:
+    cluster = Stocked()
+    cluster.put("/small", b"replaced")
+    before = cluster.truth
+    for wrong, kind in [
+        (cluster.spans(WHOLE, ("/small", 0, 1)), SourceChanged),
+        (cluster.spans(MOST, *[("/empty", 0, 0)] * ASSEMBLE_MAX_PARTS, ("/none", 0, 0)), SourceChanged),
+        (cluster.spans(("/empty", 0, 1)), BadRequest),
+        (cluster.spans(WHOLE, ("/large", 2, 1)), BadRequest),
+        (cluster.spans(WHOLE, name="/small", condition=ABSENT), Conflict),
+    ]:
+        assert type(cluster.finish(cluster.begin(wrong))) is kind
+    cluster.run(0.5)
+    assert cluster.truth == before and not any(each.disk.staged for each in cluster.servers)
+
+
+def test_a_source_without_a_live_holder_is_unavailable() -> None:
+    cluster = Stocked()
+    for holder in cluster.holding:
+        holder.crash()
+    put = cluster.begin(cluster.spans(MOST), primary=cluster.other, copies=1)
+    assert isinstance(cluster.finish(put), Unavailable)
+
+
+@pytest.mark.parametrize("role", ["balancer", "primary", "holder"])
+def test_it_outlives_a_kill_in_the_middle(role: str) -> None:
+    cluster = Stocked()
+    put = cluster.begin(cluster.spans(MOST, WHOLE), primary=cluster.other)
+    assert cluster.run(1, until=lambda: bool(cluster.other.disk.staged))
+    node = {"balancer": cluster.balancer, "primary": cluster.other, "holder": cluster.holding[0]}[role]
+    cluster.kill(node, 0.5 if role == "balancer" else 60)
+    assert cluster.finish(put) is None and cluster.has(MOST, WHOLE)
+
+
+def test_a_primary_that_reaches_no_holder_is_left() -> None:
+    cluster = Stocked()
+    for holder in cluster.holding:
+        cluster.network.cut(cluster.other.name, holder.name)
+    assert cluster.finish(cluster.begin(cluster.spans(MOST), primary=cluster.other)) is None
+    assert cluster.has(MOST)
+
+
+def test_more_puts_than_a_server_assembles_at_once_wait_for_their_turn() -> None:
+    cluster = Stocked()
+    items = [cluster.spans(("/small", 0, 5), name=f"/{n}") for n in range(2 * ASSEMBLIES_MAX)]
+    puts = [cluster.begin(each, primary=cluster.other) for each in items]
+    assert {cluster.finish(put) for put in puts} == {None}
+
+
+def test_a_server_of_an_earlier_release_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.webserver.following.LEVEL", 1)
+    cluster = Stocked()
+    error = cluster.finish(cluster.begin(cluster.spans(WHOLE), primary=cluster.other))
+    assert isinstance(error, Refused) and f"{cluster.other.name} is of an earlier release" in str(error)
