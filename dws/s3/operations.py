@@ -9,7 +9,7 @@ from typing import Final
 
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.loop_runner import LoopRunner
-from dws.s3 import buckets, listing, objects
+from dws.s3 import buckets, copies, listing, multipart, objects
 from dws.s3.arguments import check_version
 from dws.s3.errors import S3Error
 from dws.s3.names import check_bucket
@@ -28,9 +28,17 @@ _OPERATIONS: Final[dict[tuple[str, str, str], Callable[[Storage, Request], Await
     ("POST", "bucket", "delete"): objects.delete_objects,
     ("PUT", "object", ""): objects.put_object,
     ("DELETE", "object", ""): objects.delete_object,
+    ("PUT", "copy", ""): copies.copy_object,
+    ("GET", "bucket", "uploads"): multipart.list_uploads,
+    ("POST", "object", "uploads"): multipart.create_upload,
+    ("PUT", "object", "uploadId"): multipart.upload_part,
+    ("PUT", "copy", "uploadId"): multipart.copy_part,
+    ("GET", "object", "uploadId"): multipart.list_parts,
+    ("POST", "object", "uploadId"): multipart.complete_upload,
+    ("DELETE", "object", "uploadId"): multipart.abort_upload,
 }
 _SUPPORTED: Final = frozenset(subresource for _, _, subresource in _OPERATIONS)
-_SUBRESOURCES: Final = (_SUPPORTED | UNSUPPORTED | {"uploadId"}) - {""}
+_SUBRESOURCES: Final = (_SUPPORTED | UNSUPPORTED) - {""}
 
 
 class Operations:
@@ -59,7 +67,7 @@ class Operations:
 def _target(request: Request) -> str:
     if not request.key:
         return "bucket" if request.bucket else "service"
-    return "copy" if request.method == "PUT" and "x-amz-copy-source" in request.headers else "object"
+    return "copy" if request.method == "PUT" and copies.COPY_SOURCE in request.headers else "object"
 
 
 def _subresource(request: Request) -> str:

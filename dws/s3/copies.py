@@ -1,0 +1,80 @@
+"""Copies. Their bytes do not pass through this process: web servers take them from where they lie."""
+
+import re
+from typing import Final
+from urllib.parse import unquote_to_bytes
+
+from dws.errors import SourceChanged
+from dws.messages import ANY, Record, Span
+from dws.s3.answers import answer_when_done
+from dws.s3.arguments import check_version
+from dws.s3.conditions import check_source
+from dws.s3.errors import S3Error
+from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, sent_metadata, stored_metadata
+from dws.s3.names import check_bucket, name_of
+from dws.s3.request import Request
+from dws.s3.storage import Storage
+from dws.s3.xml import fields, timestamp
+
+COPY_SOURCE: Final = "x-amz-copy-source"
+_RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
+
+
+async def copy_object(storage: Storage, request: Request) -> None:
+    name, metadata = name_of(request.bucket, request.key), sent_metadata(request.headers)
+    directive = request.headers.get("x-amz-metadata-directive", "COPY").upper()
+    if directive not in ("COPY", "REPLACE"):
+        raise S3Error("InvalidArgument", "x-amz-metadata-directive is COPY or REPLACE")
+    source = await source_of(storage, request)
+    if directive == "COPY":
+        if source.name == name and "x-amz-storage-class" not in request.headers:
+            raise S3Error("InvalidRequest", "a copy of an object onto itself has to REPLACE its metadata")
+        metadata = stored_metadata(source)
+    await storage.require_bucket(request.bucket, for_writing=True)
+    condition = await storage.condition(request, name)
+    metadata = metadata.plus({ETAG: etag_of(source)} | checksums_of(source))
+    work = copy(storage, request, name, whole(source), metadata, condition=condition)
+    await answer_when_done(request, "CopyObjectResult", work)
+
+
+async def copy(
+    storage: Storage, request: Request, name: str, span: Span, metadata: Metadata, *, condition: int = ANY,
+    expires: int = 0,
+) -> str:  # fmt: skip
+    """Returns the elements of the answer."""
+    try:
+        at = await storage.put(request, name, span, metadata, condition=condition, expires=expires)
+    except SourceChanged:
+        raise S3Error("SlowDown", "the source changed while it was copied: try again") from None
+    return fields(ETag=f'"{metadata.pairs[ETAG]}"', LastModified=timestamp(at))
+
+
+async def source_of(storage: Storage, request: Request) -> Record:
+    """If the request may read it, and its conditions on it hold."""
+    path, _, version = request.headers[COPY_SOURCE].partition("?versionId=")
+    try:
+        bucket, _, key = unquote_to_bytes(path.encode("latin-1")).decode().removeprefix("/").partition("/")
+    except UnicodeError:
+        raise S3Error("InvalidArgument", f"{COPY_SOURCE} is not valid UTF-8") from None
+    check_bucket(bucket)
+    request.check_read(bucket)
+    check_version(version)
+    record = await storage.require_object(bucket, key)
+    check_source(request.headers, record)
+    return record
+
+
+def whole(record: Record) -> Span:
+    return Span(record.name, record.version, 0, record.size)
+
+
+def asked_span(request: Request, source: Record) -> Span:
+    field = request.headers.get(f"{COPY_SOURCE}-range")
+    if field is None:
+        return whole(source)
+    found = _RANGE.fullmatch(field)
+    if found is None or int(found[1]) > int(found[2]):
+        raise S3Error("InvalidArgument", f"{COPY_SOURCE}-range has the form bytes=FIRST-LAST")
+    if int(found[2]) >= source.size:
+        raise S3Error("InvalidRange", f"the source has only {source.size:,} bytes")
+    return Span(source.name, source.version, int(found[1]), int(found[2]) + 1)

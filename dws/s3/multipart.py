@@ -1,0 +1,247 @@
+"""Uploads in parts. This process keeps nothing of them, so any door can go on with one.
+
+An upload is an empty page with the key and metadata of its object, and each part is a page. All expire a week
+after the upload began. Complete is one put of the parts' bytes where they lie. The object names its upload,
+so a client that missed the answer gets it again, and nothing is put twice.
+"""
+
+import hashlib
+import re
+import secrets
+import time
+from bisect import insort
+from itertools import pairwise
+from typing import Final
+from urllib.parse import quote
+
+from blake3 import blake3
+
+from dws.errors import Conflict, SourceChanged
+from dws.messages import Record
+from dws.nodes.content_types import content_type
+from dws.s3.answers import ACCOUNT, OWNER, answer_when_done, answer_xml
+from dws.s3.arguments import key_encoder, limit_of, whole_number
+from dws.s3.copies import asked_span, copy, source_of, whole
+from dws.s3.errors import S3Error
+from dws.s3.metadata import ETAG, Metadata, etag_of, sent_metadata, stored_metadata
+from dws.s3.names import PARTS, UPLOADS, name_of
+from dws.s3.request import Request
+from dws.s3.storage import Storage
+from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
+
+KEEP_S: Final = 7 * 86_400
+PARTS_MAX: Final = 10_000
+
+_ID: Final = re.compile(r"[0-9a-f]{32}")
+#: In the `extra` of an upload, and of the object that it became.
+_KEY: Final = "key"
+_UPLOAD: Final = "upload"
+_OF_UPLOAD: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass="STANDARD")
+
+
+async def create_upload(storage: Storage, request: Request) -> None:
+    name, sent = name_of(request.bucket, request.key), sent_metadata(request.headers)
+    await storage.require_bucket(request.bucket, for_writing=True)
+    # Uploads of one key are listed by their ids, and have to be in the order of their beginnings.
+    upload_id = f"{time.time_ns():016x}{secrets.token_hex(8)}"
+    metadata = Metadata(sent.content_type or content_type(name), sent.pairs | {_KEY: request.key})
+    end = int(time.time()) + KEEP_S
+    await storage.put(request, f"{UPLOADS}{request.bucket}/{upload_id}", b"", metadata, expires=end)
+    told = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
+    answer_xml(request, "InitiateMultipartUploadResult", told)
+
+
+async def upload_part(storage: Storage, request: Request) -> None:
+    name = _part_name(request, _part_number(request.query.get("partNumber", "")))
+    upload = await _upload(storage, request)
+    request.answer(200, await storage.put_body(request, name, Metadata("", {}), expires=upload.expires))
+
+
+async def copy_part(storage: Storage, request: Request) -> None:
+    name = _part_name(request, _part_number(request.query.get("partNumber", "")))
+    upload, source = await _upload(storage, request), await source_of(storage, request)
+    span, etag = asked_span(request, source), etag_of(source)
+    if span != whole(source) or "-" in etag:
+        # Their MD5 would take the bytes through this process. This tells other bytes apart as well.
+        etag = blake3(b"%b%d-%d" % (source.digest, span.start, span.end)).hexdigest(16)
+    work = copy(storage, request, name, span, Metadata("", {ETAG: etag}), expires=upload.expires)
+    await answer_when_done(request, "CopyPartResult", work)
+
+
+async def abort_upload(storage: Storage, request: Request) -> None:
+    await _upload(storage, request)
+    await _discard(storage, request)
+    request.answer(204)
+
+
+# -- completing ------------------------------------------------------------------------------------------
+
+
+async def complete_upload(storage: Storage, request: Request) -> None:
+    name = name_of(request.bucket, request.key)
+    parts = named_parts(await request.body.whole(XML_MAX_BYTES))
+    await answer_when_done(request, "CompleteMultipartUploadResult", _complete(storage, request, name, parts))
+
+
+def named_parts(body: bytes) -> dict[int, str]:
+    """Number → ETag, in rising order."""
+    parts = [
+        (_part_number(each.findtext("PartNumber", "")), each.findtext("ETag", "").strip().strip('"').lower())
+        for each in parse(body).findall("Part")
+    ]
+    if not parts:
+        raise malformed("names no part")
+    for (before, _), (number, _) in pairwise(parts):
+        if number <= before:
+            raise S3Error("InvalidPartOrder", f"part {number} follows part {before}: numbers have to rise")
+    for number, etag in parts:
+        if not _ID.fullmatch(etag):
+            raise _invalid_part(number)
+    return dict(parts)
+
+
+async def _complete(storage: Storage, request: Request, name: str, parts: dict[int, str]) -> str:
+    md5 = hashlib.md5(bytes.fromhex("".join(parts.values())), usedforsecurity=False)
+    marks = {ETAG: f"{md5.hexdigest()}-{len(parts)}", _UPLOAD: request.query["uploadId"]}
+
+    async def is_complete() -> bool:
+        record = await storage.record(name)
+        return record is not None and marks.items() <= record.extra.items()
+
+    if not await is_complete():
+        try:
+            await _join(storage, request, name, parts, marks)
+        except (S3Error, Conflict):
+            # An earlier try of the same client may have got there meanwhile.
+            if not await is_complete():
+                raise
+    await _discard(storage, request)
+    bucket, key = request.bucket, request.key
+    location = f"{request.exchange.scheme}://{request.headers.get('host', '')}/{quote(f'{bucket}/{key}')}"
+    return fields(Location=location, Bucket=bucket, Key=key, ETag=f'"{marks[ETAG]}"')
+
+
+async def _join(
+    storage: Storage, request: Request, name: str, parts: dict[int, str], marks: dict[str, str]
+) -> None:
+    metadata = stored_metadata(await _upload(storage, request)).plus(marks)
+    stored = {_number_of(record): record async for record in storage.client.list(_parts_prefix(request))}
+    for number, etag in parts.items():
+        if number not in stored or etag_of(stored[number]) != etag:
+            raise _invalid_part(number)
+    spans = [whole(stored[number]) for number in parts]
+    try:
+        await storage.put(request, name, spans, metadata, condition=await storage.condition(request, name))
+    except SourceChanged:
+        raise S3Error("SlowDown", "a part changed while the upload was completed: try again") from None
+
+
+def _invalid_part(number: int) -> S3Error:
+    return S3Error("InvalidPart", f"part {number} was not uploaded, or has another ETag")
+
+
+# -- listings --------------------------------------------------------------------------------------------
+
+
+async def list_parts(storage: Storage, request: Request) -> None:
+    query, limit = request.query, limit_of(request.query, "max-parts")
+    marker = whole_number("part-number-marker", query.get("part-number-marker") or "0")
+    await _upload(storage, request)
+    after = _part_name(request, min(marker, PARTS_MAX))
+    listing = await storage.client.listing(_parts_prefix(request), after=after, limit=limit or 1)
+    records = listing.records[:limit]
+    head = fields(
+        Bucket=request.bucket, Key=request.key, UploadId=query["uploadId"], PartNumberMarker=marker,
+        NextPartNumberMarker=_number_of(records[-1]) if records else marker, MaxParts=limit,
+        IsTruncated=bool(limit) and listing.more,
+    )  # fmt: skip
+    answer_xml(request, "ListPartsResult", head, _OF_UPLOAD, *map(_part_entry, records))
+
+
+def _part_entry(part: Record) -> str:
+    etag, at = f'"{etag_of(part)}"', timestamp(part.modified)
+    return element("Part", fields(PartNumber=_number_of(part), LastModified=at, ETag=etag, Size=part.size))
+
+
+async def list_uploads(storage: Storage, request: Request) -> None:
+    query, encode, limit = request.query, key_encoder(request.query), limit_of(request.query, "max-uploads")
+    await storage.require_bucket(request.bucket)
+    found = await _first_uploads(storage, request, limit + 1)
+    entries, key, upload_id = [], "", ""
+    for key, upload_id, began in found[:limit]:
+        if upload_id:
+            told = fields(Key=encode(key), UploadId=upload_id, Initiated=timestamp(began))
+            entries.append(element("Upload", told, _OF_UPLOAD))
+        else:
+            entries.append(element("CommonPrefixes", fields(Prefix=encode(key))))
+    head = fields(
+        Bucket=request.bucket, Prefix=encode(query.get("prefix", "")),
+        Delimiter=encode(query.get("delimiter", "")) or None, EncodingType=query.get("encoding-type") or None,
+        KeyMarker=encode(query.get("key-marker", "")), UploadIdMarker=query.get("upload-id-marker", ""),
+        NextKeyMarker=encode(key), NextUploadIdMarker=upload_id, MaxUploads=limit,
+        IsTruncated=0 < limit < len(found),
+    )  # fmt: skip
+    answer_xml(request, "ListMultipartUploadsResult", head, *entries)
+
+
+async def _first_uploads(storage: Storage, request: Request, count: int) -> list[tuple[str, str, float]]:
+    """Key, id and beginning, in order; a folder has no id. A name has no room for both key and id, so all of
+    the bucket's uploads are looked at."""
+    query = request.query
+    prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
+    after = (query.get("key-marker", ""), query.get("upload-id-marker") or "~")  # behind all ids
+    first: list[tuple[str, str, float]] = []
+    async for record in storage.client.list(f"{UPLOADS}{request.bucket}/"):
+        key = record.extra.get(_KEY, "")
+        entry = (key, record.name.rpartition("/")[2], record.modified)
+        if delimiter and (cut := key.find(delimiter, len(prefix))) >= 0:
+            entry = (key[: cut + len(delimiter)], "", 0.0)
+        if key.startswith(prefix) and entry[:2] > after and (entry[1] or entry not in first):
+            insort(first, entry)
+            del first[count:]
+    return first
+
+
+# -- an upload's pages -----------------------------------------------------------------------------------
+
+
+async def _upload(storage: Storage, request: Request) -> Record:
+    record = await storage.record(UPLOADS + _path(request))
+    if record is None or record.extra.get(_KEY) != request.key:
+        raise _no_upload()
+    return record
+
+
+async def _discard(storage: Storage, request: Request) -> None:
+    # The upload first, so that no more parts begin. One that is under way stays until it expires.
+    await storage.client.remove([UPLOADS + _path(request)])
+    await storage.remove_below(_parts_prefix(request))
+
+
+def _path(request: Request) -> str:
+    if not _ID.fullmatch(upload_id := request.query["uploadId"]):
+        raise _no_upload()
+    return f"{request.bucket}/{upload_id}"
+
+
+def _no_upload() -> S3Error:
+    return S3Error("NoSuchUpload", "this key has no such upload: it may be complete, aborted, or a week old")
+
+
+def _parts_prefix(request: Request) -> str:
+    return f"{PARTS}{_path(request)}/"
+
+
+def _part_name(request: Request, number: int) -> str:
+    return f"{_parts_prefix(request)}{number:05}"
+
+
+def _number_of(part: Record) -> int:
+    return int(part.name.rpartition("/")[2])
+
+
+def _part_number(text: str) -> int:
+    number = whole_number("a part's number", text)
+    if not 1 <= number <= PARTS_MAX:
+        raise S3Error("InvalidArgument", f"a part's number is from 1 to {PARTS_MAX:,}, not {number:,}")
+    return number

@@ -1,0 +1,143 @@
+"""What the operations decide without a cluster: names, XML, metadata, and answers that take long."""
+
+import asyncio
+from itertools import product
+from typing import Any, Self
+from xml.etree.ElementTree import fromstring
+
+import pytest
+
+from dws.errors import Unreachable
+from dws.http.heads import Fields
+from dws.s3.answers import answer_when_done
+from dws.s3.errors import S3Error
+from dws.s3.metadata import overrides_of, sent_metadata
+from dws.s3.multipart import named_parts
+from dws.s3.names import is_bucket, key_of, name_of, span_of
+from dws.s3.xml import fields, parse
+
+TEXTS = sorted("".join(letters) for count in range(4) for letters in product(" !/a", repeat=count))
+KEYS = [text for text in TEXTS if text and "//" not in f"/{text}"]
+
+
+def code_of(function: Any, *arguments: Any) -> str:
+    with pytest.raises(S3Error) as caught:
+        function(*arguments)
+    return caught.value.code
+
+
+def test_names_are_listed_as_their_keys_would_be() -> None:
+    names = sorted(["/b/ ", *(name_of("b", key) for key in KEYS)])
+    for prefix, after in product(TEXTS, TEXTS):
+        start, first = span_of("b", prefix, after)
+        listed = [key_of("b", name) for name in names if name.startswith(start) and name > first]
+        assert listed == [key for key in KEYS if key.startswith(prefix) and key > after]
+
+
+@pytest.mark.parametrize("key", ["", "/a", "a//b", "a//", "../other/a", "a/.", "Icon\r", "a\0", "\udcff"])
+def test_a_key_that_no_page_can_stand_for(key: str) -> None:
+    assert code_of(name_of, "b", key) == "InvalidArgument"
+
+
+def test_a_key_is_measured_in_bytes() -> None:
+    assert name_of("bb", "ä" * 510)
+    assert code_of(name_of, "bb", "ä" * 511) == "KeyTooLongError"
+
+
+def test_no_bucket_leads_to_hidden_pages_or_to_another() -> None:
+    assert not any(map(is_bucket, ["", ".", "..", "_dws", "_dws/s3/parts", "a/b", "a" * 256]))
+    assert all(map(is_bucket, ["js", "My Site", "health"]))
+
+
+BAD_XML = {
+    "nothing": b"",
+    "cut off": b"<a><b>",
+    "document type": b'<!DOCTYPE a [<!ENTITY e "x">]><a>&e;</a>',
+    "document type in UTF-16": "<!DOCTYPE a><a/>".encode("utf-16"),
+    "a million elements": b"<a>" + b"<b/>" * 1_000_000 + b"</a>",
+    "deep": b"<a>" * 100 + b"</a>" * 100,
+    "no UTF-8": b"<a>\xff</a>",
+    "unknown encoding": b'<?xml version="1.0" encoding="none"?><a/>',
+    "encoding of several bytes": b'<?xml version="1.0" encoding="shift_jis"?><a/>',
+}
+
+
+@pytest.mark.parametrize("case", BAD_XML)
+def test_xml_that_is_refused(case: str) -> None:
+    assert code_of(parse, BAD_XML[case]) == "MalformedXML"
+
+
+def test_text_stays_text() -> None:
+    assert parse(fields(Key=" </Key>&amp;\r\0").encode()).text == " </Key>&amp;\r\ufffd"
+
+
+@pytest.mark.parametrize(
+    ("numbers", "code"),
+    [
+        ([], "MalformedXML"),
+        ([2, 1], "InvalidPartOrder"),
+        ([1, 1], "InvalidPartOrder"),
+        ([0], "InvalidArgument"),
+        ([10_001], "InvalidArgument"),
+        (["²"], "InvalidArgument"),
+        ([1], "InvalidPart"),
+    ],
+)
+def test_lists_of_parts_that_are_refused(numbers: list[Any], code: str) -> None:
+    parts = "".join(f"<Part>{fields(PartNumber=number, ETag='none')}</Part>" for number in numbers)
+    assert code_of(named_parts, f"<Complete>{parts}</Complete>".encode()) == code
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "code"),
+    [
+        ("x-amz-meta-a", "ä" * 1_500, "MetadataTooLarge"),
+        ("x-amz-meta-a b", "c", "InvalidArgument"),
+        ("content-type", "text/ä", "InvalidArgument"),
+        ("x-amz-server-side-encryption-customer-key", "a", "NotImplemented"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_metadata_that_is_refused(name: str, value: str, code: str) -> None:
+    assert code_of(sent_metadata, Fields({name: value})) == code
+
+
+def test_an_address_adds_no_line_to_an_answer() -> None:
+    assert code_of(overrides_of, {"response-expires": "0\r\nset-cookie: a"}) == "InvalidArgument"
+
+
+class WaitingClient:
+    """A request and its stream."""
+
+    def __init__(self) -> None:
+        self.got = b""
+        self.has_waited = asyncio.Event()
+
+    def stream(self, status: int, headers: object) -> Self:
+        assert status == 200
+        return self
+
+    async def send_bytes(self, part: bytes) -> None:
+        self.got += part
+        if self.got.endswith(b"   "):
+            self.has_waited.set()
+
+    def end(self) -> None:
+        self.document = fromstring(self.got)
+
+
+@pytest.mark.parametrize(
+    ("error", "told"),
+    [(None, "done"), (S3Error("InvalidPart"), "InvalidPart"), (Unreachable("away"), "ServiceUnavailable")],
+)
+def test_a_client_gets_white_space_until_long_work_ends(error: Exception | None, told: str) -> None:
+    client: Any = WaitingClient()
+
+    async def work() -> str:
+        await client.has_waited.wait()
+        if error:
+            raise error
+        return fields(ETag="done")
+
+    asyncio.run(answer_when_done(client, "Result", work(), silence_s=0))
+    assert client.document[0].text == told
