@@ -57,8 +57,8 @@ STALE = Planted(
     name="confirm a change, and keep the page",
     breaks="what a gateway answers from memory is visible",
     module="dws/nodes/holding.py",
-    old="        self._renewed()\n",
-    new="",
+    old="self._changed(answer.names)",
+    new="pass",
 )
 
 PLANTER = """
