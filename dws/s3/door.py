@@ -21,13 +21,13 @@ from dws.nodes.keyring import Keyring
 from dws.s3.bodies import Intake
 from dws.s3.errors import S3Error, s3_error
 from dws.s3.request import READS, Request
+from dws.s3.xml import DECLARATION
 
 _log = logging.getLogger(__name__)
 
 _REQUESTS_MAX: Final = 1000
 #: While the balancer is away every request fails for the same reason.
 _WARN_EVERY_S: Final = 1.0
-_DECLARATION: Final = b'<?xml version="1.0" encoding="UTF-8"?>\n'
 _CORS: Final = (ANY_ORIGIN, ("access-control-expose-headers", "*"))
 _PREFLIGHT: Final = [
     ANY_ORIGIN,
@@ -95,4 +95,4 @@ class Door:
         if is_trouble and (now := time.monotonic()) - self._warned_at >= _WARN_EVERY_S:
             self._warned_at = now
             _log.warning("answered %s: %a", error.code, str(error))
-        exchange.response_bytes(error.status, headers, _DECLARATION + error.document())
+        exchange.response_bytes(error.status, headers, DECLARATION.encode() + error.document())

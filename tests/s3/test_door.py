@@ -230,7 +230,7 @@ def test_every_checksum_is_checked(name: str) -> None:
     assert codes == ["", "BadDigest"]
 
 
-# With the first size the last bytes end a block, and the trailer comes after it.
+# With the first two the bytes end within a block, and the trailer in the next.
 @pytest.mark.parametrize("size", [2 * MIB - 18, 2 * MIB - 21, 2 * MIB])
 def test_a_wrong_stream_never_gives_its_last_bytes_and_gives_its_turn_back(size: int) -> None:
     body, intake = bytes(size), Intake(streams=1, wait_s=0)
