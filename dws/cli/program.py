@@ -39,7 +39,7 @@ COMMANDS: Final = {
         "Look at the whole cluster, and say what is wrong and what to do about it.",
     ),
     "keys": ("keys", "Make and show the keys of a cluster."),
-    "token": ("token", "Print a token with which pages can be written or read by HTTP."),
+    "token": ("token", "Print a token for pages by HTTP, or an access key for S3."),
     "serve": ("serve", "Start one node by hand."),
     "cluster": ("whole_cluster", "Run a whole cluster on this machine."),
     "sim": ("sim", "Run the cluster's own code in virtual time: what would happen, and what did."),

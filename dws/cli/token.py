@@ -70,7 +70,7 @@ With curl, and the token in no list of processes:
 def token(
     session: Session, /, write: _Prefixes, read: _Prefixes, s3: _Prefixes, s3_read: _Prefixes, for_s: float
 ) -> None:
-    """Print a token with which pages can be written or read by HTTP, or an access key for S3.
+    """Print a token for pages by HTTP, or an access key for S3.
 
     Runs on a host that has the nodes' keys. A token cannot be taken back: it ends when its time is over, or
     with the keys that it was made with (`dws keys rotate`). Browsers ask for it as a password, for any name.
