@@ -1,6 +1,7 @@
 """The bench: rounds of everything, growth among it if wanted, then what it comes to.
 
-What lives here: the order, and how a run ends. What must not: measuring (stages, growth), judging (figures).
+What lives here: the order, and how a run ends. What must not: measuring (stages, s3, growth), judging
+(figures).
 """
 
 import os
@@ -14,7 +15,8 @@ from loadgen.bench import table
 from loadgen.bench.figures import Result, conclude
 from loadgen.bench.growth import measure_growth
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
-from loadgen.bench.stages import measure_round
+from loadgen.bench.s3 import S3_STAGES
+from loadgen.bench.stages import STAGES, measure_round
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
@@ -55,8 +57,7 @@ def _measure(run: Run, options: Options) -> None:
     for number in range(1, options.rounds + 1):
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
-        if run.wants(*table.ROUNDS, *table.KEYED):
-            measure_round(run)
+        measure_round(run, (*STAGES, *S3_STAGES))
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

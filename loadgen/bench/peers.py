@@ -8,6 +8,7 @@ compared with what (stages, table).
 import json
 import os
 import re
+import secrets
 import shutil
 import signal
 import socket
@@ -104,6 +105,21 @@ function request()
 end
 """
 
+# Heads that were made elsewhere, one a line. No two bodies are alike, and a server gains nothing by
+# compressing them.
+_WRK_SEND_SCRIPT: Final = """\
+local heads, noise, count = {}, "", 0
+function init(args)
+  for line in io.lines(args[1]) do heads[#heads + 1] = line:gsub("\\t", "\\r\\n") .. "\\r\\n\\r\\n" end
+  for _ = 17, tonumber(args[2]) do noise = noise .. string.char(math.random(0, 255)) end
+end
+function request()
+  count = count + 1
+  local head = heads[count % #heads + 1]
+  return noise == "" and head or head .. noise .. string.format("%016d", count)
+end
+"""
+
 _WRK_RESULT: Final = """\
 function done(summary, latency)
   local errors = summary.errors
@@ -166,6 +182,15 @@ class Wrk:
     def put(self, url: str, prefix: str, size_bytes: int, seconds: float, connections: int) -> Asked:
         """Files of at least 16 bytes, named by the prefix and a number."""
         return self._run(url, seconds, connections, self._put_script, prefix, str(size_bytes))
+
+    def send(
+        self, url: str, heads: Sequence[Sequence[str]], size_bytes: int, seconds: float, connections: int
+    ) -> Asked:
+        """These requests in turn, each given by its lines, with a body of no or more than 16 bytes."""
+        script = self._directory / "send.lua"
+        script.write_text(_WRK_SEND_SCRIPT + _WRK_RESULT, "utf-8")
+        file = self.paths("heads", ["\t".join(lines) for lines in heads])
+        return self._run(url, seconds, connections, script, str(file), str(size_bytes))
 
     def _run(self, url: str, seconds: float, connections: int, script: Path, *arguments: str) -> Asked:
         command = [
@@ -339,7 +364,7 @@ class SeaweedFS(Child):
         log = directory / "weed.log"
         self._run(
             [self._program, "master", *here, f"-port={master}", f"-port.grpc={master_grpc}",
-             f"-mdir={place}", "-peers=none"], log, directory,
+             f"-mdir={place}", "-peers=none", "-telemetry=false"], log, directory,
         )  # fmt: skip
         self._await(lambda: answers(f"{self.master}/cluster/status"), log)
         self.volume, *_ = [
@@ -399,6 +424,52 @@ class SeaweedFS(Child):
                 return told
         except (OSError, ValueError):
             return {}
+
+
+class SeaweedS3(SeaweedFS):
+    """With a filer that stores two copies, and `weed s3` at `url`, which checks signatures."""
+
+    def __init__(self, directory: Path) -> None:
+        # A bucket gets several volumes of its own.
+        super().__init__(directory, volumes=2, volumes_each=32)
+        self.access_key, self.secret_key = secrets.token_hex(10), secrets.token_hex(20)
+        self.url = ""
+
+    def _start(self) -> None:
+        super()._start()
+        credentials = [{"accessKey": self.access_key, "secretKey": self.secret_key}]
+        identity = {"name": "bench", "credentials": credentials, "actions": ["Admin"]}
+        (self._directory / "s3.json").write_text(json.dumps({"identities": [identity]}), "utf-8")
+        master = f"-master={self._endpoint}"
+        port, grpc = self._add("filer", "-ip=127.0.0.1", master, "-defaultReplicaPlacement=001")
+        filer = f"-filer=127.0.0.1:{port}.{grpc}"
+        # Of these, a release refuses those that it does not have.
+        usage = _run_to_its_end([self._program, "s3", "-h"], _START_S).stderr.split()
+        newer = {"-ip": "127.0.0.1", "-port.iceberg": "0", "-port.lance": "0"}
+        flags = [f"{flag}={value}" for flag, value in newer.items() if flag in usage]
+        port, _ = self._add("s3", filer, "-config=s3.json", *flags)
+        self.url = f"http://127.0.0.1:{port}"
+
+    def _add(self, role: str, *flags: str) -> tuple[int, int]:
+        """Its ports for HTTP and gRPC, once it answers."""
+        port, grpc, log = free_port(), free_port(), self._directory / "weed.log"
+        self._run(
+            [self._program, role, "-ip.bind=127.0.0.1", f"-port={port}",
+             f"-port.grpc={grpc}", f"-localSocket={role}.sock", *flags], log, self._directory,
+        )  # fmt: skip
+        self._await(lambda: answers(f"http://127.0.0.1:{port}/"), log)
+        return port, grpc
+
+    @property
+    def nodes(self) -> list[tuple[str, int]]:
+        *below, (_, filer), (_, s3) = super().nodes
+        return [*below, ("filer", filer), ("s3", s3)]
+
+    def close(self) -> None:
+        """At once, since their data are thrown away."""
+        for process in self._processes:
+            process.kill()
+        super().close()
 
 
 def parse_benchmark(said: str) -> Benchmarked | None:

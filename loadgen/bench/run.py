@@ -43,6 +43,7 @@ class Sizes(Struct, frozen=True, kw_only=True):
     """More than an HTTP process holds in memory."""
     weed_files: int = 1_500
     """A second, in the first round; then what it did in the round before."""
+    listed_objects: int = 100_000
     grow_few: int = 1_000
     grow_many: int = 1_000_000
     overwritten: int = 20_000
@@ -54,6 +55,7 @@ SMALL: Final = Sizes(
     http_large_bytes=16 * MIB,
     disk_pages=2_000,
     weed_files=500,
+    listed_objects=2_000,
     grow_many=20_000,
     overwritten=1_000,
 )

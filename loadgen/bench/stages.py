@@ -82,10 +82,13 @@ _LARGE: Final = "/large.bin"
 _HELLO: Final = "loadgen.bench.hello:app"
 _UP_WITHIN_S: Final = 30.0
 
+#: Of each stage the keys, and what measures them in a directory.
+Stages = Sequence[tuple[Sequence[str], Callable[[Run, Path], None]]]
 
-def measure_round(run: Run) -> None:
+
+def measure_round(run: Run, stages: Stages) -> None:
     """Every stage once; what is missing is named, and the others are measured."""
-    for keys, stage in STAGES:
+    for keys, stage in stages:
         wanted = [key for key in keys if key in run.keys]
         if not wanted:
             continue
@@ -338,12 +341,12 @@ def _weed_benchmark(run: Run, weed: SeaweedFS, key: str, what: str, clients: int
     before, client_s = cpu_of(weed.nodes), cpu_of_ended()
     with run.watched():
         found = weed.benchmark(what, max(500, round(rate * run.seconds)), run.sizes.page_bytes, clients)
-    cpu = _cpu(weed.nodes, before, "weed benchmark", client_s, found.requests)
+    cpu = cpu_since(weed.nodes, before, "weed benchmark", client_s, found.requests)
     if series:
         run.note(series.key, found.requests_per_s, Measured(0.0, 0, cpu, found.failed))
 
 
-def _cpu(
+def cpu_since(
     nodes: Sequence[tuple[str, int]], before: dict[str, float], client: str, client_s: float, units: int
 ) -> dict[str, float]:
     """Process → CPU seconds a million units since `before`. client: the program that asked and has ended."""
@@ -359,7 +362,7 @@ def _asked(
     before, client_s = cpu_of(nodes), cpu_of_ended()
     with run.watched():
         asked = wrk.ask(url, paths, run.seconds, connections)
-    _note(run, key, asked, _cpu(nodes, before, "wrk", client_s, asked.requests))
+    note_asked(run, key, asked, cpu_since(nodes, before, "wrk", client_s, asked.requests))
 
 
 def _warm_up(wrk: Wrk, url: str, paths: Path, least: int = _WARM_UP_REQUESTS) -> None:
@@ -380,7 +383,7 @@ def _asked_warm(
         _asked(run, each, wrk, url, paths, nodes, connections)
 
 
-def _note(run: Run, key: str, asked: Asked, cpu: dict[str, float]) -> None:
+def note_asked(run: Run, key: str, asked: Asked, cpu: dict[str, float]) -> None:
     figure = asked.p50_us if key.endswith("-idle") else asked.requests_per_s
     run.note(key, figure, Measured(0.0, 0, cpu, asked.status + asked.failed))
 
@@ -476,7 +479,7 @@ class _HttpCluster:
                 before, client_s = cpu_of(nodes), cpu_of_ended()
                 with run.watched():
                     put = wrk.put(proxy.endpoint, "/put/", run.sizes.page_bytes, run.seconds, _WINDOW)
-                _note(run, "http-put", put, _cpu(nodes, before, "wrk", client_s, put.requests))
+                note_asked(run, "http-put", put, cpu_since(nodes, before, "wrk", client_s, put.requests))
 
     def _of_other_proxy(self, key: str, connections: int, *flags: str) -> None:
         if self._run.wants(key):
@@ -613,7 +616,7 @@ def _ask_app(run: Run, key: str, wrk: Wrk, url: str, nodes: Sequence[tuple[str, 
     before, client_s = cpu_of(nodes), cpu_of_ended()
     with run.watched():
         asked = wrk.ask(url, paths, run.seconds, _SMALL_CONNECTIONS)
-    cpu = _cpu(nodes, before, "wrk", client_s, asked.requests)
+    cpu = cpu_since(nodes, before, "wrk", client_s, asked.requests)
     if run.wants(key):
         run.note(key, asked.requests_per_s, Measured(0.0, 0, cpu, asked.status + asked.failed))
     if run.wants(f"{key}-p99"):
@@ -628,7 +631,7 @@ def _http_pages(run: Run, count: int = _HTTP_PAGES) -> list[bytes]:
     return [made_up(number, run.sizes.page_bytes, base) for number in range(count)]
 
 
-STAGES: Final[tuple[tuple[Sequence[str], Callable[[Run, Path], None]], ...]] = (
+STAGES: Final[Stages] = (
     ((*table.BARE, "keys-chunks"), measure_limits),
     (tuple(table.CLUSTER), measure_cluster),
     (tuple(key for key in table.KEYED if key != "keys-chunks"), measure_keyed),

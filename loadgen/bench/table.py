@@ -104,6 +104,17 @@ APPS_PEER: Final = {
     "app-peer": ("the same app under Granian, behind nginx", "requests/s"),
     "app-peer-p99": ("… at half of that rate: p99", "µs"),
 }
+_OBJECTS: Final = {
+    "get": ("4 KiB objects got, 16 connections", "requests/s"),
+    "put": ("4 KiB objects put, 16 connections", "requests/s"),
+    "up": ("1 GiB up, 10 parts of 8 MiB at a time", "bytes/s"),
+    "down": ("1 GiB down, 10 ranges of 8 MiB at a time", "bytes/s"),
+}
+S3_DWS: Final = {f"s3-{key}": (f"dws by S3: {title}", unit) for key, (title, unit) in _OBJECTS.items()} | {
+    "s3-list": ("dws by S3: CPU to list 1,000 of 100,000 objects", "ms"),
+    "s3-list-folders": ("dws by S3: CPU to list their 1,000 folders", "ms"),
+}
+S3_WEED: Final = {f"weed-s3-{key}": (f"weed s3: {title}", unit) for key, (title, unit) in _OBJECTS.items()}
 GROWTH: Final = {
     "grow-lookup-few": ("lookup at 1,000 pages: the balancer's CPU a name", "µs"),
     "grow-lookup-many": ("lookup at 1,000,000 pages: the balancer's CPU a name", "µs"),
@@ -119,7 +130,7 @@ GROWTH: Final = {
     "grow-cpu-8": ("CPU a page read, ten a request, 16 outstanding, 8 servers", "µs"),
 }
 ROUNDS: Final = BARE | CLUSTER | CALLERS | WEED | HTTP_DWS | HTTP_WEED | HTTP_NGINX | APPS_DWS | APPS_PEER
-ALL: Final = {**ROUNDS, **KEYED, **GROWTH}
+ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **GROWTH}
 
 _VISITS: Final = (
     Goal("http-proxy", "http-nginx", 0.8, "4 KiB from a proxy gateway against nginx"),
@@ -182,6 +193,12 @@ GOALS: Final = (
     Goal("keys-down", "down", 0.4, "1 GiB down with keys against without", aim=True),
     Goal("keys-chunks", "chunks", None, "the bare chunk stream, encrypted against not"),
     Goal("keys-down", "keys-chunks", None, "1 GiB down with keys against the bare encrypted stream"),
+    Goal("s3-get", "weed-s3-get", 1.2, "4 KiB objects got against weed s3"),
+    Goal("s3-put", "weed-s3-put", 1.2, "4 KiB objects put, fsynced, against weed s3, not fsynced"),
+    Goal("s3-up", "weed-s3-up", 1, "1 GiB up in parts, fsynced, against weed s3, not fsynced"),
+    Goal("s3-down", "weed-s3-down", 1, "1 GiB down in ranges against weed s3"),
+    Goal("s3-list", "", 50, "a listing of 1,000 objects, ms of CPU in all", at_most=True),
+    Goal("s3-list-folders", "", 50, "a listing of 1,000 folders, ms of CPU in all", at_most=True),
     Goal("grow-lookup-many", "grow-lookup-few", 1.5, "a lookup's cost at 1,000,000 pages", at_most=True),
     Goal("grow-memory", "", 400, "balancer's own memory, bytes a page", at_most=True),
     Goal("grow-sync", "", 200_000, "page copies synchronised a second"),
@@ -217,6 +234,7 @@ GROUPS: Final = {
     "large": ("chunks", "append-large", "up", "down"),
     "open": ("open-p50", "open-p99"),
     "keys": (*_PAIRED, *KEYED),
+    "s3": (*S3_DWS, *S3_WEED),
     "growth": tuple(GROWTH),
 }
 

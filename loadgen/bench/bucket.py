@@ -1,0 +1,109 @@
+"""One bucket of an S3 server, asked at little cost, since the asker shares the machine with the server.
+
+What lives here: requests, which botocore signs. Bodies are not signed, as with rclone, so the server alone
+computes sums. What must not: servers, and what is measured (s3).
+"""
+
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection, HTTPException, HTTPResponse
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote, urlsplit
+from xml.etree import ElementTree
+
+from dws.limits import MIB
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.peers import Missing
+
+NAME: Final = "bench"
+#: The defaults of aws-cli and boto3.
+_PART_BYTES: Final = 8 * MIB
+_PARTS_AT_ONCE: Final = 10
+_TIMEOUT_S: Final = 60.0
+
+
+class Bucket:
+    """A target is a key, a query, or both. DriverFailed for a request that fails; none is repeated."""
+
+    def __init__(self, url: str, access_key: str, secret_key: str) -> None:
+        try:
+            from botocore.auth import S3SigV4Auth
+            from botocore.config import Config
+            from botocore.credentials import Credentials
+        except ImportError:
+            raise Missing("botocore (in the extra bench)") from None
+        self.url = url
+        self._host = urlsplit(url).netloc
+        self._signer = S3SigV4Auth(Credentials(access_key, secret_key), "s3", "us-east-1")
+        self._config = Config(s3={"payload_signing_enabled": False})
+
+    def head_of(self, method: str, target: str, size_bytes: int = 0) -> list[str]:
+        """The lines of a request before its body, for another program to send."""
+        fields = self._signed(method, target) | {"Content-Length": str(size_bytes)}
+        return [f"{method} /{NAME}/{target} HTTP/1.1", *(f"{name}: {text}" for name, text in fields.items())]
+
+    def ask(self, method: str, target: str, body: bytes = b"") -> bytes:
+        with self._answer(method, target, body, {}) as answer:
+            return answer.read()
+
+    def upload(self, key: str, path: Path) -> None:
+        """In parts."""
+        begun = ElementTree.fromstring(self.ask("POST", f"{key}?uploads"))
+        upload = f"{key}?uploadId={quote(begun.findtext('{*}UploadId', ''), safe='')}"
+
+        def send(start: int) -> str:
+            number = start // _PART_BYTES + 1
+            with self._answer("PUT", f"{upload}&partNumber={number}", _part(path, start), {}) as answer:
+                return f"<Part><PartNumber>{number}</PartNumber><ETag>{answer.headers['ETag']}</ETag></Part>"
+
+        with ThreadPoolExecutor(_PARTS_AT_ONCE) as pool:
+            parts = "".join(pool.map(send, range(0, path.stat().st_size, _PART_BYTES)))
+        told = self.ask(
+            "POST", upload, f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
+        )
+        if b"<Error>" in told:
+            raise DriverFailed(f"{key} was not completed: {told[-300:]!r}")
+
+    def download(self, key: str, original: Path, *, compare: bool) -> None:
+        """In ranges, which are thrown away."""
+
+        def fetch(start: int) -> None:
+            wanted = {"Range": f"bytes={start}-{start + _PART_BYTES - 1}"}
+            with self._answer("GET", key, b"", wanted) as answer:
+                content = answer.read()
+            if compare and content != _part(original, start):
+                raise DriverFailed(f"{key} is not what was uploaded: {wanted['Range']}")
+
+        with ThreadPoolExecutor(_PARTS_AT_ONCE) as pool:
+            list(pool.map(fetch, range(0, original.stat().st_size, _PART_BYTES)))
+
+    def _signed(self, method: str, target: str) -> dict[str, str]:
+        from botocore.awsrequest import AWSRequest
+
+        request = AWSRequest(method, f"{self.url}/{NAME}/{target}", {"Host": self._host})
+        request.context["client_config"] = self._config
+        self._signer.add_auth(request)
+        return dict(request.headers)
+
+    @contextmanager
+    def _answer(
+        self, method: str, target: str, body: bytes, more: Mapping[str, str]
+    ) -> Iterator[HTTPResponse]:
+        path = f"/{NAME}/{target}"
+        try:
+            with closing(HTTPConnection(self._host, timeout=_TIMEOUT_S)) as connection:
+                connection.request(method, path, body, {**self._signed(method, target), **more})
+                with connection.getresponse() as answer:
+                    if answer.status >= 300:
+                        raise DriverFailed(f"{method} {path}: {answer.status} {answer.read(300)!r}")
+                    yield answer
+        except (OSError, HTTPException) as error:
+            raise DriverFailed(f"{method} {path}: {error!r}") from error
+
+
+def _part(path: Path, start: int) -> bytes:
+    with path.open("rb") as file:
+        file.seek(start)
+        return file.read(_PART_BYTES)

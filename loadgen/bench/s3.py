@@ -1,0 +1,135 @@
+"""The stages of S3: our door and `weed s3` get the same signed requests, and each stores two copies.
+
+What lives here: their servers, and the order of measurements. What must not: requests (bucket), what is
+wanted (table).
+
+The cluster has keys, without which no signature would be checked. So it also encrypts all that its nodes send
+each other, and it fsyncs; SeaweedFS does neither.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+from xml.etree import ElementTree
+
+import dws
+from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
+from dws.nodes.supervisor import Supervisor
+from loadgen.bench import table
+from loadgen.bench.bucket import NAME, Bucket
+from loadgen.bench.driving import Measured
+from loadgen.bench.peers import SeaweedS3, Wrk
+from loadgen.bench.quiet import cpu_of, cpu_of_ended
+from loadgen.bench.run import Run, write_noise
+from loadgen.bench.stages import Stages, cpu_since, nodes_of, note_asked
+from loadgen.clients import environment
+from patterns.zeromq import interrupts
+
+Nodes = Sequence[tuple[str, int]]
+
+_CONNECTIONS: Final = 16
+_READ_OBJECTS: Final = 1000
+_FOLDERS: Final = 1000
+#: The system tells CPU time in steps of 10 ms.
+_LISTINGS: Final = 20
+#: key → the query, and the element of which the answer has one for each of the folders.
+_LISTED: Final = {
+    "s3-list": ("?list-type=2&encoding-type=url&prefix=many%2F", "Contents"),
+    "s3-list-folders": ("?list-type=2&encoding-type=url&prefix=many%2F&delimiter=%2F", "CommonPrefixes"),
+}
+
+
+def measure_door(run: Run, place: Path) -> None:
+    run.say("dws by S3, with keys: a door, 2 web servers")
+    run.result.versions["dws"] = dws.__version__
+    keys = place / KEYS_FILE
+    options = ClusterOptions(data=place / "dws", webservers=2, port=0, s3_port=0, keys=keys, restart=False)
+    with Supervisor(options) as running:
+        bucket = Bucket(running.node("s3").endpoint, *_access_key(keys))
+        _measure_objects(run, "s3", bucket, nodes_of(running), place)
+        if run.wants(*_LISTED):
+            _fill(running, bucket, run.sizes.listed_objects)
+            for key in filter(run.wants, _LISTED):
+                _measure_listing(run, key, bucket, nodes_of(running))
+
+
+def measure_weed(run: Run, place: Path) -> None:
+    run.say("SeaweedFS by S3: weed s3, a filer, 2 volume servers")
+    with SeaweedS3(place / "weed") as weed:
+        run.result.versions["SeaweedFS"] = weed.version
+        _measure_objects(
+            run, "weed-s3", Bucket(weed.url, weed.access_key, weed.secret_key), weed.nodes, place
+        )
+
+
+def _access_key(keys: Path) -> tuple[str, str]:
+    flags = ["--s3", f"/{NAME}/", "--for", "1d", "--keys", str(keys), "--json"]
+    command = [sys.executable, "-P", "-m", "dws", "token", *flags]
+    told = json.loads(subprocess.check_output(command, env=environment(), timeout=60))
+    return told["access_key"], told["secret_key"]
+
+
+def _measure_objects(run: Run, who: str, bucket: Bucket, nodes: Nodes, place: Path) -> None:
+    size_bytes = run.sizes.page_bytes
+
+    def small(key: str, heads: Sequence[Sequence[str]], body_bytes: int) -> None:
+        before, client_s = cpu_of(nodes), cpu_of_ended()
+        with run.watched():
+            asked = Wrk(place).send(bucket.url, heads, body_bytes, run.seconds, _CONNECTIONS)
+        note_asked(run, key, asked, cpu_since(nodes, before, "wrk", client_s, asked.requests))
+
+    def large(key: str, transfer: Callable[[], None]) -> None:
+        os.sync()
+        with run.watched():
+            began_s = time.monotonic()
+            transfer()
+            elapsed_s = time.monotonic() - began_s
+        if run.wants(key):
+            run.note(key, run.sizes.large_bytes / elapsed_s)
+
+    bucket.ask("PUT", "")
+    # They are also the warm-up.
+    stored = [f"get/{number}" for number in range(_READ_OBJECTS)]
+    for each in stored:
+        interrupts.check()
+        bucket.ask("PUT", each, os.urandom(size_bytes))
+    if run.wants(key := f"{who}-get"):
+        small(key, [bucket.head_of("GET", each) for each in stored], 0)
+    if run.wants(key := f"{who}-put"):
+        heads = [bucket.head_of("PUT", f"put/{number}", size_bytes) for number in range(run.sizes.pages)]
+        small(key, heads, size_bytes)
+    if run.wants(f"{who}-up", f"{who}-down"):
+        path = place / "large.bin"
+        write_noise(path, run.sizes.large_bytes)
+        large(f"{who}-up", lambda: bucket.upload("large", path))
+        bucket.download("large", path, compare=True)
+        large(f"{who}-down", lambda: bucket.download("large", path, compare=False))
+
+
+def _fill(running: Supervisor, bucket: Bucket, count: int) -> None:
+    """With pages like one that came through the door, but in batches, which takes a tenth of the time."""
+    bucket.ask("PUT", "model", b"x")
+    with running.client(timeout_s=60) as client:
+        [model] = client.list(f"/{NAME}/model")
+        for number in range(count // _FOLDERS):
+            interrupts.check()
+            names = [f"/{NAME}/many/{folder}/{number}" for folder in range(_FOLDERS)]
+            client.put(dict.fromkeys(names, b"x"), extras=dict.fromkeys(names, model.extra))
+
+
+def _measure_listing(run: Run, key: str, bucket: Bucket, nodes: Nodes) -> None:
+    query, element = _LISTED[key]
+    before_s = sum(cpu_of(nodes).values())
+    with run.watched():
+        answers = [bucket.ask("GET", query) for _ in range(_LISTINGS)]
+    used_s = sum(cpu_of(nodes).values()) - before_s
+    short = sum(len(ElementTree.fromstring(each).findall(f"{{*}}{element}")) != _FOLDERS for each in answers)
+    run.note(key, 1000 * used_s / _LISTINGS, Measured(0.0, 0, bad=short))
+
+
+S3_STAGES: Final[Stages] = ((tuple(table.S3_DWS), measure_door), (tuple(table.S3_WEED), measure_weed))
