@@ -92,6 +92,7 @@ _FLAGS: Final = (
     click.option("--regions", type=int, metavar="N", help="How many there are."),
     click.option("--places-change", type=bool, metavar="yes|no", help="Whether a restart may bring another."),
     click.option("--hot", type=bool, metavar="yes|no", help="Whether a few visits make a page hot."),
+    click.option("--spans", type=bool, metavar="yes|no", help="Whether puts also name stored bytes."),
 )
 
 
