@@ -120,7 +120,7 @@ class Memory:
         self._drop(page.record.name)
         self._pages[page.record.name] = page
         bodies = [*page.bodies.values(), *(page.siblings or {}).values()]
-        page.size_bytes = _OVERHEAD_BYTES + sum(map(len, bodies))
+        page.size_bytes = _OVERHEAD_BYTES + len(page.record.packed_extra) + sum(map(len, bodies))
         self._bytes += page.size_bytes
         while self._bytes > self._most_bytes and len(self._pages) > 1:
             oldest = next(iter(self._pages.values()))
@@ -132,7 +132,7 @@ class Memory:
         heads = {way: head for way, (head, body) in page.answers.items() if body is page.bodies[""]}
         if not heads:
             return
-        size_bytes = sum(
+        size_bytes = len(page.record.packed_extra) + sum(
             _HEAD_OVERHEAD_BYTES + 2 * len(path) + len(accept or "") + len(head.lines)
             for (path, accept), head in heads.items()
         )
