@@ -8,10 +8,12 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from dws.nodes.async_client import AsyncClient
+from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
 from dws.s3 import buckets, copies, listing, multipart, objects
 from dws.s3.arguments import check_version
 from dws.s3.errors import S3Error
+from dws.s3.known import KnownObjects
 from dws.s3.names import check_bucket
 from dws.s3.reading import Reading
 from dws.s3.request import READS, Request
@@ -42,11 +44,16 @@ _SUBRESOURCES: Final = (_SUPPORTED | UNSUPPORTED) - {""}
 
 
 class Operations:
-    """Belongs to the runner's loop."""
+    """calls: the runner's. balancer: its clients' endpoint. Belongs to the runner's loop."""
 
-    def __init__(self, runner: LoopRunner) -> None:
+    def __init__(self, runner: LoopRunner, calls: LeaderCalls, balancer: str) -> None:
         self._storage = Storage(AsyncClient(runner))
-        self._reading = Reading(self._storage, runner)
+        self._known = KnownObjects(self._storage, calls, balancer)
+        self._reading = Reading(self._storage.client, self._known, runner)
+
+    def ending(self) -> None:
+        """Before the server waits for all answers to end."""
+        self._known.release()
 
     async def answer(self, request: Request) -> None:
         """Raises S3Error, DwsError and ClientGone."""

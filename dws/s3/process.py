@@ -71,7 +71,8 @@ class _Application:
         self._calls = LeaderCalls(loop, settings.balancer, secure, place=settings.place)
         self._runner = LoopRunner(self._calls, key=keyring.key if keyring else None)
         hosts = own_hosts(settings.advertise or settings.bind)
-        self._door = Door(Operations(self._runner).answer, keyring, self._intake, hosts)
+        self._operations = Operations(self._runner, self._calls, settings.balancer)
+        self._door = Door(self._operations.answer, keyring, self._intake, hosts)
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
         if exchange.path not in (_LIVE, _READY) or exchange.method not in READS:
@@ -86,6 +87,7 @@ class _Application:
 
     def ending(self) -> None:
         self._intake.ending()
+        self._operations.ending()
 
     def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._runner.close()

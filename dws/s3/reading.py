@@ -12,16 +12,17 @@ from blake3 import blake3
 
 from dws.client.download import LocatePages, Page
 from dws.errors import NotFound, OverBound
-from dws.http.serving import Headers, Verdict, http_date, page_type
+from dws.http.serving import Headers, Verdict
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record
+from dws.nodes.async_client import AsyncClient
 from dws.nodes.fetching import Fetching
 from dws.nodes.loop_runner import LoopRunner
 from dws.s3.conditions import judge_read
 from dws.s3.errors import S3Error
-from dws.s3.metadata import checksums_of, etag_of, overrides_of, stored_metadata
+from dws.s3.known import Known, KnownObjects
+from dws.s3.metadata import checksums_of, overrides_of
 from dws.s3.request import Request
-from dws.s3.storage import Storage
 
 #: For an object that is replaced between the question about it and that for its bytes.
 _ATTEMPTS: Final = 16
@@ -29,11 +30,13 @@ _ATTEMPTS: Final = 16
 _STREAMS_MAX: Final = 256
 _KEPT_MAX_BYTES: Final = 64 * MIB
 _KEPT_MAX: Final = 65_536
+_IN_304: Final = ("etag", "last-modified", "cache-control", "expires")
 
 
 class Reading:
-    def __init__(self, storage: Storage, runner: LoopRunner) -> None:
-        self._storage = storage
+    def __init__(self, client: AsyncClient, known: KnownObjects, runner: LoopRunner) -> None:
+        self._client = client
+        self._known = known
         self._runner = runner
         self._fetching = Fetching(runner.loop, runner)
         self._streams = 0
@@ -44,9 +47,10 @@ class Reading:
         if request.query.get("partNumber", "1") != "1":
             raise S3Error("InvalidPartNumber", "a complete object is one part: ask for a range")
         for _ in range(_ATTEMPTS):
-            record = await self._storage.require_object(request.bucket, request.key)
+            known = await self._known.find(request.bucket, request.key)
+            record = known.record
             verdict = judge_read(request.headers, record)
-            headers = _headers(request, record, verdict)
+            headers = _headers(request, known, verdict)
             if request.method == "HEAD" or verdict.start == verdict.end:
                 return request.answer(verdict.status, headers)
             if record.size > INLINE_MAX_BYTES:
@@ -59,7 +63,7 @@ class Reading:
     async def _fetched(self, record: Record) -> bytes | None:
         """None: it was replaced or removed."""
         try:
-            body = await self._storage.client.get(record.name)
+            body = await self._client.get(record.name)
         except (NotFound, OverBound):
             return None
         digest = blake3(body).digest()
@@ -72,7 +76,7 @@ class Reading:
 
     async def _located(self, record: Record) -> Page | None:
         """None: it was replaced or removed."""
-        deadline = time.monotonic() + self._storage.client.timeout_s
+        deadline = time.monotonic() + self._client.timeout_s
         try:
             [page] = await self._runner.result(LocatePages(self._runner.directory, deadline, [record.name]))
         except NotFound:
@@ -96,16 +100,14 @@ class Reading:
             self._streams -= 1
 
 
-def _headers(request: Request, record: Record, verdict: Verdict) -> Headers:
+def _headers(request: Request, known: Known, verdict: Verdict) -> Headers:
     status, start, end = verdict
-    fields = {"etag": f'"{etag_of(record)}"', "last-modified": http_date(record.modified // 1)}
     if status == 304:
-        return list(fields.items())
-    fields |= {"content-type": page_type(record), "content-length": str(end - start)}
-    fields["accept-ranges"] = "bytes"
-    fields |= stored_metadata(record).pairs | overrides_of(request.query)
+        return [(name, value) for name, value in known.fields.items() if name in _IN_304]
+    fields = known.fields | (overrides_of(request.query) if request.query else {})
     if status == 206:
-        fields["content-range"] = f"bytes {start}-{end - 1}/{record.size}"
+        fields["content-length"] = str(end - start)
+        fields["content-range"] = f"bytes {start}-{end - 1}/{known.record.size}"
     elif request.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
-        fields |= checksums_of(record)
+        fields |= checksums_of(known.record)
     return list(fields.items())

@@ -1,7 +1,7 @@
 """The cluster as all operations use it: which buckets and objects there are, and how one is written.
 
-Objects are asked for every time. That a bucket exists is believed for a second, so a put or get costs no
-question about it; an object that is put into one that was just deleted brings it back.
+That a bucket exists is believed for a second, so a put costs no question about it; an object that is put
+into one that was just deleted brings it back.
 """
 
 import time

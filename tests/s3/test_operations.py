@@ -155,6 +155,15 @@ def test_head_and_bytes_are_of_one_version(s3: Any, at: dict[str, str]) -> None:
         assert all(pool.map(replace_and_read, range(60)))
 
 
+def test_an_object_that_is_read_often_is_never_old(s3: Any, pages: dws.Client, bucket: str) -> None:
+    for text in ("first", "second"):
+        pages.put({f"/{bucket}/a": b"same"}, extras={f"/{bucket}/a": {"x-amz-meta-a": text}})
+        assert {s3.head_object(Bucket=bucket, Key="a")["Metadata"]["a"] for _ in range(10)} == {text}
+    pages.remove([f"/{bucket}/a"])
+    with refused("NoSuchKey"):
+        s3.get_object(Bucket=bucket, Key="a")
+
+
 def test_listings_page_by_page_and_deleting_many(s3: Any, bucket: str) -> None:
     keys = ["a", "a b+%", "a/", "a/ ", "a/b", "a/c/d", "a0", "b/<&>", "ä", "\U0010ffff"]
     for key in keys:
