@@ -98,6 +98,7 @@ class PutBatch(Decided):
         self._on_stored = on_stored
         self._avoid: set[int] = set()
         self._primary: ServerRef | None = None
+        self._reserve: Reserve | None = None
         self._reserved: Reserved | None = None
         self._new: list[str] | None = None
         self._outbox: Outbox | None = None
@@ -135,7 +136,7 @@ class PutBatch(Decided):
         direct &= size_bytes <= _DIRECT_BYTES or self.directory.is_near
         # Servers not reached lately: a wish, which is not repeated where the balancer has no others.
         avoid = self._avoid if self._why else self._avoid.union(self.directory.avoid(now))
-        request = Reserve(
+        request = self._reserve = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
             self.directory.place, self._keep_s, [each.origin for each in self._span_sources if each.origin],
         )  # fmt: skip
@@ -176,6 +177,8 @@ class PutBatch(Decided):
             return []
         if tag[0] == "news":
             return self._take_news(message, now)
+        if tag[0] == "which primary":
+            return self._take_primary(message, now)
         if tag[0] == "staged":
             return self._take_staged(self._outbox, tag, message, now)
         if tag[0] == "assembled":
@@ -185,7 +188,7 @@ class PutBatch(Decided):
     def missed(self, tag: Any, now: float) -> list[Send]:
         if tag[0] == "reserved":
             return self.place(now)
-        if self._outbox is None or tag[2] != self._placement or tag[0] == "backed":
+        if self._outbox is None or tag[2] != self._placement or tag[0] in ("backed", "which primary"):
             return []
         if tag[0] == "news":
             return self._ask_for_news()
@@ -385,7 +388,27 @@ class PutBatch(Decided):
         self._share = Share(line)
         outbox.lost()
         self._committed = False
-        return self._stage_on(now)
+        sends = self._stage_on(now)
+        if self._tries >= _TRIES_MAX and not self._may_be_decided and not self.finished:
+            # A stream cannot go elsewhere, so it waits for its primary, but not for one that is gone.
+            sends.append(self.to_balancer(self._reserve, ("which primary", self._attempt, self._placement)))
+        return sends
+
+    def _take_primary(self, message: Any, now: float) -> list[Send]:
+        """The Reserve was repeated, only to hear whether the same life of the server still has the batch."""
+        primary = self._primary
+        assert primary is not None
+        named = message.primary if isinstance(message, Reserved) else None
+        is_same = named is not None and named.incarnation == primary.incarnation
+        if is_same or self._may_be_decided or (isinstance(message, Error) and message.retry_s):
+            return []
+        self.directory.complain(primary.number, now)
+        text = f"the upload to {primary.name} was lost and its source cannot be read again"
+        return self.give_up(NeverStored(text), now)
+
+    def _brings_on(self, answer: Any) -> bool:
+        is_repeated = isinstance(answer, Reserved) and self._tries >= _TRIES_MAX and not self.can_repeat()
+        return not is_repeated and super()._brings_on(answer)
 
     # -- commit and outcome ------------------------------------------------------------------
 

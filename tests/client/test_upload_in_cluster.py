@@ -9,6 +9,7 @@ import pytest
 from dws.client.outcome import Decided
 from dws.client.upload import PutBatch
 from dws.effects import Answer
+from dws.errors import NeverStored
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Error
 from dws.sim.options import Options
@@ -85,6 +86,25 @@ def test_a_put_outlives_a_restart_at_any_moment(role: str, after_s: float) -> No
     assert operation.error is None, operation.error
     cluster.run(1.0)
     assert cluster.holders("/a", data) >= 2
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+def test_a_stream_waits_for_a_silent_primary_but_not_for_a_dead_one(is_killed: bool) -> None:
+    cluster = Cluster()
+    client = cluster.clients[0]
+    stream = item("/a", bytes(10 * MIB), rereadable=False)
+    operation = PutBatch(client.directory, cluster.now + 60, lambda: bytes(16), [stream], 2)
+    client.run(operation, lambda _: None)
+    assert cluster.run(1, until=lambda: any(server.disk.staged for server in cluster.servers))
+    primary = next(server for server in cluster.servers if server.disk.staged)
+    if is_killed:
+        primary.crash()
+    else:
+        cluster.network.loses = lambda source, target, _: source is primary.host and target is client.host
+        assert not cluster.run(7, until=lambda: operation.finished)
+        cluster.network.loses = lambda *_: False
+    assert cluster.run(10, until=lambda: operation.finished)
+    assert isinstance(operation.error, NeverStored) if is_killed else operation.error is None
 
 
 def test_a_put_outlives_the_death_of_any_one_server() -> None:
