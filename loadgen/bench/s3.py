@@ -34,6 +34,7 @@ Nodes = Sequence[tuple[str, int]]
 
 _CONNECTIONS: Final = 16
 _READ_OBJECTS: Final = 1000
+_WARM_UP_S: Final = 2.0
 _FOLDERS: Final = 1000
 #: The system tells CPU time in steps of 10 ms.
 _LISTINGS: Final = 20
@@ -93,13 +94,15 @@ def _measure_objects(run: Run, who: str, bucket: Bucket, nodes: Nodes, place: Pa
             run.note(key, run.sizes.large_bytes / elapsed_s)
 
     bucket.ask("PUT", "")
-    # They are also the warm-up.
+    # They are also the warm-up of the puts.
     stored = [f"get/{number}" for number in range(_READ_OBJECTS)]
     for each in stored:
         interrupts.check()
         bucket.ask("PUT", each, os.urandom(size_bytes))
     if run.wants(key := f"{who}-get"):
-        small(key, [bucket.head_of("GET", each) for each in stored], 0)
+        heads = [bucket.head_of("GET", each) for each in stored]
+        Wrk(place).send(bucket.url, heads, 0, _WARM_UP_S, _CONNECTIONS)
+        small(key, heads, 0)
     if run.wants(key := f"{who}-put"):
         heads = [bucket.head_of("PUT", f"put/{number}", size_bytes) for number in range(run.sizes.pages)]
         small(key, heads, size_bytes)
@@ -112,7 +115,7 @@ def _measure_objects(run: Run, who: str, bucket: Bucket, nodes: Nodes, place: Pa
 
 
 def _fill(running: Supervisor, bucket: Bucket, count: int) -> None:
-    """With pages like one that came through the door, but in batches, which takes a tenth of the time."""
+    """With pages like one that came through the door, but in batches, which is faster."""
     bucket.ask("PUT", "model", b"x")
     with running.client(timeout_s=60) as client:
         [model] = client.list(f"/{NAME}/model")

@@ -105,8 +105,8 @@ APPS_PEER: Final = {
     "app-peer-p99": ("… at half of that rate: p99", "µs"),
 }
 _OBJECTS: Final = {
-    "get": ("4 KiB objects got, 16 connections", "requests/s"),
-    "put": ("4 KiB objects put, 16 connections", "requests/s"),
+    "get": ("1,000 objects of 4 KiB got in turn, -c16", "requests/s"),
+    "put": ("4 KiB objects put, -c16", "requests/s"),
     "up": ("1 GiB up, 10 parts of 8 MiB at a time", "bytes/s"),
     "down": ("1 GiB down, 10 ranges of 8 MiB at a time", "bytes/s"),
 }
