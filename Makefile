@@ -56,7 +56,7 @@ test: $(STAMPS)/collected ## the fast tests, on four processes
 	@$(PYTEST) $(SPREAD) 4 -m 'not slow'
 
 # Status 5 is pytest's "no tests collected".
-test-slow: $(STAMPS)/collected ## the slow tests, on three processes; they need chromium, chromium-driver, curl and wget
+test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## the slow tests, on three processes; they need chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) 3 -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
 
 test-all: test test-slow ## test, then test-slow
@@ -102,6 +102,11 @@ $(STAMPS)/test: $(STAMPS)/venv pyproject.toml
 	@echo 'installing the project and what its tests need into $(VENV)'
 	@$(PIP) -e '.[test]'
 	@touch $@ $(STAMPS)/run
+
+$(STAMPS)/test-slow: $(STAMPS)/test
+	@echo 'installing S3 clients into $(VENV)'
+	@$(PIP) -e '.[test-slow]'
+	@touch $@
 
 # One process compiles the tests, or each of the first run's would. Status 2 is a module that cannot be imported, which
 # that run reports.
