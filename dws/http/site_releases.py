@@ -134,6 +134,9 @@ class View:
                     has_it = page is not None and (release is today or page.version <= state.replaced_version)
                 if has_it:
                     return _Choice(site, release, today)
+            if page is not None and not releases[0].manifest:
+                # It was put after the ordinary pages were replaced.
+                return _Choice(site, today, today)
         return _Choice(site, releases[0], today)
 
     def _choice(self, name: str) -> _Choice | None:

@@ -147,6 +147,7 @@ def test_no_route_shows_what_is_not_released(site: Site) -> None:
     site.deploy({"/a.html": b"released"})
     site.put({late: b""})
     assert (site.get("/a.html").body, site.get("/late.js").status) == (b"released", 404)
+    assert site.get("/late.js", sec_fetch_dest="script").status == 404
     gateway, cluster = site.cluster.gateway, site.cluster.status().cluster.hex()
     with site.cluster.client() as client:
         records = [stat.record for stat in client.stat([page, state])]
