@@ -177,6 +177,11 @@ class State(Struct, frozen=True):
         """Those that were replaced and still serve their open pages, the last one first."""
         return [each for each in self._latest_first() if now < each.grace_until]
 
+    def with_grace(self, grace_s: float, now: float) -> Self:
+        """A shorter one holds for earlier releases too: so a file that was deployed by mistake can go."""
+        cut = (replace(each, grace_until=min(each.grace_until, now + grace_s)) for each in self.releases)
+        return replace(self, releases=tuple(cut), grace_s=grace_s)
+
     def deployed(self, release: Release, now: float, *, is_preview: bool = False) -> Self:
         """Nothing is added by a deploy that has taken effect before, or that would show what is shown."""
         is_same = not is_preview and self.current is not None and self.current.manifest == release.manifest

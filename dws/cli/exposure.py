@@ -33,7 +33,7 @@ _KEY: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY|PuTTY-User-Key
 #: A chain of certificates may stand before the key.
 _KEY_WITHIN_BYTES: Final = 64 * KIB
 _NAMED_MAX: Final = 10
-_UNDOING: Final = {"put": "dws rm removes what is stored", "deploy": "--grace 0 with it ends its serving"}
+_UNDOING: Final = {"put": "dws rm removes what is stored", "deploy": "with --grace 0 it is served no more"}
 
 
 def review(

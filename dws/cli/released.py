@@ -66,6 +66,9 @@ def warn_if_unseen(client: "Client", names: Iterable[str]) -> None:
                     f"visitors do not see this change below {output.printable(name.partition(FOLDER)[0])}/"
                     f" while a deployed release is shown, now {state.shown}; `dws deploy` changes that site"
                 )
+                for release in state.kept:
+                    if not release.manifest:
+                        output.warn(f"release {release.number} is the pages put there, and changes with them")
     except DwsError as error:
         output.warn(f"it is not known whether a release hides this change from visitors: {error}")
 

@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dws import releases
-from dws.errors import BadName, BadRequest, Conflict, OverBound, TryAgain
+from dws.errors import BadName, BadRequest, Conflict, OverBound, Refused, TryAgain
 from dws.limits import BATCH_MAX_PAGES, KIB, MIB
 from dws.messages import ABSENT, Record
 from dws.names import below, site_name_fault
@@ -110,8 +110,7 @@ class ReleaseStore:
                 case Publish():
                     return await self._publish(step)
                 case Show():
-                    show = State.rolled_back if step.is_rollback else State.showing
-                    return Answer(await self._change(lambda state: show(state, step.number, time.time())))
+                    return Answer(await self._show(step))
                 case EndTurn():
                     return Answer(other=await self._end_turn(step))
                 case Store():
@@ -151,7 +150,7 @@ class ReleaseStore:
             await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
         return waiting.extra.get("by", "") if waiting and not _is_of(waiting, step.secret) else ""
 
-    # -- adding and removing ---------------------------------------------------------------------
+    # -- adding, showing and removing ------------------------------------------------------------
 
     async def _publish(self, step: Publish) -> Answer:
         fence = await self._new_fence()
@@ -163,13 +162,21 @@ class ReleaseStore:
         earlier = None if (await self._state())[0].shown else await self._ordinary_pages(now)
 
         def published(state: State) -> State:
-            grace_s = state.grace_s if step.grace_s is None else step.grace_s
-            state = replace(state, keep=step.keep or state.keep, grace_s=grace_s)
+            state = replace(state, keep=step.keep or state.keep)
+            if step.grace_s is not None:
+                state = state.with_grace(step.grace_s, now)
             if earlier is not None and not state.shown:
                 state = state.deployed(earlier, now)
             return state.deployed(new, now, is_preview=step.is_preview)
 
         return Answer(await self._change(published, fence))
+
+    async def _show(self, step: Show) -> State:
+        release = (await self._state())[0].kept_release(step.number)
+        if not release.manifest and await self._ordinary_pages(release.made_at) is None:
+            raise Refused(f"release {release.number} was the pages put below {self._site}/, which are gone")
+        show = State.rolled_back if step.is_rollback else State.showing
+        return await self._change(lambda state: show(state, step.number, time.time()))
 
     async def _check(self, manifest: bytes) -> tuple[list[bytes], list[int]]:
         """The blobs that are lacking, as far as those that are there tell; and the sizes of the files."""

@@ -57,6 +57,11 @@ def test_files_outlast_keep_for_their_grace_within_a_bound() -> None:
     assert len(after("a b " * 60, keep=1, grace_s=999).releases) == 1 + releases.RETIRED_MAX
 
 
+def test_a_shorter_grace_holds_for_earlier_releases_too() -> None:
+    state = after("a b c", grace_s=60)
+    assert [len(state.with_grace(grace_s, 1010).in_grace(1010)) for grace_s in (0, 5)] == [0, 2]
+
+
 def test_a_deploy_that_is_repeated_undoes_no_rollback() -> None:
     state = after("a b <")
     assert state.deployed(state.releases[1], 2000) == state
