@@ -29,7 +29,9 @@ _PAGE: Final = ("Accept: text/html", "Sec-Fetch-Dest: document")
 _PART: Final = ("Accept: */*", "Sec-Fetch-Dest: script")
 _FILES: Final = 500
 _CONNECTIONS: Final = 32
-_WARM_UP_S: Final = 2
+#: Until one of them has had so many answers: a busy machine takes longer to get the files into memory.
+_WARM_UP_RUNS_S: Final = (1, 3, 8)
+_WARM_UP_REQUESTS: Final = 12 * _FILES
 _WITHIN_S: Final = 120.0
 
 
@@ -78,7 +80,9 @@ def _in_turns(run: Run, wrk: Wrk, what: str, url: str, ending: str, fields: Sequ
 
     turns: dict[str, list[Asked]] = {side: [] for side in _SIDES if run.wants(f"{side}-{what}")}
     for side in turns:
-        ask(side, _WARM_UP_S)
+        for seconds in _WARM_UP_RUNS_S:
+            if ask(side, seconds).requests >= _WARM_UP_REQUESTS:
+                break
     with run.watched():
         for turn in range(max(1, round(run.seconds))):
             for side in sorted(turns, reverse=bool((run.round + turn) % 2)):
