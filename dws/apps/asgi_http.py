@@ -131,7 +131,8 @@ class HttpCall(Reply):
             self.exchange.watch(lambda: _tell(loop, self._look))
         while (found := look()) is None:
             moved = loop.create_future()
-            self._waiting.append(moved)
+            # An app that polls for a disconnect cancels a wait each time.
+            self._waiting = [*(each for each in self._waiting if not each.done()), moved]
             await moved
         return found
 

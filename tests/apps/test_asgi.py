@@ -444,3 +444,20 @@ def test_a_visitor_who_leaves_ends_a_stream_but_not_what_follows_an_answer(
         (logging.DEBUG, "app shop: GET /shop/stream: the visitor left before the end"),
         (logging.DEBUG, "app shop: GET /shop/whole: the visitor left before the end"),
     }
+
+
+def test_an_app_that_polls_for_a_disconnect_takes_no_more_memory() -> None:
+    waits = []
+
+    async def app(scope: Message, receive: Any, send: Send) -> None:
+        await receive()
+        for _ in range(20):
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await receive()
+        waits.append(len(receive.__self__._waiting))
+        await send(START)
+        await send(part(b""))
+
+    visit(app)
+    assert waits[0] <= 1
