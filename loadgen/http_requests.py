@@ -88,7 +88,7 @@ def requests_of(
     if listed is not None:
         if path != "/" or method:
             raise PlanError("a file of requests says methods and paths: the URL names the server alone")
-        asked, bodies = _listed(listed, has_body=body is not None)
+        asked, bodies = _listed(listed)
     if not _TOKEN.fullmatch(asked[0][0]):
         raise PlanError(f"{method!r} is no method, such as GET or POST")
     authority = parts.netloc if parts.netloc.isascii() else f"{host}:{port}"
@@ -163,8 +163,8 @@ def _field(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _listed(path: Path, *, has_body: bool) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
-    """The requests, and the bodies of those that have their own. has_body: whether there is one for all."""
+def _listed(path: Path) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
+    """The requests, and the bodies of those that have their own."""
     found: list[tuple[str, str]] = []
     bodies = {}
     for number, line in read_lines(path):
@@ -173,7 +173,7 @@ def _listed(path: Path, *, has_body: bool) -> tuple[list[tuple[str, str]], dict[
             raise PlanError(f"{path}, line {number}: {line!r} is no request of the form 'GET /path?query'")
         method, target = (match[1] or "GET").upper(), match[2]
         parts = _PATH_AND_REST.fullmatch(target)
-        if parts and _is_body(method, parts["rest"], has_body=has_body):
+        if parts and _is_body(method, parts["rest"]):
             target, bodies[len(found)] = parts["path"], _body(parts["rest"], path.parent)
             method = method if match[1] else "POST"
         found.append((method, target))
@@ -182,8 +182,8 @@ def _listed(path: Path, *, has_body: bool) -> tuple[list[tuple[str, str]], dict[
     return found, bodies
 
 
-def _is_body(method: str, rest: str, *, has_body: bool) -> bool:
+def _is_body(method: str, rest: str) -> bool:
     """Whether what follows a space is a body, or more of the path, as in `GET /annual report.pdf`."""
     if method not in _WITH_BODY:
         return re.match(r'[\[\s]*\{\s*"', rest) is not None
-    return not has_body or rest.startswith("@") or bool(media_type_of(rest.encode()))
+    return rest.startswith("@") or bool(media_type_of(rest.encode()))

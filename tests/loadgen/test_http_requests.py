@@ -38,6 +38,11 @@ def test_a_file_of_requests_says_methods_and_paths(tmp_path: Path) -> None:
     assert [message.data.endswith(b"\r\n\r\nx") for message in messages] == [False, False, True]
 
 
+def test_plain_words_after_a_space_belong_to_the_path(tmp_path: Path) -> None:
+    (listed := tmp_path / "requests").write_text("POST /search?q=red shoes\n")
+    assert requests_of("http://h:1", listed=listed).requests == [("POST", "/search?q=red%20shoes")]
+
+
 def test_a_body_may_be_a_file(tmp_path: Path) -> None:
     (tmp_path / "body").write_bytes(b"\xff\r\n")
     asked = requests_of("http://h:1", body=f"@{tmp_path / 'body'}")
