@@ -1,7 +1,7 @@
 """Whether a body is the one that its request promises: by size, SHA-256, Content-MD5 and x-amz-checksum-*.
 
-Every promise is checked, or the request is refused; no hash is computed twice. What must not live here:
-anything that waits (bodies.py).
+Every promise about it is checked, or the request is refused; no hash is computed twice. What must not live
+here: anything that waits (bodies.py).
 """
 
 import hashlib
