@@ -65,9 +65,7 @@ class Shown(Struct, frozen=True):
     tag: str
     """Of the ETag, a strong one, without its quotes."""
 
-    modified: float | None
-    """None for a file of a release: after a rollback the older file is the newer answer."""
-
+    modified: float
     content_type: str
     """As it is sent, with its charset."""
 
@@ -172,16 +170,15 @@ def judge(shown: Shown, asked: Asked, method: str) -> Verdict:
 
 def _precondition(shown: Shown, asked: Asked) -> int:
     """412 or 304, or 0 if the request is to be carried out."""
-    modified = _modified(shown)
     if asked.if_match is not None:
         if not _matches(shown.tag, asked.if_match, weakly=False):
             return 412
-    elif modified and (since := parse_http_date(asked.if_unmodified_since)) and modified > since:
+    elif (since := parse_http_date(asked.if_unmodified_since)) is not None and _modified(shown) > since:
         return 412
     if asked.if_none_match is not None:
         if _matches(shown.tag, asked.if_none_match, weakly=True):
             return 304
-    elif modified and (since := parse_http_date(asked.if_modified_since)) and modified <= since:
+    elif (since := parse_http_date(asked.if_modified_since)) is not None and _modified(shown) <= since:
         return 304
     return 0
 
@@ -212,7 +209,7 @@ def _range_applies(shown: Shown, field: str) -> bool:
     text = field.strip()
     if text.startswith(('"', "W/")):
         return text == f'"{shown.tag}"'
-    return shown.modified is not None and parse_http_date(text) == _modified(shown)
+    return parse_http_date(text) == _modified(shown)
 
 
 def _ranged(field: str, size: int) -> Verdict | None:
@@ -244,9 +241,9 @@ def _number(digits: str) -> int | None:
     return int(digits) if 0 < len(digits) < 20 else (10**20 if digits else None)
 
 
-def _modified(shown: Shown) -> datetime | None:
+def _modified(shown: Shown) -> datetime:
     """As Last-Modified tells it: whole seconds."""
-    return None if shown.modified is None else datetime.fromtimestamp(shown.modified // 1, UTC)
+    return datetime.fromtimestamp(shown.modified // 1, UTC)
 
 
 # -- headers ---------------------------------------------------------------------------
@@ -276,7 +273,7 @@ def answer_headers(
         ("content-type", shown.content_type),
         ("cache-control", "max-age=31536000, immutable" if immutable else "no-cache"),
         ("etag", f'"{shown.tag}"'),
-        *([] if shown.modified is None else [("last-modified", http_date(shown.modified))]),
+        ("last-modified", http_date(shown.modified)),
         ("access-control-allow-origin", "*"),
         _EXPOSED,
         ("x-content-type-options", "nosniff"),
