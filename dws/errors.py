@@ -138,6 +138,10 @@ class Unreachable(DwsError):
     code = "unreachable"
 
 
+class GatewayUnreachable(Unreachable):
+    """The endpoint is a gateway's URL."""
+
+
 class TimedOut(DwsError):
     """The deadline passed while peers were reachable."""
 

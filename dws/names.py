@@ -14,6 +14,7 @@ from blake3 import blake3
 
 from dws.errors import BadName
 from dws.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME_MAX_BYTES
+from dws.releases import FOLDER, is_hidden
 
 _COUNTER_MASK: Final = (1 << COUNTER_BITS) - 1
 _BUCKET_MASK: Final = MANIFEST_BUCKETS - 1
@@ -72,6 +73,8 @@ def name_fault(name: str) -> str | None:
 
 def site_name_fault(name: str) -> str | None:
     """As `name_fault`, where visitors come: a hidden page is no page of a site."""
+    if is_hidden(name):
+        return f"lies in {FOLDER}, which is reserved"
     return f"{RESERVED_PREFIX} is reserved" if name.startswith(HIDDEN_PREFIX) else name_fault(name)
 
 

@@ -55,6 +55,7 @@ _CODES: Final[dict[type[BaseException], int]] = {
 _HINTS: Final[dict[type[BaseException], str]] = {
     errors.NotFound: "`dws ls` lists the pages there are",
     errors.Unreachable: "-b or DWS_BALANCER names another",
+    errors.GatewayUnreachable: "`dws releases` tells what is shown once it answers",
     errors.OutcomeUnknown: "the same command again is safe",
     errors.TooFewServers: "`dws status` shows which servers live",
     errors.Unavailable: "`dws status` shows which servers live",

@@ -33,9 +33,12 @@ _KEY: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY|PuTTY-User-Key
 #: A chain of certificates may stand before the key.
 _KEY_WITHIN_BYTES: Final = 64 * KIB
 _NAMED_MAX: Final = 10
+_UNDOING: Final = {"put": "dws rm removes what is stored", "deploy": "with --grace 0 it is served no more"}
 
 
-def review(plan: Sequence[PlannedFile], to: str, sites: Mapping[str, str], *, may_ask: bool) -> bool:
+def review(
+    plan: Sequence[PlannedFile], to: str, sites: Mapping[str, str], *, may_ask: bool, command: str = "put"
+) -> bool:
     """Warn of faulty rules and of what is hidden or secret; ask about secrets if somebody is there.
 
     Returns whether to go on. sites: the setting, host → prefix.
@@ -43,13 +46,13 @@ def review(plan: Sequence[PlannedFile], to: str, sites: Mapping[str, str], *, ma
     for finding in site_checks.check_files(plan, sites):
         output.warn(site_checks.as_line(finding))
     if hidden := _hidden((page.name for page in plan), to):
-        output.warn(f"hidden files are put too: {_listed(hidden)}; dws put --no-hidden leaves them out")
+        output.warn(f"hidden files are put too: {_listed(hidden)}; dws {command} --no-hidden leaves them out")
     secrets = [str(page.path) for page in plan if _is_secret(page)]
     if not secrets:
         return True
     output.warn(
         f"likely secrets, which anybody can read unless their pages are private: {_listed(secrets)};"
-        " dws put --exclude NAME leaves one out, and dws rm removes what is stored"
+        f" dws {command} --exclude NAME leaves one out, and {_UNDOING[command]}"
     )
     if may_ask and is_attended() and not click.confirm("store them all the same?", err=True):
         output.say("nothing was stored")

@@ -78,10 +78,11 @@ def _network(text: str) -> str:
 
 def parse_public_urls(text: str) -> tuple[str, ...]:
     """Several are told apart by commas. Each as an origin: `https://www.example.org`."""
-    return tuple(dict.fromkeys(_origin(url.strip()) for url in text.split(",") if url.strip()))
+    return tuple(dict.fromkeys(parse_origin(url) for url in text.split(",") if url.strip()))
 
 
-def _origin(url: str) -> str:
+def parse_origin(url: str) -> str:
+    url = url.strip()
     try:
         parts = urlsplit(url)
         port = parts.port

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import click
 from blake3 import blake3
 
-from dws.cli import output, pages
+from dws.cli import output, pages, released
 from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.messages import Record
@@ -104,7 +104,7 @@ def compare(
     planned, excluded = {page.name for page in plan}, Excluded(exclude)
     there, surplus = {}, []
     with session.client() as client:
-        for record in client.list(prefix):
+        for record in released.without_releases(client.list(prefix)):
             if record.name in planned or excluded.covers(record.name.removeprefix(prefix)):
                 there[record.name] = record
             else:

@@ -37,14 +37,19 @@ def plain_record(record: "Record") -> dict[str, Any]:
     }
 
 
-def pages_within(client: "Client", prefix: str) -> "Iterator[Record]":
-    """The page of that name, if there is one, and all below it."""
+def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> "Iterator[Record]":
+    """The page of that name, if there is one, and all below it. Those of releases only if asked for."""
+    # Late: the help loads no msgspec.
+    from dws.cli import released
+    from dws.releases import is_hidden
+
     stem = prefix.rstrip("/")
     if stem and stem == prefix:
         [page] = client.stat([stem])
         if page is not None:
             yield page.record
-    yield from client.list(stem + "/")
+    records = client.list(stem + "/")
+    yield from records if with_releases or is_hidden(stem) else released.without_releases(records)
 
 
 # -- ls and stat ----------------------------------------------------------------------------------
@@ -125,9 +130,9 @@ def has_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-def _all_within(client: "Client", prefixes: Iterable[str]) -> list[str]:
+def _all_within(client: "Client", prefixes: Iterable[str], with_releases: bool = True) -> list[str]:
     """The names of all pages within these prefixes, each once."""
-    names = {record.name: None for prefix in prefixes for record in pages_within(client, prefix)}
+    names = {each.name: None for prefix in prefixes for each in pages_within(client, prefix, with_releases)}
     if not names:
         raise NotFound(f"no page is within {', '.join(prefixes)}")
     return list(names)
@@ -181,23 +186,30 @@ Examples:
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="NAMEs are prefixes.")
+@click.option("--releases", "with_releases", is_flag=True, help="With -r: the releases of sites there, too.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask.")
 @json_option
 @client_options
 @pass_session
-def rm(session: Session, /, names: tuple[str, ...], recursive: bool, yes: bool) -> int:
+def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, yes: bool) -> int:
     """Remove pages.
 
     Up to 1,000 of them vanish in one decision. Names that are not there are reported, with exit code 3; the
-    others are removed.
+    others are removed. What `dws deploy` has stored stays, unless --releases is said.
     """
+    from dws.cli import released
+
     for name in names:
         trees.check_name_or_prefix(name, recursive)
+    if with_releases and not recursive:
+        raise click.UsageError("--releases goes with -r")
+    released.check_ordinary(name for name in names if not (with_releases and released.is_folder(name)))
     if recursive and not yes and not has_terminal():
         raise click.UsageError("rm -r asks first, and there is no terminal to ask on: say --yes")
     with session.client() as client:
         if recursive:
-            found = _all_within(client, names)
+            # States first: no release is shown while its files go.
+            found = sorted(_all_within(client, names, with_releases), key=released.is_state, reverse=True)
             count = output.pages_text(len(found))
             if not yes and not click.confirm(f"remove {count} within {', '.join(names)}?", err=True):
                 output.say("nothing was removed")
@@ -205,6 +217,7 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, yes: bool) 
         else:
             found = [name for name, page in _stats(client, dict.fromkeys(names)) if page is not None]
         removed = client.remove(found, **session.patience()).removed if found else 0
+        released.warn_if_unseen(client, found or names)
     missing = [] if recursive else [name for name in dict.fromkeys(names) if name not in set(found)]
     if session.json:
         output.emit_json({"removed": removed, "missing": missing})

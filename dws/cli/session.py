@@ -56,6 +56,13 @@ class Session:
         return endpoint
 
     @property
+    def gateway(self) -> str:
+        """The URL by which releases are reached; empty: by the balancer, whose flag goes before a setting."""
+        flag = self.flags.get("gateway")
+        url: str = "" if flag is None and "balancer" in self.flags else self.settings.get("gateway", flag)
+        return url
+
+    @property
     def timeout_s(self) -> float | None:
         """How long a call may take, if the user said so; else each call has its own default."""
         seconds: float | None = self.settings.get("timeout_s", self.flags.get("timeout_s"))
@@ -125,6 +132,13 @@ def balancer_option(command: _Command) -> _Command:
     return click.option(
         "-b", "--balancer", metavar="ENDPOINT", expose_value=False, callback=_remember,
         help="Where the balancer is; of several, all, with commas.  [env DWS_BALANCER; default tcp://127.0.0.1:5600]",
+    )(command)  # fmt: skip
+
+
+def gateway_option(command: _Command) -> _Command:
+    return click.option(
+        "--gateway", metavar="URL", expose_value=False, callback=_remember,
+        help="Go by HTTP or HTTPS to this gateway, with the token in DWS_TOKEN.  [env DWS_GATEWAY]",
     )(command)  # fmt: skip
 
 

@@ -36,6 +36,7 @@ from msgspec import Struct
 from dws.addresses import EXAMPLE, endpoints_fault, listed
 from dws.cli.front import (
     parse_mode,
+    parse_origin,
     parse_proxies,
     parse_public_urls,
     parse_sites,
@@ -182,6 +183,8 @@ _PLAIN: Final = (
     Setting("timeout_s", "DWS_TIMEOUT_S", parse_seconds, None),
     Setting("key", "DWS_KEY", parse_key, None),
     Setting("keys", "DWS_KEYS", Path, None),
+    Setting("gateway", "DWS_GATEWAY", parse_origin, ""),
+    Setting("token", "DWS_TOKEN", str.strip, ""),
     Setting("place", "DWS_PLACE", parse_place, ""),
     Setting("log_level", "DWS_LOG_LEVEL", parse_log_level, "info"),
     Setting("serve.name", "DWS_NAME", str, None),

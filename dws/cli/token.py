@@ -15,6 +15,7 @@ from dws.cli.session import Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
 from dws.names import below
+from dws.releases import DEPLOY
 
 if TYPE_CHECKING:
     from dws.nodes.keys import Secret
@@ -44,6 +45,7 @@ def _prefix_option(
 Examples:
   dws token --write /site/ --for 30d > site.token
   dws token --read /internal/ --read /_dws/ --for 8h
+  dws token --deploy /blog --for 90d
   export $(dws token --s3 /backups/ --for 90d)
 
 \b
@@ -54,6 +56,7 @@ With curl, and the token in no list of processes:
 )
 @_prefix_option("--write", "Pages below it may be written, removed and read")
 @_prefix_option("--read", "Pages below it may be read, if they are private")
+@_prefix_option("--deploy", "Sites at and below it may be deployed, released and rolled back")
 @_prefix_option("--s3", "An access key for S3 instead, which may write and read this bucket, or with / all")
 @_prefix_option("--s3-read", "The same, for reading alone")
 @click.option(
@@ -68,17 +71,21 @@ With curl, and the token in no list of processes:
 @keys_option
 @pass_session
 def token(
-    session: Session, /, write: _Prefixes, read: _Prefixes, s3: _Prefixes, s3_read: _Prefixes, for_s: float
-) -> None:
+    session: Session, /, write: _Prefixes, read: _Prefixes, s3: _Prefixes, s3_read: _Prefixes,
+    deploy: _Prefixes, for_s: float,
+) -> None:  # fmt: skip
     """Print a token for pages by HTTP, or an access key for S3.
 
     Runs on a host that has the nodes' keys. A token cannot be taken back: it ends when its time is over, or
     with the keys that it was made with (`dws keys rotate`). Browsers ask for it as a password, for any name.
     """
+    write += tuple(DEPLOY + prefix for prefix in deploy)
     is_for_s3 = bool(s3 or s3_read)
     if is_for_s3:
         if write or read:
-            raise click.UsageError("--write and --read are for HTTP: an access key takes --s3 and --s3-read")
+            raise click.UsageError(
+                "--deploy, --write and --read are for HTTP: an access key takes --s3 and --s3-read"
+            )
         write, read = s3, s3_read
     if not write and not read:
         raise click.UsageError("for what? Say --write PREFIX or --read PREFIX, such as --write /site/")

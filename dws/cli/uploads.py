@@ -7,12 +7,12 @@ file becomes (dws/nodes/trees.py), what --delete removes (mirror.py), what is wa
 
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, exposure, mirror, output, site_checks, times
+from dws.cli import exits, exposure, mirror, output, released, site_checks, times
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError
 from dws.messages import ABSENT
@@ -21,6 +21,19 @@ from dws.nodes.trees import PlannedFile, scan
 
 if TYPE_CHECKING:
     from dws.nodes.client import Progress
+
+
+def tree_options(command: Callable[..., int]) -> Callable[..., int]:
+    """Which files of a directory are taken."""
+    follow_links = click.option("--follow-links", is_flag=True, help="Store what symbolic links lead to.")
+    exclude = click.option(
+        "--exclude", metavar="GLOB", multiple=True,
+        help="Leave this out, as a line of a .gitignore would; repeatable.",
+    )  # fmt: skip
+    no_hidden = click.option(
+        "--no-hidden", is_flag=True, help="Leave out what begins with a dot, but for .well-known."
+    )
+    return follow_links(exclude(no_hidden(command)))
 
 
 @click.command(
@@ -40,14 +53,7 @@ Examples:
 )
 @click.argument("paths", metavar="PATH...", nargs=-1, required=True)
 @click.option("--to", metavar="PREFIX", help="Where the pages go.  [default: /; for -, the page's name]")
-@click.option("--follow-links", is_flag=True, help="Store what symbolic links lead to.")
-@click.option(
-    "--exclude",
-    metavar="GLOB",
-    multiple=True,
-    help="Leave this out, as a line of a .gitignore would; repeatable.",
-)
-@click.option("--no-hidden", is_flag=True, help="Leave out what begins with a dot, but for .well-known.")
+@tree_options
 @click.option(
     "--delete", is_flag=True, help="Remove pages below PREFIX that the directory has no file for; asks first."
 )
@@ -85,6 +91,8 @@ def put(
     Hidden files are stored, and named in a warning; so are lines of _headers and _redirects that cannot be
     used. At a terminal it asks before it stores a .env or a private key.
 
+    A put into a released site is stored, but visitors do not see it while a deployed release is shown.
+
     Each put sets the end of its pages anew, of unchanged ones too: without --keep they stay for good.
 
     --delete removes pages once all files are stored, up to 1,000 in one decision. Pages that --exclude or
@@ -108,6 +116,7 @@ def put(
     if no_hidden:
         exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
+    released.check_ordinary(page.name for page in plan)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version is for one page, and these are {len(plan):,}")
     may_ask = not (yes or dry_run or session.json)
@@ -152,6 +161,7 @@ def _put_one(
     conditions = None if condition is None else {name: condition}
     with session.client() as client, output.ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
+        released.warn_if_unseen(client, [name])
     # A page that was there already keeps the version it had.
     version = {} if result.skipped else {"version": format_version(result.version)}
     return _told(1, result.bytes, len(result.skipped), result.copies) | version
@@ -176,6 +186,7 @@ def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, 
                     " the same command again sends only what is missing"
                 )
             raise
+        released.warn_if_unseen(client, (page.name for page in plan))
     return _told(result.pages, result.bytes, result.skipped, result.copies)
 
 
@@ -185,6 +196,7 @@ def _put_stdin(
     if name.endswith("/"):
         raise click.UsageError("- (standard input) needs the page's whole name: --to /name")
     check_name(name)
+    released.check_ordinary([name])
     if dry_run:
         return output.data(f"- → {name}")
     _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))

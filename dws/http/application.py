@@ -27,6 +27,7 @@ from dws.http import pages
 from dws.http.access_log import AccessLog
 from dws.http.app_requests import asks_for_websocket
 from dws.http.apps import AppFront
+from dws.http.deploys import Deploys
 from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import HttpError, Permission, send_refusal
@@ -40,6 +41,7 @@ from dws.nodes.key_mismatch import RefusalLog
 from dws.nodes.keyring import Keyring
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
+from dws.releases import DEPLOY
 
 _log = logging.getLogger(__name__)
 
@@ -109,6 +111,7 @@ class Application:
         self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s, self.place)
         self.runner = LoopRunner(self.calls, key=self._keyring.key if self._keyring else None)
         self._uploads = Uploads(AsyncClient(self.runner), self.name, permission=self.permission)
+        self._deploys = Deploys(AsyncClient(self.runner))
         self.apps = AppFront(loop, self.calls, self.balancer, self._own_hosts, self.replays.clear)
         self.start(loop)
         self.site.rest = self._by_app
@@ -226,7 +229,9 @@ class Application:
             self.permission.check_write(scope, path)
 
     async def _shared_route(self, path: str, method: str, scope: Any, proto: Any) -> None:
-        if method not in ("GET", "HEAD"):
+        if method in ("POST", "PUT") and path.startswith(f"{DEPLOY}/") and path.endswith("/"):
+            await self._deploys.handle(scope, proto, path)
+        elif method not in ("GET", "HEAD"):
             allow = ("allow", "GET, HEAD, OPTIONS")
             proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} can be read only\n")
         elif path.startswith(VERSIONS) and self.apps.route("", read_by(path)[-1]) is None:

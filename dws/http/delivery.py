@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
@@ -18,6 +19,7 @@ from dws.http.access import is_private
 from dws.http.encodings import compress, is_compressible, wanted
 from dws.http.heads import Head
 from dws.http.local import LocalPages
+from dws.http.lookup import ReleasedFile
 from dws.http.memory import PAGE_MAX, HeldPage, Memory, Way, is_small
 from dws.http.outlet import send_stream
 from dws.http.pages import Headers
@@ -63,7 +65,8 @@ _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
 class Request(Struct, frozen=True):
     """A GET or HEAD. path: without dot segments. root: the prefix of the site that it is for. rules: that
     site's own. status: of the answer where all is well. is_exact: the URL names this very version.
-    is_private: the answer is for nobody else. guard: the passwords above its page."""
+    is_private: the answer is for nobody else. guard: the passwords above its page. file: what that page is
+    shown as, in a site with releases."""
 
     scope: Any
     proto: Any
@@ -75,6 +78,11 @@ class Request(Struct, frozen=True):
     status: int = 200
     is_exact: bool = False
     is_private: bool = False
+    file: ReleasedFile | None = None
+
+    def name_of(self, page: Page | Record) -> str:
+        """As visitors know its page."""
+        return self.file.name if self.file else page.name
 
 
 class Sent(Struct, frozen=True):
@@ -86,8 +94,8 @@ class Sent(Struct, frozen=True):
     is_first: bool = False
 
 
-def way_of(scope: Any) -> Way:
-    return scope.path, scope.headers.get("accept-encoding")
+def way_of(scope: Any, variant: str = "") -> Way:
+    return variant + scope.path, scope.headers.get("accept-encoding")
 
 
 class Delivery:
@@ -112,11 +120,11 @@ class Delivery:
         self._loading: dict[tuple[str, int], asyncio.Task[tuple[HeldPage, bool]]] = {}
         self._large: dict[tuple[str, int], tuple[Record, bool]] = {}
 
-    def at_once(self, scope: Any, proto: Any, name: str, version: int) -> int:
+    def at_once(self, scope: Any, proto: Any, name: str, version: int, variant: str = "") -> int:
         """Send a page whole that somebody has asked for in the same way; its bytes, or -1 if it cannot."""
         if scope.method != "GET" or not CONDITIONS.isdisjoint(scope.headers):
             return -1
-        answer = self.prepared(name, version, way_of(scope))
+        answer = self.prepared(name, version, way_of(scope, variant))
         if answer is None:
             return -1
         head, body = answer
@@ -135,16 +143,21 @@ class Delivery:
 
     async def send(self, request: Request, page: Page) -> Sent:
         """Raises Unavailable, with nothing sent, if it was replaced meanwhile or no holder delivers it."""
-        record = await self._record(page)
+        file = request.file
+        key = file.key if file else page.name
+        record = await self._record(page, key)
+        if file and file.name != page.name:
+            # One blob may be files of several types.
+            record = replace(record, content_type=content_type(file.name))
         if is_small(record):
-            return await self._send_small(request, page, record)
-        return await self._send_large(request, page, record)
+            return await self._send_small(request, page, record, key)
+        return await self._send_large(request, page, record, key)
 
-    async def _record(self, page: Page) -> Record:
+    async def _record(self, page: Page, key: str) -> Record:
         name, version = page.name, page.version
-        if held := self.memory.get(name, version):
+        if held := self.memory.get(key, version):
             return held.record
-        if known := self._large.get((name, version)):
+        if known := self._large.get((key, version)):
             return known[0]
         if self._local is not None and (record := self._local.record(name, version)):
             return record
@@ -157,24 +170,30 @@ class Delivery:
     async def _siblings(self, request: Request, record: Record) -> dict[str, tuple[Page, Record]]:
         """`app.js.br` and its like, by encoding. Not those that are left from an earlier `app.js`, nor those
         that are for fewer readers."""
-        names = {each: record.name + end for each, end in SUFFIXES.items() if not fault_of(record.name + end)}
+        own, blobs = request.name_of(record), request.file.siblings if request.file else None
+        beside = {each: own + end for each, end in SUFFIXES.items() if not fault_of(own + end)}
+        names = beside if blobs is None else blobs
+        if not names:
+            return {}
         located = await self._lookups.locate_together(list(names.values()))
         private = self._lookups.private or ()
         siblings = {}
         for (encoding, name), found in zip(names.items(), located.pages, strict=True):
             if found is None or not found[4]:
                 continue
-            readers = {(is_private(it, private), lock_of(it, request.guard)) for it in (name, record.name)}
+            both = (own, own + SUFFIXES[encoding])
+            readers = {(is_private(it, private), lock_of(it, request.guard)) for it in both}
             page = Page(name, *found)
-            its = await self._record(page)
-            if len(readers) == 1 and (its.version >= record.version or its.modified >= record.modified):
+            its = await self._record(page, name)
+            is_current = bool(blobs) or its.version >= record.version or its.modified >= record.modified
+            if len(readers) == 1 and is_current:
                 siblings[encoding] = page, its
         return siblings
 
     # -- small pages, from memory ------------------------------------------------------------------
 
-    async def _send_small(self, request: Request, page: Page, record: Record) -> Sent:
-        held, is_fetched = await self._held(page, record)
+    async def _send_small(self, request: Request, page: Page, record: Record, key: str) -> Sent:
+        held, is_fetched = await self._held(page, record, key)
         answer = _Answer(request, record, held.is_utf8)
         accept = request.scope.headers.get("accept-encoding")
         encoding, body = "", held.bodies[""]
@@ -192,39 +211,39 @@ class Delivery:
         part = body if verdict.end - verdict.start == len(body) else body[verdict.start : verdict.end]
         request.proto.response_bytes(answer.status_of(verdict), headers, part)
         if answer.is_plain:
-            held.keep_answer(request.scope.path, accept, headers, body)
+            way = way_of(request.scope, request.file.variant if request.file else "")
+            held.keep_answer(*way, headers, body)
         return Sent(len(part), is_fetched, is_first=not verdict.start)
 
-    async def _held(self, page: Page, record: Record) -> tuple[HeldPage, bool]:
+    async def _held(self, page: Page, record: Record, key: str) -> tuple[HeldPage, bool]:
         """The page in memory; whether it was fetched for this request."""
-        if held := self.memory.get(page.name, page.version):
+        if held := self.memory.get(key, page.version):
             return held, False
         if self._local is not None and record.size <= PAGE_MAX and (body := self._local.read(record)):
             # Nothing is waited for, so it takes no task.
-            self.memory.keep(held := HeldPage(record, body))
+            self.memory.keep(held := HeldPage(record, body, key))
             return held, False
-        key = (page.name, page.version)
-        loading = self._loading.get(key)
+        loading = self._loading.get(which := (key, page.version))
         is_first = loading is None
         if loading is None:
-            loading = self._loading[key] = self._loop.create_task(self._load(page, record))
-            loading.add_done_callback(lambda _: self._loading.pop(key, None))
+            loading = self._loading[which] = self._loop.create_task(self._load(page, record, key))
+            loading.add_done_callback(lambda _: self._loading.pop(which, None))
         # A client that hangs up must not take the page from the others.
         loaded, is_fetched = await asyncio.shield(loading)
         return loaded, is_fetched and is_first
 
-    async def _load(self, page: Page, record: Record) -> tuple[HeldPage, bool]:
+    async def _load(self, page: Page, record: Record, key: str) -> tuple[HeldPage, bool]:
         if record.size <= PAGE_MAX:
-            return await self._load_now(page, record)
+            return await self._load_now(page, record, key)
         async with self._long_loads:
-            return await self._load_now(page, record)
+            return await self._load_now(page, record, key)
 
-    async def _load_now(self, page: Page, record: Record) -> tuple[HeldPage, bool]:
+    async def _load_now(self, page: Page, record: Record, key: str) -> tuple[HeldPage, bool]:
         body = await self._local.body(record) if self._local is not None else None
         is_fetched = body is None
         if body is None:
             body = await self.fetching.whole(page)
-        held = HeldPage(record, body)
+        held = HeldPage(record, body, key)
         self.memory.keep(held)
         return held, is_fetched
 
@@ -235,7 +254,7 @@ class Delivery:
         async with held.encoding:
             if held.siblings is None:
                 held.siblings = {
-                    encoding: (await self._held(page, record))[0].bodies[""]
+                    encoding: (await self._held(page, record, page.name))[0].bodies[""]
                     for encoding, (page, record) in (await self._siblings(request, held.record)).items()
                     if record.size <= max(held.record.size, PAGE_MAX)
                 }
@@ -255,8 +274,8 @@ class Delivery:
 
     # -- large ones, in constant memory ----------------------------------------------------------------
 
-    async def _send_large(self, request: Request, page: Page, record: Record) -> Sent:
-        is_text = await self._is_utf8(page, record)
+    async def _send_large(self, request: Request, page: Page, record: Record, key: str) -> Sent:
+        is_text = await self._is_utf8(page, record, key)
         answer, shown = _Answer(request, record, is_text), shown_of(record, is_text)
         if answer.encodings and not request.is_exact:
             siblings = await self._siblings(request, record)
@@ -303,18 +322,18 @@ class Delivery:
             self._broken_off()
         return Sent(end - start, is_fetched=True, is_first=not start)
 
-    async def _is_utf8(self, page: Page, record: Record) -> bool:
+    async def _is_utf8(self, page: Page, record: Record, key: str) -> bool:
         """By its first chunk, once for each version."""
-        key = (page.name, page.version)
-        if key not in self._large:
+        which = (key, page.version)
+        if which not in self._large:
             kind = page_type(record)
             head: bytes | memoryview = b""
             if shown_type(kind, True) != shown_type(kind, False):
                 head = await self._first_chunk(page, record)
             if len(self._large) >= _LARGE_MAX:
                 del self._large[next(iter(self._large))]
-            self._large[key] = record, is_utf8(bytes(head), False, kind)
-        return self._large[key][1]
+            self._large[which] = record, is_utf8(bytes(head), False, kind)
+        return self._large[which][1]
 
     async def _first_chunk(self, page: Page, record: Record) -> "bytes | memoryview":
         if self._local is not None and (head := await self._local.head(record)):
@@ -333,30 +352,35 @@ class _Answer:
             get("if-unmodified-since"), get("if-range"),
         )  # fmt: skip
         self._request = request
+        name = request.name_of(record)
         self._method = request.scope.method
         # One that is served in place of others has no end of paths.
-        is_named = request.status == 200 and record.name in candidates(request.root + request.path)
+        is_named = request.status == 200 and name in candidates(request.root + request.path)
         self.is_plain = is_named and not request.is_private and self.asked == Asked()
         """Whether all who ask for this path get the same."""
         kind, own = page_type(record), request.rules.headers(request.path)
         self._removed = request.rules.removed(request.path)
         if not is_named:
-            of_page = request.rules.headers(record.name.removeprefix(request.root))
+            of_page = request.rules.headers(name.removeprefix(request.root))
             own = stand_in_headers(own, of_page, bare_type(kind) == "text/html")
             self._removed -= {"cache-control"}
         self._own = dict(own)
+        if request.file and request.file.cookie:
+            self._own["set-cookie"] = request.file.cookie
         if is_text:
             # It is not compressed, whatever a rule for its whole folder says.
             self._own.pop("content-encoding", None)
         is_encoded = "content-encoding" in self._own
-        if is_encoded and kind == content_type(record.name):
-            self._own.setdefault("content-type", content_type(uncompressed(record.name)))
+        if is_encoded and kind == content_type(name):
+            self._own.setdefault("content-type", content_type(uncompressed(name)))
         may_encode = not is_encoded and self.asked.range is None and is_compressible(kind)
         self.encodings = wanted(get("accept-encoding")) if may_encode else ()
         """Those that the page may be sent in, the best first."""
 
     def head(self, shown: Shown) -> tuple[Verdict, Headers]:
         request = self._request
+        if request.file and not request.file.is_dated:
+            shown = replace(shown, modified=None)
         verdict = judge(shown, self.asked, self._method)
         if request.is_exact:
             headers = answer_headers(shown, verdict, immutable=True)

@@ -90,7 +90,7 @@ class Endpoint(Application):
         is_ready = reporter.number >= 0 and time.monotonic() - reporter.answered_at < _READY_S
         return "" if is_ready else "not in touch with its cluster"
 
-    # -- books: see site.py ----------------------------------------------------------------------
+    # -- books: see fast_path.py -----------------------------------------------------------------
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
         tally = self._reporter.tally

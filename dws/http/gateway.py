@@ -174,7 +174,8 @@ class Gateway(Application):
             body = {"name": name[:NAME_MAX_BYTES], "error": f"a page's name {fault}"}
             proto.response_bytes(status_of(name), JSON_HEADERS, _json.encode(body))
             return
-        told = await self.site.lookups.ask(Why(name, self.place))
+        stored, _ = await self.site.as_shown(name)
+        told = stored and await self.site.lookups.ask(Why(stored, self.place))
         if not isinstance(told, Because) or not told.version:
             body = {"name": name, "error": "there is no such page"}
             proto.response_bytes(404, JSON_HEADERS, _json.encode(body))
@@ -182,7 +183,7 @@ class Gateway(Application):
         body = to_plain(told) | {"name": name, "version": format_version(told.version), "place": self.place}
         proto.response_bytes(200, JSON_HEADERS, _json.encode(body))
 
-    # -- books: see site.py ------------------------------------------------------------------------------
+    # -- books: see fast_path.py -------------------------------------------------------------------------
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
         """From memory, in the name of the server whose copy was chosen: it counts there as a visit. Not as

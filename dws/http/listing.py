@@ -5,17 +5,19 @@ them. What must not: when one is shown (site.py).
 """
 
 import html
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from msgspec import Struct
 
 from dws.http import pages
-from dws.http.urls import url_path
+from dws.http.passwords import Guard, lock_of
+from dws.http.urls import INDEX, is_rules_file, url_path
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing, Record
 from dws.names import RESERVED_PREFIX
+from dws.releases import File, is_hidden
 
 _SHOWN_MAX: Final = 10_000
 #: Questions for one listing. A balancer of an earlier release, which tells the pages in a folder instead of
@@ -43,12 +45,14 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
             break
         after = listing.last
         for name in listing.folders:
-            if not name.startswith(RESERVED_PREFIX):
+            if not name.startswith(RESERVED_PREFIX) and not is_hidden(name):
                 found.folders.append(name[len(prefix) : -1])
         for record in listing.records:
             if record.name.startswith(RESERVED_PREFIX):
                 continue
             first, slash, _ = record.name[len(prefix) :].partition("/")
+            if is_hidden(prefix + first):
+                continue
             if not slash:
                 found.files.append(record)
             elif not found.folders or found.folders[-1] != first:
@@ -63,6 +67,30 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
             break
     found.is_cut = True
     return found
+
+
+def folder_among(files: Mapping[str, File], prefix: str, modified: float) -> Folder:
+    """The same of a release. files: all that it has below the prefix, by their names."""
+    rests = (name[len(prefix) :].partition("/") for name in files)
+    entries = sorted({(first, slash) for first, slash, _ in rests})
+    found = Folder([], [], is_cut=len(entries) > _SHOWN_MAX)
+    for first, slash in entries[:_SHOWN_MAX]:
+        if slash:
+            found.folders.append(first)
+        else:
+            file = files[prefix + first]
+            found.files.append(Record(prefix + first, 0, b"", file.size, file.digest, b"", "", modified, 0))
+    return found
+
+
+def leave_out_locked(folder: Folder, name: str, guard: Guard) -> None:
+    """A listing names no files of rules, and nothing that takes another password than its index would."""
+    above = name.rstrip("/")
+    opened = (None, lock_of(f"{above}/{INDEX}", guard))
+    folder.files = [
+        each for each in folder.files if not is_rules_file(each.name) and lock_of(each.name, guard) in opened
+    ]
+    folder.folders = [each for each in folder.folders if lock_of(f"{above}/{each}/", guard) in opened]
 
 
 def shown(path: str, folder: Folder) -> str:

@@ -35,7 +35,7 @@ _HEAD_OVERHEAD_BYTES: Final = KIB
 #: After so many reads from the store a page is worth its memory again.
 _READS_MAX: Final = 100
 
-#: How a page is asked for: the path, and Accept-Encoding.
+#: How a page is asked for: the path, after a released file's variant; and Accept-Encoding.
 Way = tuple[str, str | None]
 
 
@@ -49,14 +49,16 @@ def is_small(record: Record) -> bool:
 class HeldPage:
     """One version of a page, its bytes checked.
 
+    key: by which it is held; its name, unless it is a released file.
     answers: head and body of a plain 200, for the same request again.
     bodies: by encoding, "" for none; empty where it was no shorter.
     siblings: by encoding, as the site has compressed it; None: they were not looked for yet.
     """
 
-    __slots__ = ("answers", "bodies", "encoding", "is_utf8", "record", "siblings", "size_bytes")
+    __slots__ = ("answers", "bodies", "encoding", "is_utf8", "key", "record", "siblings", "size_bytes")
 
-    def __init__(self, record: Record, body: bytes) -> None:
+    def __init__(self, record: Record, body: bytes, key: str = "") -> None:
+        self.key = key or record.name
         self.record = record
         self.bodies = {"": body}
         self.siblings: dict[str, bytes] | None = None
@@ -90,7 +92,7 @@ class StoredPage(Struct, gc=False):
 
 
 class Memory:
-    """Pages by name, the newest version that was asked for; the one least recently sent goes first."""
+    """Pages by name or key, the newest version that was asked for; the one least recently sent goes first."""
 
     def __init__(self, most_bytes: int = _HELD_BYTES_MAX, *, has_store: bool = False) -> None:
         self._has_store = has_store
@@ -117,14 +119,14 @@ class Memory:
 
     def keep(self, page: HeldPage) -> None:
         """Also one that has become larger, by an encoding."""
-        self._drop(page.record.name)
-        self._pages[page.record.name] = page
+        self._drop(page.key)
+        self._pages[page.key] = page
         bodies = [*page.bodies.values(), *(page.siblings or {}).values()]
         page.size_bytes = _OVERHEAD_BYTES + len(page.record.packed_extra) + sum(map(len, bodies))
         self._bytes += page.size_bytes
         while self._bytes > self._most_bytes and len(self._pages) > 1:
             oldest = next(iter(self._pages.values()))
-            self._drop(oldest.record.name)
+            self._drop(oldest.key)
             if self._has_store and oldest.record.size <= PAGE_MAX:
                 self._keep_heads(oldest)
 
@@ -136,7 +138,7 @@ class Memory:
             _HEAD_OVERHEAD_BYTES + 2 * len(path) + len(accept or "") + len(head.lines)
             for (path, accept), head in heads.items()
         )
-        self._stored[page.record.name] = StoredPage(page.record, heads, size_bytes)
+        self._stored[page.key] = StoredPage(page.record, heads, size_bytes)
         self._stored_bytes += size_bytes
         while self._stored_bytes > _HEADS_BYTES_MAX:
             self._drop(next(iter(self._stored)))

@@ -13,9 +13,11 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from dws import releases
 from dws.http.access import Refusal
 from dws.http.path_patterns import Index, Pattern
-from dws.http.urls import HEADERS, INDEXES, fault_of, uncompressed
+from dws.http.urls import HEADERS, INDEXES, STATE, fault_of, uncompressed
+from dws.names import name_fault
 
 #: Folders below the cluster's root in which a `_headers` is looked for.
 DEPTH_MAX: Final = 16
@@ -78,6 +80,17 @@ def files_above(name: str) -> tuple[str, ...]:
     return _files_from(name.rpartition("/")[0])
 
 
+def states_above(name: str) -> tuple[str, ...]:
+    """The same of the states of releases, since a release brings its own `_headers`."""
+    return _states_from(name.rpartition("/")[0])
+
+
+def names_above(name: str) -> tuple[str, ...]:
+    """Both: all that is looked up together with a page."""
+    folder = name.rpartition("/")[0]
+    return _files_from(folder) + _states_from(folder)
+
+
 def digests_of(value: str) -> frozenset[bytes]:
     """Of `ann:one bob:two`. Raises ValueError."""
     pairs = value.split()
@@ -91,6 +104,12 @@ def _files_from(folder: str) -> tuple[str, ...]:
     segments = folder.split("/")[: DEPTH_MAX + 1]
     files = ("/".join([*segments[:depth], HEADERS]) for depth in range(len(segments), 0, -1))
     return tuple(file for file in files if not fault_of(file))
+
+
+@lru_cache(2_048)
+def _states_from(folder: str) -> tuple[str, ...]:
+    states = (file.rpartition("/")[0] + STATE for file in _files_from(folder)[-releases.DEPTH_MAX - 1 :])
+    return tuple(state for state in states if not name_fault(state))
 
 
 def _spellings(path: str) -> set[str]:

@@ -5,7 +5,7 @@ block again and again. Where each has passed the parser and the site's checks be
 
 Guarantees: nothing is replayed beyond the lease under which it was last checked, or after `forget` of its
 page. Once in each lease a request goes the long way, which keeps the lease and the site's rules fresh.
-What must not live here: clocks, and which answers are the same for everybody (site.py).
+What must not live here: clocks, and which answers are the same for everybody (fast_path.py).
 """
 
 from collections.abc import Callable, Iterable
@@ -17,6 +17,7 @@ from dws.http.access_log import AccessLog
 from dws.http.exchange import Exchange
 from dws.http.heads import Fields, Head
 from dws.http.serving import CONDITIONS
+from dws.http.visitors import Visitor, visitor_of
 from dws.limits import KIB, MIB
 
 #: When either is reached, all of its kind are forgotten.
@@ -37,7 +38,7 @@ class _Replay(Struct, gc=False):
 
 
 class _Audience(Struct, eq=False):
-    """Visitors who get the same answers: those with one Host and one Accept-Encoding."""
+    """Visitors who get the same answers: those with one Host, one Accept-Encoding and the same releases."""
 
     replays: dict[bytes, _Replay] = {}
     until: float = 0.0
@@ -58,7 +59,8 @@ class Replays:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._audiences: dict[tuple[str, str | None], _Audience] = {}
+        self._audiences: dict[tuple[str, str | None, Visitor | None], _Audience] = {}
+        self._has_releases = False
         self._blocks: dict[bytes, tuple[_Audience, Fields]] = {}
         self._lines_of: dict[str, list[tuple[_Audience, bytes]]] = {}
         self._lines_bytes = self._blocks_bytes = 0
@@ -82,7 +84,7 @@ class Replays:
         """The same for one that was parsed, since its block is new. Whether it was answered."""
         line, _, block = request.wire.partition(b"\n")
         fields = request.headers
-        audience = self._audiences.get(_audience_of(fields))
+        audience = self._audiences.get(self._audience_of(fields))
         if audience is None or (replay := audience.replays.get(line)) is None or block in self._blocks:
             return False
         if self._now() >= audience.until or not CONDITIONS.isdisjoint(fields):
@@ -101,7 +103,7 @@ class Replays:
         if self._lines_bytes >= LINES_MAX_BYTES:
             self.clear()
         line, _, block = request.wire.partition(b"\n")
-        audience = self._audiences.get(key := _audience_of(fields))
+        audience = self._audiences.get(key := self._audience_of(fields))
         if audience is None:
             audience = self._audiences[key] = _Audience()
             self._lines_bytes += len(block)
@@ -112,6 +114,16 @@ class Replays:
         audience.until = until
         if block not in self._blocks:
             self._keep_block(block, audience, fields)
+
+    def expect_releases(self) -> None:
+        """Before an answer from a release is kept. Until then no request pays for telling visitors apart."""
+        if not self._has_releases:
+            self._has_releases = True
+            self.clear()
+
+    def _audience_of(self, fields: Fields) -> tuple[str, str | None, Visitor | None]:
+        visitor = visitor_of(fields) if self._has_releases else None
+        return fields.get("host", ""), fields.get("accept-encoding"), visitor
 
     def _keep_block(self, block: bytes, audience: _Audience, fields: Fields) -> None:
         if self._blocks_bytes >= BLOCKS_MAX_BYTES:
@@ -132,7 +144,3 @@ class Replays:
         self._blocks.clear()
         self._lines_of.clear()
         self._lines_bytes = self._blocks_bytes = 0
-
-
-def _audience_of(fields: Fields) -> tuple[str, str | None]:
-    return fields.get("host", ""), fields.get("accept-encoding")

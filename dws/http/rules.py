@@ -222,6 +222,35 @@ class Rules:
         return said
 
 
+class FolderRules(Rules):
+    """A site's rules, and before them those of a release in one of its folders. Their paths begin at that
+    folder, as those of its passwords do."""
+
+    def __init__(self, outer: Rules, folder: str, inner: Rules) -> None:
+        self._outer = outer
+        self._folder = folder
+        self._inner = inner
+        self.passwords, self.faults = outer.passwords, outer.faults
+        self.has_forced = outer.has_forced or inner.has_forced
+
+    def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
+        """path: one in the folder."""
+        target = self._inner.target(path.removeprefix(self._folder), query, page_exists=page_exists)
+        if isinstance(target, Rewrite):
+            return Rewrite(target.status, self._folder + target.path)
+        if target is not None and target.location.startswith("/"):
+            return Redirect(target.status, quote(self._folder, _IN_PATH) + target.location)
+        return target or self._outer.target(path, query, page_exists=page_exists)
+
+    def _said(self, path: str) -> _Block:
+        said = self._outer._said(path)
+        if not path.startswith(f"{self._folder}/"):
+            return said
+        own = self._inner._said(path.removeprefix(self._folder))
+        kept = {name: value for name, value in said.values.items() if name not in own.removed}
+        return _Block(kept | own.values, (said.removed - own.values.keys()) | own.removed)
+
+
 #: Of a site without these files.
 NO_RULES: Final = Rules()
 

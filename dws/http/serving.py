@@ -65,7 +65,9 @@ class Shown(Struct, frozen=True):
     tag: str
     """Of the ETag, a strong one, without its quotes."""
 
-    modified: float
+    modified: float | None
+    """None for a file of a release: after a rollback the older file is the newer answer."""
+
     content_type: str
     """As it is sent, with its charset."""
 
@@ -170,15 +172,16 @@ def judge(shown: Shown, asked: Asked, method: str) -> Verdict:
 
 def _precondition(shown: Shown, asked: Asked) -> int:
     """412 or 304, or 0 if the request is to be carried out."""
+    modified = _modified(shown)
     if asked.if_match is not None:
         if not _matches(shown.tag, asked.if_match, weakly=False):
             return 412
-    elif (since := parse_http_date(asked.if_unmodified_since)) is not None and _modified(shown) > since:
+    elif modified and (since := parse_http_date(asked.if_unmodified_since)) and modified > since:
         return 412
     if asked.if_none_match is not None:
         if _matches(shown.tag, asked.if_none_match, weakly=True):
             return 304
-    elif (since := parse_http_date(asked.if_modified_since)) is not None and _modified(shown) <= since:
+    elif modified and (since := parse_http_date(asked.if_modified_since)) and modified <= since:
         return 304
     return 0
 
@@ -209,7 +212,7 @@ def _range_applies(shown: Shown, field: str) -> bool:
     text = field.strip()
     if text.startswith(('"', "W/")):
         return text == f'"{shown.tag}"'
-    return parse_http_date(text) == _modified(shown)
+    return shown.modified is not None and parse_http_date(text) == _modified(shown)
 
 
 def _ranged(field: str, size: int) -> Verdict | None:
@@ -241,9 +244,9 @@ def _number(digits: str) -> int | None:
     return int(digits) if 0 < len(digits) < 20 else (10**20 if digits else None)
 
 
-def _modified(shown: Shown) -> datetime:
+def _modified(shown: Shown) -> datetime | None:
     """As Last-Modified tells it: whole seconds."""
-    return datetime.fromtimestamp(shown.modified // 1, UTC)
+    return None if shown.modified is None else datetime.fromtimestamp(shown.modified // 1, UTC)
 
 
 # -- headers ---------------------------------------------------------------------------
@@ -273,7 +276,7 @@ def answer_headers(
         ("content-type", shown.content_type),
         ("cache-control", "max-age=31536000, immutable" if immutable else "no-cache"),
         ("etag", f'"{shown.tag}"'),
-        ("last-modified", http_date(shown.modified)),
+        *([] if shown.modified is None else [("last-modified", http_date(shown.modified))]),
         ("access-control-allow-origin", "*"),
         _EXPOSED,
         ("x-content-type-options", "nosniff"),

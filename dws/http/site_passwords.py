@@ -11,15 +11,15 @@ from typing import Any, Final
 
 from dws.client.download import Page
 from dws.errors import Unavailable, Unreachable
-from dws.http.passwords import NO_PASSWORDS, Guard, Passwords, files_above, lock_of
+from dws.http.lookup import Lookup
+from dws.http.passwords import NO_PASSWORDS, Guard, Passwords, files_above, lock_of, names_above, states_above
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.urls import HEADERS
-from dws.messages import Located
 from dws.nodes.fetching import Fetching
 from dws.nodes.lookups import Lookups
 
 #: Names that are remembered, most of them of files that there are not; and files that were read.
-_SEEN_MAX: Final = 16_384
+_SEEN_MAX: Final = 32_768
 _READ_MAX: Final = 1_024
 #: For so long the address of an exact version is answered without asking the balancer again.
 _RECENT_S: Final = 1.0
@@ -48,39 +48,45 @@ class SitePasswords:
             self._seen[file] = NO_PASSWORDS if each is None else self._known(file, each[0])
 
     def is_open(self, name: str, files: Sequence[str]) -> bool:
-        """Whether it surely takes no password, as of the last lookup. files: those above it."""
+        """Whether surely no password or release has a say, as of the last lookup. files: `names_above`."""
         seen = self._seen
         for file in files:
             if seen.get(file) is not NO_PASSWORDS:
-                return all(each in seen for each in files) and not self.is_locked(name)
+                is_known = all(each in seen for each in files)
+                return is_known and not self.is_locked(name) and not self.has_releases(name)
         return True
 
     def is_recently_open(self, name: str) -> bool:
-        files = files_above(name)
+        files = names_above(name)
         return monotonic() - self._asked_at.get(files[0], 0.0) < _RECENT_S and self.is_open(name, files)
 
     def is_locked(self, name: str) -> bool:
         """By the files that have been looked up."""
         return lock_of(name, self._seen) is not None
 
+    def has_releases(self, name: str) -> bool:
+        """Whether a site above it has, by the states that have been looked up."""
+        return any(map(self._versions.get, states_above(name)))
+
     def last_guard(self, name: str) -> Guard:
         return {file: self._seen.get(file, _UNREAD) for file in files_above(name)}
 
-    async def locate(self, names: list[str]) -> tuple[Located, Guard]:
-        """A lookup that begins with these pages, and their passwords. Raises DwsError."""
-        files = list(dict.fromkeys(file for name in names for file in files_above(name)))
-        asked = names + [file for file in files if file not in names]
+    async def locate(self, names: list[str]) -> Lookup:
+        """These pages as they are stored, their passwords and the states above them. Raises DwsError."""
+        above = list(dict.fromkeys(each for name in names for each in names_above(name)))
+        asked = names + [each for each in above if each not in names]
         located = await self._lookups.locate_together(asked)
-        found = [located.pages[asked.index(file)] for file in files]
-        self.learn(files, found)
-        guard = {file: await self._passwords(file, each) for file, each in zip(files, found, strict=True)}
-        return located, guard
+        self.learn(above, [located.pages[asked.index(each)] for each in above])
+        lookup = Lookup.of(asked, located)
+        files = (each for each in above if each.endswith(HEADERS))
+        lookup.guard = {file: await self.read(lookup.pages.get(file)) for file in files}
+        return lookup
 
     async def guard(self, name: str) -> Guard:
         """For requests that look up no page. While the balancer is away what it said before holds."""
         files = files_above(name)
         try:
-            _, guard = await self.locate(list(files))
+            guard = (await self.locate(list(files))).guard
         except Unreachable:
             guard = self.last_guard(name)
             if _UNREAD in guard.values():
@@ -92,10 +98,11 @@ class SitePasswords:
         read = self._read.get(file)
         return read[1] if read is not None and read[0] == version else _UNREAD
 
-    async def _passwords(self, file: str, found: Any) -> Passwords:
-        if found is None:
+    async def read(self, page: Page | None) -> Passwords:
+        """Of a `_headers`. Raises DwsError."""
+        if page is None:
             return NO_PASSWORDS
-        page = Page(file, *found)
+        file = page.name
         if (passwords := self._known(file, page.version)) is not _UNREAD:
             return passwords
         if page.size > FILE_MAX_BYTES:

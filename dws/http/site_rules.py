@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
+from dws.http.lookup import Lookup
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.site_passwords import SitePasswords
 from dws.nodes.fetching import Fetching
@@ -73,33 +74,38 @@ class SiteRules:
 
     async def _look(self, root: str) -> None:
         try:
-            names = self.names(root)
-            located, _ = await self._passwords.locate(names)
-            await self.located(root, located.pages[: len(names)])
+            await self.located(root, await self._passwords.locate(self.names(root)))
         except DwsError:
             # The next request will look for itself, and tell why they cannot be had.
             self._known.pop(root, None)
 
-    async def located(self, root: str, found: list[Any]) -> Rules:
-        """As of a lookup of `names`; None there is a file that the site has not."""
-        versions = tuple(each[0] if each else 0 for each in found)
+    async def located(self, root: str, lookup: Lookup) -> Rules:
+        """As of a lookup of `names`."""
+        pages = [lookup.pages.get(name) for name in self.names(root)]
+        versions = tuple(page.version if page else 0 for page in pages)
         known = self._known.get(root)
         if known is None or known.versions != versions:
-            texts = [await self._text(name, each) for name, each in zip(self.names(root), found, strict=True)]
-            rules = Rules.parse(*texts)
-            for fault in rules.faults[:_FAULTS_TOLD]:
-                _log.warning("%s%s", root, fault)
-            known = self._known[root] = _Known(rules, versions, 0.0)
+            known = self._known[root] = _Known(await read_rules(self._fetching, root, pages), versions, 0.0)
             self._changed()
         known.looked_at, known.is_looked_at = monotonic(), False
         return known.rules
 
-    async def _text(self, name: str, found: Any) -> bytes:
-        if found is None:
-            return b""
-        if not found[4]:
-            raise Unavailable(f"no live server holds {name}")
-        if found[1] > FILE_MAX_BYTES:
-            _log.warning("%s", too_large(name, found[1]))
-            return b""
-        return await self._fetching.whole(Page(name, *found))
+
+async def read_rules(fetching: Fetching, root: str, pages: list[Page | None]) -> Rules:
+    """pages: those of `SiteRules.names`; None for one that the site has not. Faults go to the log."""
+    files = zip(SiteRules.names(root), pages, strict=True)
+    rules = Rules.parse(*[await _text(fetching, name, page) for name, page in files])
+    for fault in rules.faults[:_FAULTS_TOLD]:
+        _log.warning("%s%s", root, fault)
+    return rules
+
+
+async def _text(fetching: Fetching, name: str, page: Page | None) -> bytes:
+    if page is None:
+        return b""
+    if not page.holders:
+        raise Unavailable(f"no live server holds {name}")
+    if page.size > FILE_MAX_BYTES:
+        _log.warning("%s", too_large(name, page.size))
+        return b""
+    return await fetching.whole(page)

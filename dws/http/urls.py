@@ -11,10 +11,16 @@ from urllib.parse import quote
 
 from dws.limits import NAME_MAX_BYTES
 from dws.names import RESERVED_PREFIX, parse_version, site_name_fault
+from dws.releases import state_name
 
 INDEX: Final = "index.html"
 INDEXES: Final = (INDEX, "index.htm")
 HEADERS: Final = "_headers"
+#: What the name of the page ends in that says which release a site shows.
+STATE: Final = state_name("")
+_NOT_FOUND: Final = "404.html"
+#: Directories above a missing page that are looked through for a 404.html.
+_NOT_FOUND_DEPTH: Final = 32
 #: Encoding → what the name of a page that is compressed so ends in.
 SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
 HEALTH: Final = "/health"
@@ -89,6 +95,17 @@ def candidates(name: str) -> list[str]:
     """The pages that may answer for a name or a directory, the best first."""
     names = [name + index for index in INDEXES] if name.endswith("/") else [name, f"{name}.html"]
     return [each for each in names if not fault_of(each) and not is_rules_file(each)]
+
+
+def not_found_pages(root: str, path: str) -> list[str]:
+    """Names of the 404.html that a site may have for this path, the nearest first; its own is the last."""
+    names: list[str] = []
+    directory = path.rpartition("/")[0]
+    while directory and len(names) < _NOT_FOUND_DEPTH:
+        if not fault_of(name := f"{root}{directory}/{_NOT_FOUND}"):
+            names.append(name)
+        directory = directory.rpartition("/")[0]
+    return [*names, f"{root}/{_NOT_FOUND}"]
 
 
 def uncompressed(name: str) -> str:

@@ -156,6 +156,11 @@ class Client(ClientState):
             yield from listing.records
 
 
+def calls_of(client: Client) -> ClientCalls:
+    """For code of dws that is written once for both kinds of client; `complete` runs it."""
+    return client._calls
+
+
 class OpenPage(io.RawIOBase):
     """A page as a readable stream, for one thread at a time."""
 

@@ -1,9 +1,11 @@
 """Listings of a bucket in their three forms. A page of one is one question to the balancer."""
 
 from base64 import b64decode, urlsafe_b64encode
+from typing import Final
 
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Listing
+from dws.releases import FOLDER, is_hidden
 from dws.s3.answers import OWNER, answer_xml
 from dws.s3.arguments import key_encoder, limit_of
 from dws.s3.errors import S3Error
@@ -12,6 +14,9 @@ from dws.s3.names import key_of, span_of
 from dws.s3.request import Request
 from dws.s3.storage import Storage
 from dws.s3.xml import element, escaped, fields, timestamp
+
+#: Folders of releases in a row that one page of a listing passes over.
+_PASSED_MAX: Final = 1_000
 
 
 async def list_objects(storage: Storage, request: Request) -> None:
@@ -61,10 +66,25 @@ async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing
     prefix, after = span_of(bucket, query.get("prefix", ""), after)
     listing = Listing([], False)
     if limit and len(prefix) <= NAME_MAX_BYTES:
-        listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
+        listing = await _without_releases(storage, prefix, after, delimiter, limit)
     if not (listing.records or listing.folders):
         await storage.require_bucket(bucket)
     return listing, key_of(bucket, listing.last) if listing.more else None
+
+
+async def _without_releases(storage: Storage, prefix: str, after: str, delimiter: str, limit: int) -> Listing:
+    """They are no objects, and `sync --delete` must leave them. It is empty only at the end."""
+    for _ in range(_PASSED_MAX):
+        listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
+        records = [each for each in listing.records if not is_hidden(each.name)]
+        folders = [each for each in listing.folders if not is_hidden(each)]
+        if records or folders or not listing.more:
+            return Listing(records, listing.more, folders)
+        site, is_inside, _rest = listing.last.partition(FOLDER)
+        after = max(listing.last, f"{site}{FOLDER}\U0010ffff" if is_inside else "")
+    raise S3Error(
+        "InvalidArgument", f"over {_PASSED_MAX:,} sites with releases lie here: give a longer prefix"
+    )
 
 
 def _entries(request: Request, listing: Listing, tag: str, of_each: str) -> list[str]:

@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from dws.limits import NAME_MAX_BYTES
-from dws.names import HIDDEN_PREFIX, name_fault
+from dws.names import HIDDEN_PREFIX, site_name_fault
 from dws.s3.errors import S3Error
 
 BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
@@ -22,7 +22,8 @@ _NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
 def is_bucket(bucket: str) -> bool:
     """Any folder at the top is one, also `js` or `My_Site`, which S3 would not make."""
-    return "/" not in bucket and not name_fault(f"/{bucket}") and len(bucket.encode()) <= _BUCKET_MAX_BYTES
+    is_folder = "/" not in bucket and not site_name_fault(f"/{bucket}")
+    return is_folder and len(bucket.encode()) <= _BUCKET_MAX_BYTES
 
 
 def check_bucket(bucket: str) -> None:
@@ -44,7 +45,7 @@ def place_of(bucket: str, key: str) -> str:
 def name_of(bucket: str, key: str) -> str:
     """Raises S3Error for a key that no page can stand for."""
     name = place_of(bucket, key)
-    if fault := name_fault(name) if key else "is empty":
+    if fault := site_name_fault(name) if key else "is empty":
         is_long = len(name.encode(errors="replace")) > NAME_MAX_BYTES
         code = "KeyTooLongError" if is_long else "InvalidArgument"
         raise S3Error(code, f"the key {key[:80]!r}{', with its bucket,' if is_long else ''} {fault}")

@@ -1,7 +1,7 @@
 """The bench: rounds of everything, growth among it if wanted, then what it comes to.
 
-What lives here: the order, and how a run ends. What must not: measuring (stages, s3, growth), judging
-(figures).
+What lives here: the order, and how a run ends. What must not: measuring (stages, s3, releases, growth),
+judging (figures).
 """
 
 import os
@@ -14,6 +14,7 @@ from msgspec import Struct
 from loadgen.bench import table
 from loadgen.bench.figures import Result, conclude
 from loadgen.bench.growth import measure_growth
+from loadgen.bench.releases import RELEASE_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
 from loadgen.bench.stages import STAGES, measure_round
@@ -57,7 +58,7 @@ def _measure(run: Run, options: Options) -> None:
     for number in range(1, options.rounds + 1):
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
-        measure_round(run, (*STAGES, *S3_STAGES))
+        measure_round(run, (*STAGES, *S3_STAGES, *RELEASE_STAGES))
         if run.wants(*table.GROWTH):
             measure_growth(run)
         run.end_round()

@@ -468,7 +468,7 @@ class _HttpCluster:
 
     def _of_proxy(self) -> None:
         run, wrk = self._run, self._wrk
-        with _proxy(self._balancer, self._place) as proxy:
+        with proxy_gateway(self._balancer, self._place) as proxy:
             nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
             _asked_warm(run, "http-proxy", wrk, proxy.endpoint, self._paths, nodes)
             strangers = Wrk(self._place, as_strangers=True)
@@ -483,7 +483,7 @@ class _HttpCluster:
 
     def _of_other_proxy(self, key: str, connections: int, *flags: str) -> None:
         if self._run.wants(key):
-            with _proxy(self._balancer, self._place, *flags) as proxy:
+            with proxy_gateway(self._balancer, self._place, *flags) as proxy:
                 _warm_up(self._wrk, proxy.endpoint, self._paths)
                 nodes = [*self._nodes, (proxy.name, proxy.pid or 0)]
                 _asked(self._run, key, self._wrk, proxy.endpoint, self._paths, nodes, connections)
@@ -521,7 +521,7 @@ def _visited(url: str, path: str) -> Iterator[None]:
 
 
 @contextmanager
-def _proxy(balancer: str, place: Path, *more: str) -> Iterator[NodeProcess]:
+def proxy_gateway(balancer: str, place: Path, *more: str) -> Iterator[NodeProcess]:
     """A gateway that serves the site itself."""
     flags = [GATEWAY, "--mode", PROXY, "--balancer", balancer, "--port", "0", "--data", str(place / "proxy")]
     node = NodeProcess("proxy", GATEWAY, [*flags, *more], place / "proxy", place / "proxy.log", Backoff())
@@ -543,7 +543,7 @@ def measure_http_weed(run: Run, place: Path) -> None:
     wrk = Wrk(place)
     with SeaweedFS(place / "weed") as weed:
         run.result.versions["SeaweedFS"] = weed.version
-        paths = wrk.paths("weed", weed.put(_http_pages(run)))
+        paths = wrk.paths("weed", weed.put(http_pages(run)))
         _asked(run, "http-weed", wrk, weed.volume, paths, weed.nodes)
 
 
@@ -552,7 +552,7 @@ def measure_nginx(run: Run, place: Path) -> None:
     wrk, root = Wrk(place), place / "files"
     root.mkdir()
     count = run.sizes.disk_pages if run.wants("http-nginx-disk") else _HTTP_PAGES
-    for number, content in enumerate(_http_pages(run, count)):
+    for number, content in enumerate(http_pages(run, count)):
         (root / f"{number}.bin").write_bytes(content)
     os.sync()
     with Nginx(place / "nginx", root, self_signed(place) if run.wants("https-nginx") else None) as nginx:
@@ -581,7 +581,7 @@ def measure_app(run: Run, place: Path) -> None:
         running.start()
         flags = ["app", _HELLO, "--at", "/app", "--balancer", running.endpoint]
         app = NodeProcess("app", "app", flags, place / "app", place / "app.log", Backoff())
-        with _proxy(running.endpoint, place) as proxy:
+        with proxy_gateway(running.endpoint, place) as proxy:
             app.start()
             try:
                 _await_app(f"{proxy.endpoint}/app/", app)
@@ -626,7 +626,7 @@ def _ask_app(run: Run, key: str, wrk: Wrk, url: str, nodes: Sequence[tuple[str, 
         run.note(f"{key}-p99", calm.p99_us, Measured(0.0, 0, bad=calm.status + calm.failed))
 
 
-def _http_pages(run: Run, count: int = _HTTP_PAGES) -> list[bytes]:
+def http_pages(run: Run, count: int = _HTTP_PAGES) -> list[bytes]:
     base = filling(Plan(size_bytes=run.sizes.page_bytes))
     return [made_up(number, run.sizes.page_bytes, base) for number in range(count)]
 

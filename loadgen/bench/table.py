@@ -115,6 +115,16 @@ S3_DWS: Final = {f"s3-{key}": (f"dws by S3: {title}", unit) for key, (title, uni
     "s3-list-folders": ("dws by S3: CPU to list their 1,000 folders", "ms"),
 }
 S3_WEED: Final = {f"weed-s3-{key}": (f"weed s3: {title}", unit) for key, (title, unit) in _OBJECTS.items()}
+_OF_A_SITE: Final = {
+    "page": "4 KiB page at a proxy gateway",
+    "part": "4 KiB script there, with a cookie",
+    "redirect": "redirect at a gateway",
+}
+RELEASES: Final = {
+    f"{side}-{key}": (f"{side} site: {title}", "requests/s")
+    for key, title in _OF_A_SITE.items()
+    for side in ("ordinary", "released")
+}
 GROWTH: Final = {
     "grow-lookup-few": ("lookup at 1,000 pages: the balancer's CPU a name", "µs"),
     "grow-lookup-many": ("lookup at 1,000,000 pages: the balancer's CPU a name", "µs"),
@@ -130,7 +140,7 @@ GROWTH: Final = {
     "grow-cpu-8": ("CPU a page read, ten a request, 16 outstanding, 8 servers", "µs"),
 }
 ROUNDS: Final = BARE | CLUSTER | CALLERS | WEED | HTTP_DWS | HTTP_WEED | HTTP_NGINX | APPS_DWS | APPS_PEER
-ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **GROWTH}
+ALL: Final = {**ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **RELEASES, **GROWTH}
 
 _VISITS: Final = (
     Goal("http-proxy", "http-nginx", 0.8, "4 KiB from a proxy gateway against nginx"),
@@ -193,6 +203,10 @@ GOALS: Final = (
     Goal("keys-down", "down", 0.4, "1 GiB down with keys against without", aim=True),
     Goal("keys-chunks", "chunks", None, "the bare chunk stream, encrypted against not"),
     Goal("keys-down", "keys-chunks", None, "1 GiB down with keys against the bare encrypted stream"),
+    *(
+        Goal(f"released-{key}", f"ordinary-{key}", 0.95, f"{title}: released against ordinary")
+        for key, title in _OF_A_SITE.items()
+    ),
     Goal("s3-get", "weed-s3-get", 1.2, "4 KiB objects got against weed s3"),
     Goal("s3-put", "weed-s3-put", 1.2, "4 KiB objects put, fsynced, against weed s3, not fsynced"),
     Goal("s3-up", "weed-s3-up", 1, "1 GiB up in parts, fsynced, against weed s3, not fsynced"),
@@ -234,6 +248,7 @@ GROUPS: Final = {
     "large": ("chunks", "append-large", "up", "down"),
     "open": ("open-p50", "open-p99"),
     "keys": (*_PAIRED, *KEYED),
+    "releases": tuple(RELEASES),
     "s3": (*S3_DWS, *S3_WEED),
     "growth": tuple(GROWTH),
 }

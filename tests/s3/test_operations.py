@@ -78,6 +78,18 @@ def visit(cluster: RealCluster, path: str, method: str = "GET") -> tuple[int, st
     raise AssertionError(f"{path} leads on and on")
 
 
+def test_releases_are_no_objects(s3: Any, pages: dws.Client, bucket: str) -> None:
+    hidden = [f"_dws-releases/blobs/{number}" for number in range(5)]
+    pages.put({f"/{bucket}/{key}": b"" for key in ["A", *hidden, "z"]})
+    for delimiter in ("", "/"):
+        listings = s3.get_paginator("list_objects_v2").paginate(Bucket=bucket, Delimiter=delimiter, MaxKeys=2)
+        whole = listings.build_full_result()
+        assert [each["Key"] for each in whole["Contents"]] == ["A", "z"] and not whole.get("CommonPrefixes")
+    for call in (s3.get_object, s3.put_object, s3.delete_object):
+        with refused("InvalidArgument"):
+            call(Bucket=bucket, Key=hidden[0])
+
+
 def test_the_life_of_a_bucket(s3: Any, bucket: str, at: dict[str, str]) -> None:
     s3.create_bucket(Bucket=bucket)
     assert {bucket, "_dws"} & {each["Name"] for each in s3.list_buckets()["Buckets"]} == {bucket}

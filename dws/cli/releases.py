@@ -1,0 +1,240 @@
+"""deploy, releases, release and rollback: a site that changes at one moment, and back.
+
+What lives here: flags and reports. What must not: how a deploy goes (dws/nodes/deploying.py), and which
+releases are shown and kept (dws/releases.py).
+"""
+
+import getpass
+import os
+import secrets
+import socket
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from dws.cli import exits, exposure, output, released, times
+from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
+from dws.cli.uploads import tree_options
+from dws.errors import DwsError
+from dws.nodes.deploying import ClientLink, Contents, Deploy, Link, take
+from dws.nodes.release_store import BY_MAX_CHARS, Look, Publish, Show, checked_site
+from dws.nodes.trees import scan_tree
+from dws.releases import GRACE_MAX_S, KEEP_MAX, Release, State, preview_path
+
+_GATEWAY_TIMEOUT_S: Final = 30.0
+_NUMBER: Final = click.IntRange(min=1)
+
+
+def _grace_seconds(context: click.Context, parameter: click.Parameter, text: str | None) -> float | None:
+    if text is None:
+        return None
+    seconds = times.seconds_up_to(GRACE_MAX_S, "365d", least_s=0)(context, parameter, text)
+    return seconds and times.keep_seconds(context, parameter, text)  # only 0 needs no unit
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws deploy site --to /blog             show what is in site/, all at once
+  dws deploy site --to /blog --preview   print an address to look at it first
+  dws deploy site --to / --keep 3 --grace 12h
+  dws deploy site --to /blog --gateway https://www.example.org
+"""
+)
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option("--to", metavar="SITE", required=True, help="The site's prefix, such as /blog, or /.")
+@click.option("--preview", is_flag=True, help="Show it only to who has the address that is printed.")
+@click.option(
+    "--keep", metavar="N", type=click.IntRange(1, KEEP_MAX),
+    help="Keep so many releases, and as many previews.  [default: as before; at first 10]",
+)  # fmt: skip
+@click.option(
+    "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
+    help="How long open pages get the files of a replaced release.  [default: as before; at first 3d]",
+)  # fmt: skip
+@tree_options
+@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def deploy(
+    session: Session, /, directory: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
+    follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool,
+) -> int:  # fmt: skip
+    """Make a directory the next release of a site.
+
+    Only new bytes are sent. Visitors see the old release until all of the new one is stored, also if this is
+    interrupted. Deploys to one site wait for each other. Files are chosen and checked as by `dws put`.
+
+    Pages that were put below SITE become its first release, and stay where they are. A put into a released
+    site is stored, but visitors do not see it while a deployed release is shown.
+    """
+    site = checked_site(to)
+    if no_hidden:
+        exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
+    plan = scan_tree(directory, f"{site}/", follow_links=follow_links, exclude=exclude)
+    if not plan:
+        raise DwsError(f"{directory} has no files to deploy, as after a build that failed; nothing was done")
+    sites = session.settings.get("sites") | {"": site}
+    if not exposure.review(plan, site, sites, may_ask=not (yes or session.json), command="deploy"):
+        return exits.FAILED
+    contents = Contents(site, plan)
+    publish = Publish(secrets.token_hex(16), _user(), contents.manifest, preview, keep, grace_s)
+    with _link(session, site, contents.manifest_blobs) as link, output.ProgressBar("deploy") as bar:
+        run = Deploy(link, contents, lambda line: output.say(f"dws: {output.printable(line)}"), bar)
+        state = run.run(publish)
+    _report(session, site, state, state.with_secret(publish.secret), run)
+    return exits.OK
+
+
+def _report(session: Session, site: str, state: State, new: Release | None, run: Deploy) -> None:
+    """new: None if the shown release has these files."""
+    made = new or state.current
+    assert made is not None
+    told = _plain(session, site, state, made)
+    if session.json:
+        sent = {"sent_files": run.sent_files, "sent_bytes": run.sent_bytes}
+        return output.emit_json(told | _plain_change(site, state.shown, made.previous) | sent)
+    title = output.printable(f"release {made.number} of {site}/")
+    if new is None:
+        return output.data(f"{title} is shown, and has these files already")
+    size = f"{output.counted(new.files, 'file')}, {output.bytes_text(new.size_bytes)}"
+    size += f"; sent {output.counted(run.sent_files, 'file')}, {output.bytes_text(run.sent_bytes)}"
+    if told["preview"]:
+        output.data(f"{title} is a preview: {size}\n{told['preview']}")
+        return output.say(output.printable(f"`dws release {site}/ {new.number}` shows it to everybody"))
+    output.data(f"{title} is shown{_in_place_of(new.previous)}: {size}")
+    if (old := state.release(new.previous)) and not old.manifest:
+        output.say(
+            f"release {old.number} is what was put there, {output.pages_text(old.files)}: it stays stored"
+        )
+
+
+@click.command(epilog="\b\nExamples:\n  dws releases /blog\n")
+@click.argument("prefix", metavar="SITE")
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def releases(session: Session, /, prefix: str) -> None:
+    """List the releases of a site."""
+    site = checked_site(prefix)
+    with _link(session, site) as link:
+        state = _released(link, site)
+    told = [_plain(session, site, state, each) for each in state.kept]
+    if session.json:
+        return output.emit_json_list(told)
+    rows = (
+        (
+            str(each["release"]), each["state"], output.time_text(each["made"]), each["by"] or "(put)",
+            f"{each['files']:,}", output.bytes_text(each["bytes"]), each["preview"] or "",
+        )
+        for each in told
+    )  # fmt: skip
+    output.data(output.table([">release", "state", "made (UTC)", "by", ">files", ">bytes", ""], rows))
+
+
+@click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
+@click.argument("prefixes", metavar="[SITE]", nargs=-1)
+@click.argument("number", metavar="N", type=_NUMBER)
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def release(session: Session, /, prefixes: tuple[str, ...], number: int) -> None:
+    """Show a preview, or another release, to everybody.
+
+    SITE can be left out where the cluster has only one with releases, but not with --gateway.
+    """
+    if not prefixes and not session.gateway:
+        with session.client() as client:
+            prefixes = released.all_sites(client)
+    if len(prefixes) != 1:
+        raise click.UsageError(f"name one site, as in `dws release /blog {number}`")
+    _show(session, checked_site(prefixes[0]), number, is_rollback=False)
+
+
+@click.command(epilog="\b\nExamples:\n  dws rollback /blog\n  dws rollback /blog 4\n")
+@click.argument("prefix", metavar="SITE")
+@click.argument("number", metavar="[N]", type=_NUMBER, required=False)
+@gateway_option
+@json_option
+@client_options
+@pass_session
+def rollback(session: Session, /, prefix: str, number: int | None) -> None:
+    """Show an earlier release of a site again.
+
+    Without N it is the one that the shown release replaced. It waits for no deploy.
+    """
+    _show(session, checked_site(prefix), number, is_rollback=True)
+
+
+def _show(session: Session, site: str, number: int | None, *, is_rollback: bool) -> None:
+    with _link(session, site) as link:
+        before = _released(link, site)
+        # Chosen once, so that a step that is repeated does not go further back.
+        number = before.kept_release(number or before.rolled_back(None, time.time()).shown).number
+        take(link, Show(number, is_rollback))
+    if session.json:
+        return output.emit_json(_plain_change(site, number, before.shown))
+    change = " already" if number == before.shown else _in_place_of(before.shown)
+    output.data(output.printable(f"release {number} of {site}/ is shown{change}"))
+
+
+@contextmanager
+def _link(session: Session, site: str, known: Mapping[bytes, bytes] | None = None) -> Iterator[Link]:
+    if session.gateway:
+        from dws.nodes.gateway_link import GatewayLink  # late: loading TLS would slow down a rollback
+
+        token = session.settings.get("token")
+        yield GatewayLink(session.gateway, site, token, session.timeout_s or _GATEWAY_TIMEOUT_S)
+    else:
+        with session.client() as client:
+            yield ClientLink(client, site, known)
+
+
+def _released(link: Link, site: str) -> State:
+    state = take(link, Look()).state
+    if not state.releases:
+        raise DwsError(f"{site}/ has no releases; `dws deploy DIR --to {site}/` makes one")
+    return state
+
+
+def _plain(session: Session, site: str, state: State, release: Release) -> dict[str, Any]:
+    """As --json prints it."""
+    standing = "shown" if release.number == state.shown else "earlier" if release.shown_at else "preview"
+    return {
+        "release": release.number, "state": standing, "made": release.made_at, "by": release.by,
+        "files": release.files, "bytes": release.size_bytes,
+        "preview": None if release.shown_at else _preview_address(session, site, release),
+    }  # fmt: skip
+
+
+def _plain_change(site: str, shown: int, previous: int) -> dict[str, Any]:
+    return {"site": site or "/", "shown": shown or None, "previous": previous or None}
+
+
+def _in_place_of(number: int) -> str:
+    return f" in place of {number}" if number else ""
+
+
+def _preview_address(session: Session, site: str, release: Release) -> str:
+    """The cluster does not know its gateways: without one, at a web server; without that, the path alone."""
+    urls = [session.gateway, *session.settings.of("gateway").get("serve.public_url")]
+    if not any(urls):
+        with session.client() as client:
+            urls = [server.http_endpoint for server in client.status().servers if server.state == "alive"]
+    return str(next(filter(None, urls), "")) + preview_path(site, release)
+
+
+def _user() -> str:
+    try:
+        name = getpass.getuser()
+    except (KeyError, OSError):  # as in containers, whose user may have no name
+        name = str(os.getuid())
+    return output.printable(f"{name}@{socket.gethostname()}")[:BY_MAX_CHARS]

@@ -1,0 +1,78 @@
+"""Deploys over HTTP: `POST /_dws/deploy/SITE/` takes a step, and `PUT` with `?DIGEST` a large file.
+
+Guarantees: a request changes the releases of the site in its path, and no other page. It has been admitted as
+a write of that path (application.py), which is all that a token of `dws token --deploy` allows. Nothing is
+remembered between requests, so any process can go on with a deploy.
+"""
+
+import re
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+import msgspec
+
+from dws.errors import BadName, BadRequest, DwsError, IntegrityError, OverBound, Refused
+from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.http.pages import NO_STORE, TEXT_HEADERS
+from dws.http.room import Claim, Room
+from dws.limits import MIB
+from dws.nodes.async_client import AsyncClient
+from dws.nodes.gateway_link import ERROR_FIELD
+from dws.nodes.release_store import STORE_MAX_BYTES, Answer, ReleaseStore, Step, checked_site
+from dws.nodes.sources import SizedStream
+from dws.releases import DEPLOY
+
+_REQUESTS_MAX: Final = 16
+_STEP_MAX_BYTES: Final = STORE_MAX_BYTES + MIB
+_STATUS: Final = {BadName: 400, BadRequest: 400, IntegrityError: 409, Refused: 409, OverBound: 413}
+_decoder: Final = msgspec.msgpack.Decoder(Step)
+
+
+class Deploys:
+    """Belongs to the loop's thread."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        busy = "the gateway has as many deploys under way as it takes"
+        self._requests = Room(_REQUESTS_MAX, busy)
+        self._collected_bytes = Room(64 * MIB, busy)
+
+    async def handle(self, scope: Any, proto: Any, path: str) -> None:
+        reader = BodyReader(proto, -1, BodyBounds())
+        try:
+            store = ReleaseStore(self._client, checked_site(path.removeprefix(DEPLOY)))
+            with Claim(self._requests, 1):
+                answer = await self._answer(store, scope, reader)
+        except BodyFailed as error:
+            status, code, text = error.status, DwsError.code, error.text
+        except DwsError as error:
+            status, code, text = _STATUS.get(type(error), 503), error.code, str(error)
+            await reader.drain()
+        else:
+            headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]
+            proto.response_bytes(200, headers, msgspec.msgpack.encode(answer))
+            return
+        proto.response_str(status, [*TEXT_HEADERS, (ERROR_FIELD, code)], f"{text}\n")
+
+    async def _answer(self, store: ReleaseStore, scope: Any, reader: BodyReader) -> Answer:
+        if scope.method == "PUT":
+            if not re.fullmatch("[0-9a-f]{64}", scope.query_string):
+                raise BadRequest("the query is to be the file's BLAKE3 digest")
+            await store.store_large(bytes.fromhex(scope.query_string), SizedStream(_chunks(reader), -1))
+            while await reader.next():
+                pass  # it was there already, and its sender reads no answer before it has sent all
+            return Answer()
+        with Claim(self._collected_bytes) as collected:
+            body = b"".join(await reader.up_to(_STEP_MAX_BYTES, collected.add))
+            if len(body) > _STEP_MAX_BYTES:
+                raise OverBound(f"a step of a deploy has at most {_STEP_MAX_BYTES:,} bytes")
+            try:
+                step = _decoder.decode(body)
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                raise BadRequest(f"this is no step of `dws deploy`: {error}") from None
+            return await store.take(step)
+
+
+async def _chunks(reader: BodyReader) -> AsyncIterator[bytes]:
+    while chunk := await reader.next():
+        yield chunk

@@ -1,0 +1,105 @@
+"""States, manifests and rules of releases, read when they are first needed and kept in bounded memory.
+
+Guarantees: all is kept by its digest, so nothing here is ever out of date, and releases share what they have
+in common. Each method raises DwsError where a page cannot be had or read.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Any, Final, TypeVar
+
+from dws.client.download import Page
+from dws.errors import OverBound, Unavailable
+from dws.http.lookup import Lookup
+from dws.http.rules import NO_RULES, Rules
+from dws.http.site_rules import read_rules
+from dws.limits import KIB, MIB
+from dws.nodes.fetching import Fetching
+from dws.nodes.lookups import Lookups
+from dws.releases import File, Release, State, blob_name, read_manifest, read_part, read_state
+
+#: As they are stored; in memory they take several times as much. The least recently used goes first.
+KEPT_MAX_BYTES: Final = 24 * MIB
+_PAGE_MAX_BYTES: Final = 4 * MIB
+_PARTS_AT_ONCE: Final = 32
+
+_Read = TypeVar("_Read")
+
+
+class ReleaseReader:
+    """Belongs to the loop's thread."""
+
+    def __init__(self, lookups: Lookups, fetching: Fetching) -> None:
+        self._lookups = lookups
+        self._fetching = fetching
+        self._kept: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
+        self._kept_bytes = 0
+
+    async def state(self, lookup: Lookup, name: str) -> State:
+        page = lookup.pages[name]
+        state: State | None = self._get(page.digest)
+        return state or self._keep(page.digest, read_state(await self._fetch(lookup, page)), page.size)
+
+    async def blob_of(self, site: str, release: Release, name: str) -> str | None:
+        """The name of the blob that the release has for this name."""
+        path = name[len(site) :]
+        manifest = await self._read(site, release.manifest, read_manifest)
+        file = (await self._read(site, manifest.part_of(path), read_part)).get(path)
+        return None if file is None else blob_name(site, file.digest)
+
+    async def files_below(self, site: str, release: Release, prefix: str) -> dict[str, File]:
+        """By their names."""
+        parts = (await self._read(site, release.manifest, read_manifest)).parts
+        folder, files = prefix[len(site) :], {}
+        for start in range(0, len(parts), _PARTS_AT_ONCE):
+            reads = [self._read(site, each, read_part) for each in parts[start : start + _PARTS_AT_ONCE]]
+            for part in await asyncio.gather(*reads):
+                files.update({site + path: file for path, file in part.items() if path.startswith(folder)})
+        return files
+
+    async def rules(self, root: str, pages: list[Page | None]) -> Rules:
+        """pages: its `_redirects` and `_headers`."""
+        if not any(pages):
+            return NO_RULES
+        key = tuple(page and page.digest for page in pages)
+        rules: Rules | None = self._get(key)
+        size_bytes = sum(min(page.size, _PAGE_MAX_BYTES) for page in pages if page)
+        return rules or self._keep(key, await read_rules(self._fetching, root, pages), size_bytes)
+
+    async def locate(self, blobs: list[str]) -> Lookup:
+        lookup = Lookup.of(blobs, await self._lookups.locate_together(blobs)) if blobs else Lookup({}, {})
+        if not all(blob in lookup.pages for blob in blobs):
+            # Removed since the state was read, so the next try knows better; or lost.
+            raise Unavailable("a file of this site's release is missing")
+        return lookup
+
+    async def _read(self, site: str, digest: bytes, read: Callable[[bytes], _Read]) -> _Read:
+        kept: _Read | None = self._get(key := (site, digest, read))
+        if kept is not None:
+            return kept
+        lookup = await self.locate([name := blob_name(site, digest)])
+        data = await self._fetch(lookup, lookup.pages[name])
+        return self._keep(key, read(data), len(data))
+
+    async def _fetch(self, lookup: Lookup, page: Page) -> bytes:
+        lookup.check_in_sync(page)
+        if not page.holders:
+            raise Unavailable("no live server holds the list of this site's files")
+        if page.size > _PAGE_MAX_BYTES:
+            raise OverBound(f"a list of this site's releases or files is over {_PAGE_MAX_BYTES:,} bytes long")
+        return await self._fetching.whole(page)
+
+    def _get(self, key: Hashable) -> Any:
+        if key not in self._kept:
+            return None
+        self._kept.move_to_end(key)
+        return self._kept[key][0]
+
+    def _keep(self, key: Hashable, value: _Read, size_bytes: int) -> _Read:
+        if key not in self._kept:
+            self._kept[key] = value, size_bytes + KIB
+            self._kept_bytes += size_bytes + KIB
+        while self._kept_bytes > KEPT_MAX_BYTES:
+            self._kept_bytes -= self._kept.popitem(last=False)[1][1]
+        return value

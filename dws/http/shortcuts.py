@@ -1,0 +1,73 @@
+"""Where requests into sites with releases have led, so that the next such request takes one lookup at most.
+
+Guarantees: a shortcut holds only while all pages that had a say in it, states and rules, have the versions
+that they had. What must not live here: which answers are the same for all such visitors (site.py).
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import Any, Final
+
+from msgspec import Struct
+
+from dws.client.locations import Found
+from dws.http.delivery import Request
+from dws.http.lookup import ReleasedFile
+from dws.http.passwords import Guard
+from dws.http.rules import Rules
+from dws.http.visitors import Visitor, visitor_of
+from dws.limits import KIB, MIB
+
+#: The oldest goes first.
+SHORTCUTS_MAX_BYTES: Final = 64 * MIB
+
+_Key = tuple[str, str, Visitor]
+
+
+class Shortcut(Struct, gc=False):
+    """page: the name by which the file is stored. basis, versions: the pages that had a say; 0 for none."""
+
+    page: str
+    file: ReleasedFile
+    rules: Rules
+    guard: Guard
+    basis: tuple[str, ...]
+    versions: tuple[int, ...]
+    checked_at: float
+
+    def holds(self, found: Iterable[Found | None]) -> bool:
+        """found: the pages of its basis, as they are now."""
+        return self.versions == tuple(each[0] if each else 0 for each in found)
+
+
+class Shortcuts:
+    def __init__(self) -> None:
+        self._known: OrderedDict[_Key, Shortcut] = OrderedDict()
+        self._bytes = 0
+
+    def find(self, root: str, scope: Any) -> Shortcut | None:
+        return self._known.get(_key(root, scope)) if self._known else None
+
+    def keep(self, request: Request, page: str, file: ReleasedFile, basis: dict[str, int]) -> None:
+        self._drop(key := _key(request.root, request.scope))
+        names, versions = tuple(basis), tuple(basis.values())
+        self._known[key] = Shortcut(page, file, request.rules, request.guard, names, versions, request.began)
+        self._bytes += _size_bytes(key)
+        while self._bytes > SHORTCUTS_MAX_BYTES:
+            self._drop(next(iter(self._known)))
+
+    def forget(self, root: str, scope: Any) -> None:
+        self._drop(_key(root, scope))
+
+    def _drop(self, key: _Key) -> None:
+        if self._known.pop(key, None) is not None:
+            self._bytes -= _size_bytes(key)
+
+
+def _key(root: str, scope: Any) -> _Key:
+    return root, scope.path, visitor_of(scope.headers)
+
+
+def _size_bytes(key: _Key) -> int:
+    _, path, visitor = key
+    return KIB + 4 * len(path) + 200 * len(visitor.cookies)

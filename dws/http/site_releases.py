@@ -1,0 +1,184 @@
+"""The pages of a cluster as one request sees them: below a site with releases, the files of one release.
+
+Guarantees: states are looked up in the same Locate as the page and its passwords. A request keeps the release
+that it got first, for rules, rewrites, `404.html` and listings. A file of an earlier release takes today's
+password, or else the one that it had. Without a state above a name, nothing further is asked or read.
+
+What must not live here: which releases a visitor may get (visitors.py), and what a path leads to (site.py).
+"""
+
+import time
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from dws.client.download import Page
+from dws.http.listing import Folder, folder_among
+from dws.http.lookup import Lookup, ReleasedFile
+from dws.http.pages import NO_STORE, Headers
+from dws.http.passwords import Guard, lock_of, names_above, states_above
+from dws.http.release_reader import ReleaseReader
+from dws.http.rules import NO_RULES, FolderRules, Rules
+from dws.http.site_passwords import SitePasswords
+from dws.http.site_rules import SiteRules
+from dws.http.urls import STATE, SUFFIXES, url_path
+from dws.http.visitors import cookie_for, releases_for, set_cookie, visitor_of
+from dws.names import name_fault
+from dws.releases import PREVIEW, Release, state_name
+
+
+class _Choice(NamedTuple):
+    """today: the shown release, or the visitor's preview."""
+
+    site: str
+    release: Release
+    today: Release
+
+
+class View:
+    """Of one request. name: the page that it asks for, below `root`. Methods raise DwsError."""
+
+    def __init__(
+        self, passwords: SitePasswords, reader: ReleaseReader, fields: Mapping[str, str], root: str, name: str
+    ) -> None:
+        self._passwords = passwords
+        self._reader = reader
+        self._fields = fields
+        self._root = root
+        self._name = name
+        self._choices: dict[str, _Choice | None] = {}
+        """By the name of each state."""
+        self.basis: dict[str, int] = {}
+        """The versions of all pages that have a say about the name, 0 for none. Empty without releases."""
+
+    @property
+    def is_private(self) -> bool:
+        """Whether it has a preview or an earlier release, which others must not get from a cache."""
+        choices = filter(None, self._choices.values())
+        return any(each.release is not each.today or not each.release.shown_at for each in choices)
+
+    async def locate(self, names: list[str]) -> Lookup:
+        """These pages, the best first, with their passwords; and the files of the root's rules."""
+        of_rules = SiteRules.names(self._root)
+        stored = await self._passwords.locate(names + of_rules)
+        for name in stored.pages:
+            if name.endswith(STATE) and name not in self._choices:
+                self._choices[name] = await self._choose(stored, name)
+        if not self._choices:
+            return stored
+        if not self.basis:
+            for name in (*names_above(self._name), *of_rules):
+                self.basis[name] = stored.pages[name].version if name in stored.pages else 0
+        if folder := self._released_folder():
+            of_rules += SiteRules.names(folder)
+        lookup = await self._mapped(stored, names + of_rules)
+        lookup.files = {
+            name: await self._file(name, lookup.pages[name]) for name in lookup.pages.keys() & names
+        }
+        lookup.guard = await self._guard(stored, is_today=True)
+        if self.is_private and lock_of(lookup.first(names) or self._name, lookup.guard) is None:
+            lookup.guard = await self._guard(stored, is_today=False)
+        return lookup
+
+    async def rules(self, lookup: Lookup) -> Rules:
+        """Those of the root, and of a release that is shown in a folder of it."""
+
+        async def of(folder: str) -> Rules:
+            return await self._reader.rules(folder, [lookup.pages.get(it) for it in SiteRules.names(folder)])
+
+        rules, folder = await of(self._root), self._released_folder()
+        if folder and (own := await of(folder)) is not NO_RULES:
+            return FolderRules(rules, folder[len(self._root) :], own)
+        return rules
+
+    async def folder(self, prefix: str) -> Folder | None:
+        """What the release has directly below the prefix. None: there the ordinary pages are shown."""
+        choice = self._choice(prefix)
+        if choice is None:
+            return None
+        files = await self._reader.files_below(choice.site, choice.release, prefix)
+        return folder_among(files, prefix, choice.release.made_at)
+
+    async def preview(self) -> Headers | None:
+        """If the name is the address of a preview, or the way out of one: the headers that lead on."""
+        root = self._root
+        asked, is_address, secret = self._name.partition(PREVIEW)
+        # The address names the whole prefix, which a host name of the site's own has put before it again.
+        is_doubled = asked == root * 2 or asked.startswith(f"{root * 2}/")
+        for site in dict.fromkeys([asked, asked[len(root) :] if is_doubled else asked]):
+            if not is_address or name_fault(name := state_name(site)):
+                continue
+            lookup = await self._passwords.locate([name])
+            if name not in lookup.pages:
+                continue
+            if secret == "off" or (await self._reader.state(lookup, name)).with_secret(secret):
+                cookie = set_cookie(site, root, "" if secret == "off" else secret)
+                return [("location", f"{url_path(site[len(root) :])}/"), ("set-cookie", cookie), NO_STORE]
+        return None
+
+    async def _choose(self, stored: Lookup, name: str) -> _Choice | None:
+        site, state = name.removesuffix(STATE), await self._reader.state(stored, name)
+        releases = releases_for(visitor_of(self._fields), self._name, site, state, time.time())
+        if not releases:
+            return None
+        today = state.current if state.current and releases[0].shown_at else releases[0]
+        # States come the nearest first, and only the site that has the name looks for it in other releases.
+        if len(releases) > 1 and name in states_above(self._name) and self._choice(self._name) is None:
+            page = stored.pages.get(self._name)
+            for release in releases:
+                if release.manifest:
+                    has_it = await self._reader.blob_of(site, release, self._name) is not None
+                elif any(each in stored.pages for each in states_above(site) if each != name):
+                    # It stands for whatever the site above shows here.
+                    has_it = release is releases[0]
+                else:
+                    has_it = page is not None and (release is today or page.version <= state.replaced_version)
+                if has_it:
+                    return _Choice(site, release, today)
+            if page is not None and not releases[0].manifest:
+                # It was put after the ordinary pages were replaced.
+                return _Choice(site, today, today)
+        return _Choice(site, releases[0], today)
+
+    def _choice(self, name: str) -> _Choice | None:
+        """The nearest with a deployed release. None: the name is that of an ordinary page."""
+        return next((each for each in self._above(name) if each.release.manifest), None)
+
+    def _above(self, name: str) -> Iterator[_Choice]:
+        return filter(None, map(self._choices.get, states_above(name)))
+
+    def _released_folder(self) -> str:
+        """The site of the name, if it was deployed into a folder below the root."""
+        choice = self._choice(self._name)
+        return choice.site if choice and len(choice.site) > len(self._root) else ""
+
+    async def _mapped(self, stored: Lookup, names: list[str], *, is_today: bool = False) -> Lookup:
+        pages, blobs = {}, {}
+        for name in names:
+            above = ((each.site, each.today if is_today else each.release) for each in self._above(name))
+            if deployed := next(((site, release) for site, release in above if release.manifest), None):
+                if blob := await self._reader.blob_of(*deployed, name):
+                    blobs[name] = blob
+            elif name in stored.pages:
+                pages[name] = stored.pages[name]
+        located = await self._reader.locate(list(blobs.values()))
+        pages |= {name: located.pages[blob] for name, blob in blobs.items()}
+        return Lookup(pages, stored.later | located.later)
+
+    async def _guard(self, stored: Lookup, *, is_today: bool) -> Guard:
+        files = await self._mapped(stored, list(stored.guard), is_today=is_today)
+        return {file: await self._passwords.read(page) for file, page in files.pages.items()}
+
+    async def _file(self, name: str, page: Page) -> ReleasedFile:
+        key, siblings, cookie = name, None, ""
+        if nearest := next(self._above(name), None):
+            visitor = visitor_of(self._fields)
+            cookie = cookie_for(visitor, self._name, nearest.site, self._root, nearest.release)
+        if choice := self._choice(name):
+            siblings = {
+                encoding: blob
+                for encoding, suffix in SUFFIXES.items()
+                if (blob := await self._reader.blob_of(choice.site, choice.release, name + suffix))
+            }
+            key = f"{page.name}{name}\n{siblings}"
+        variant = f"{list(self.basis.values())}{cookie}"
+        return ReleasedFile(name, key, siblings, variant, cookie, is_dated=nearest is None)

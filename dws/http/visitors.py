@@ -1,0 +1,109 @@
+"""Which release of a site a request gets: pure functions of its fields, the site's state and the time.
+
+Guarantees: a navigation gets the shown release, and a cookie that names it. What the page then loads follows
+that cookie while the release's grace lasts. A preview is opened by its secret alone, and the cookie of no
+release can be guessed.
+"""
+
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from dws.releases import Release, State
+
+#: The fields of a new visitor.
+NAVIGATION: Final = {"sec-fetch-dest": "document"}
+
+_COOKIE: Final = "dws-release-"
+_COOKIES: Final = re.compile(rf"(?:^|;)\s*({_COOKIE}\w{{8}})=([\w-]{{1,64}})", re.ASCII)
+_COOKIES_MAX: Final = 16
+#: Browsers differ in how they encode other characters, and compare a cookie's path as they encoded it.
+_COOKIE_PATH: Final = re.compile(r"[\w/.~-]+", re.ASCII)
+_FRAMES: Final = ("iframe", "frame", "embed", "object")
+_HTML: Final = (".html", ".htm")
+#: A page that came just before a site's first deploy brought no cookie. So long it may still be loading.
+_LOADING_S: Final = 5.0
+
+
+class Visitor(NamedTuple):
+    """All of a request's fields that the choice depends on. navigates: None for a program that does not
+    say."""
+
+    navigates: bool | None
+    cookies: tuple[tuple[str, str], ...]
+
+
+def visitor_of(fields: Mapping[str, str]) -> Visitor:
+    cookies = fields.get("cookie", "")
+    ours = tuple(_COOKIES.findall(cookies)[:_COOKIES_MAX]) if _COOKIE in cookies else ()
+    return Visitor(_navigates(fields), ours)
+
+
+def _navigates(fields: Mapping[str, str]) -> bool | None:
+    # Browsers name the destination by HTTPS and to localhost alone.
+    destination = fields.get("sec-fetch-dest")
+    # A service worker may answer all navigations itself: by its own script it learns of a new release.
+    if destination in ("document", "serviceworker"):
+        return True
+    if fields.get("accept", "").startswith("text/html"):
+        return destination not in _FRAMES
+    return False if destination or "referer" in fields else None
+
+
+def is_navigation(visitor: Visitor, path: str) -> bool:
+    if visitor.navigates is not None:
+        return visitor.navigates
+    return path.endswith(_HTML) or "." not in path.rpartition("/")[2]
+
+
+def releases_for(visitor: Visitor, path: str, site: str, state: State, now: float) -> list[Release]:
+    """The visitor's release, then those that stand in if it lacks the file. Empty: the site shows none."""
+    cookie = _cookie_of(visitor, site)
+    opened = state.with_secret(cookie) if cookie else None
+    if opened is not None and not opened.shown_at:
+        return [opened]
+    shown, earlier = state.current, state.in_grace(now)
+    if shown is None or not (shown.manifest or earlier):
+        return []
+    if is_navigation(visitor, path):
+        return [shown]
+    if cookie:
+        own = [each for each in earlier if each is opened or _mark(each.secret) == cookie]
+    elif visitor.navigates is False and now < shown.shown_at + _LOADING_S:
+        own = [each for each in earlier[:1] if not each.manifest]
+    else:
+        own = []
+    # Another tab may have moved the cookie on. But a page that was taken away is gone at once.
+    return [*own, shown, *(() if path.endswith(_HTML) else earlier)]
+
+
+def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:
+    """The Set-Cookie of an answer from this release; empty if it needs none."""
+    mark = _mark(release.secret)
+    is_due = release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != mark
+    return set_cookie(site, root, mark) if is_due else ""
+
+
+def set_cookie(site: str, root: str, value: str) -> str:
+    """root: the prefix that URLs leave out. An empty value takes the cookie away."""
+    folder = site[len(root) :]
+    path = folder if _COOKIE_PATH.fullmatch(folder) else "/"
+    return (
+        f"{_cookie_name(site)}={value}; Path={path}; HttpOnly; SameSite=Lax{'' if value else '; Max-Age=0'}"
+    )
+
+
+def _cookie_of(visitor: Visitor, site: str) -> str:
+    return dict(visitor.cookies).get(_cookie_name(site), "")
+
+
+def _cookie_name(site: str) -> str:
+    return _COOKIE + _mark(site)[:8]
+
+
+@lru_cache(2_048)
+def _mark(text: str) -> str:
+    return blake3(text.encode()).hexdigest(8)

@@ -1,0 +1,216 @@
+"""A deploy, from files to a release: wait for the turn, send what the cluster lacks, publish, sweep.
+
+Guarantees: nothing that visitors see changes before the one step that publishes. What a deploy that failed
+has sent is not sent again by the next one. What each step does is left to release_store.py.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final, Protocol
+
+from blake3 import blake3
+
+from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, TimedOut, TryAgain, Unreachable
+from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES
+from dws.nodes.client import Client, calls_of
+from dws.nodes.dispatcher import Result
+from dws.nodes.release_store import (
+    STORE_MAX_BYTES,
+    TURN_S,
+    Answer,
+    EndTurn,
+    Publish,
+    ReleaseStore,
+    Step,
+    Store,
+    Sweep,
+    TakeTurn,
+    check_path,
+)
+from dws.nodes.results import Progress
+from dws.nodes.runner import complete
+from dws.nodes.trees import PlannedFile
+from dws.releases import File, State, pack_manifest
+
+_WAIT_MAX_S: Final = 1800.0
+_PAUSE_S: Final = 0.2
+#: The manifest, its parts and the files take one each; and again if a stalled deploy has swept meanwhile.
+_ROUNDS_MAX: Final = 6
+
+
+class Link(Protocol):
+    """To the ReleaseStore of one site, for all threads."""
+
+    timeout_s: float
+
+    def take(self, step: Step) -> Answer: ...
+    def store_large(self, digest: bytes, path: Path) -> None: ...
+
+
+class ClientLink:
+    """As a client of the cluster."""
+
+    def __init__(self, client: Client, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
+        self.timeout_s = client.timeout_s
+        self._store = ReleaseStore(calls_of(client), site, known)
+
+    def take(self, step: Step) -> Answer:
+        return complete(self._store.take(step))
+
+    def store_large(self, digest: bytes, path: Path) -> None:
+        complete(self._store.store_large(digest, path))
+
+
+def take(link: Link, step: Step) -> Answer:
+    """It is tried again for the link's time-out."""
+    return _retried(partial(link.take, step), link.timeout_s)
+
+
+class Contents:
+    """Of a release to be. It reads every file once."""
+
+    def __init__(self, site: str, plan: Sequence[PlannedFile]) -> None:
+        self.sources: dict[bytes, PlannedFile] = {}
+        files = {}
+        for planned in plan:
+            path = planned.name.removeprefix(site)
+            check_path(site, path)
+            files[path] = File(_digest_of(planned.path), planned.size)
+            self.sources[files[path].digest] = planned
+        self.manifest, self.manifest_blobs = pack_manifest(files)
+
+
+class Deploy:
+    """tell: is given lines for whoever deploys."""
+
+    def __init__(
+        self, link: Link, contents: Contents, tell: Callable[[str], None],
+        on_progress: Callable[[Progress], None],
+    ) -> None:  # fmt: skip
+        self.sent_files = 0
+        self.sent_bytes = 0
+        """With those of the manifest."""
+        self._link = link
+        self._contents = contents
+        self._tell = tell
+        self._on_progress = on_progress
+
+    def run(self, publish: Publish) -> State:
+        """The state that it made. If it fails, its turn is left to expire."""
+        turn = TakeTurn(publish.secret, publish.by)
+        self._wait_for(turn)
+        with self._keeping(turn):
+            state = self._publish(publish)
+            with self._not_fatal("old files stay until the next deploy"):
+                take(self._link, Sweep())
+        with self._not_fatal(f"the next deploy waits up to {TURN_S:.0f} s"):
+            if waiting := take(self._link, EndTurn(turn.secret)).other:
+                self._tell(f"the deploy of {waiting} has waited for this one, and comes next")
+        return state
+
+    def _wait_for(self, turn: TakeTurn) -> None:
+        deadline, told = time.monotonic() + _WAIT_MAX_S, ""
+        while holder := take(self._link, turn).other:
+            if time.monotonic() > deadline:
+                raise TimedOut(f"other deploys have had the turn for {_WAIT_MAX_S:.0f} s; nothing was sent")
+            if holder != told:
+                self._tell(f"waiting for the deploy of {holder}")
+                told = holder
+            time.sleep(_PAUSE_S)
+
+    @contextmanager
+    def _keeping(self, turn: TakeTurn) -> Iterator[None]:
+        is_over = threading.Event()
+
+        def keep() -> None:
+            while not is_over.wait(TURN_S / 4):
+                with self._not_fatal("another deploy may get its turn before this one ends"):
+                    take(self._link, turn)
+
+        keeper = threading.Thread(target=keep, name="turn", daemon=True)
+        keeper.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+        keeper.join()  # not after a failure: it may be waiting for a cluster that is away
+
+    @contextmanager
+    def _not_fatal(self, consequence: str) -> Iterator[None]:
+        try:
+            yield
+        except DwsError as error:
+            self._tell(f"{consequence}: {error}")
+
+    def _publish(self, publish: Publish) -> State:
+        lacking = [publish.manifest]
+        for _ in range(_ROUNDS_MAX):
+            self._send(lacking)
+            answer = take(self._link, publish)
+            if not answer.lacking:
+                return answer.state
+            lacking = answer.lacking
+            self._check_unchanged(lacking)
+        raise Conflict("what was sent is removed again and again; no release was made")
+
+    def _check_unchanged(self, lacking: Sequence[bytes]) -> None:
+        """Of files that are lacking though files were sent."""
+        for digest in lacking if self.sent_files else ():
+            file = self._contents.sources.get(digest)
+            if file and (_digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
+                raise Conflict(f"{file.name} changed while it was deployed; no release was made")
+
+    def _send(self, digests: Sequence[bytes]) -> None:
+        files, blobs = self._contents.sources, self._contents.manifest_blobs
+        sizes = {each: files[each].size if each in files else len(blobs[each]) for each in digests}
+        progress = Progress(0, len(sizes), 0, sum(sizes.values()), 0, 0, "")
+        for batch in _batches(sizes):
+            if sizes[first := batch[0]] > CHUNK_BYTES:
+                _retried(partial(self._link.store_large, first, files[first].path), self._link.timeout_s)
+            else:
+                take(self._link, Store([blobs.get(each) or files[each].path.read_bytes() for each in batch]))
+            progress.pages_done += len(batch)
+            progress.bytes_done += sum(sizes[each] for each in batch)
+            self._on_progress(progress)
+        self.sent_files += len(sizes.keys() & files.keys())
+        self.sent_bytes += progress.bytes_done
+
+
+def _batches(sizes: Mapping[bytes, int]) -> Iterator[list[bytes]]:
+    """A large blob is one by itself."""
+    batch: list[bytes] = []
+    batch_bytes = 0
+    for digest, size in sizes.items():
+        if size > CHUNK_BYTES:
+            yield [digest]
+            continue
+        if len(batch) == BATCH_MAX_PAGES or batch_bytes + size > STORE_MAX_BYTES:
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(digest)
+        batch_bytes += size
+    if batch:
+        yield batch
+
+
+def _digest_of(path: Path) -> bytes:
+    hasher = blake3()
+    with path.open("rb", buffering=0) as file:
+        while chunk := file.read(CHUNK_BYTES // 16):
+            hasher.update(chunk)
+    return hasher.digest()
+
+
+def _retried(call: Callable[[], Result], timeout_s: float) -> Result:
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            return call()
+        except (TryAgain, Unreachable, NeverStored, OutcomeUnknown):
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(_PAUSE_S)

@@ -1,0 +1,81 @@
+"""The steps of a deploy, sent to a gateway by HTTP or HTTPS. dws/http/deploys.py answers them.
+
+Guarantees: the token goes to that gateway alone, since no redirect is followed, and is in no error's text.
+Certificates are checked by the system's authorities, or those of SSL_CERT_FILE.
+"""
+
+import ssl
+from contextlib import closing
+from functools import partial
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import BinaryIO, Final
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, from_code
+from dws.limits import MIB
+from dws.nodes.release_store import Answer, Step
+from dws.releases import DEPLOY
+
+#: Has the code of a DwsError.
+ERROR_FIELD: Final = "dws-error"
+#: Longer than a put may take.
+_ANSWER_S: Final = 120.0
+_ANSWER_MAX_BYTES: Final = 16 * MIB
+
+
+class GatewayLink:
+    """url: scheme, host and port. token: empty where the cluster has no keys."""
+
+    def __init__(self, url: str, site: str, token: str, timeout_s: float) -> None:
+        if not (token.isascii() and token.isprintable()):
+            raise ConfigError("DWS_TOKEN is no token: wanted the one line that `dws token` prints")
+        self.timeout_s = timeout_s
+        self._url = url
+        self._site = site
+        self._headers = {"authorization": f"Bearer {token}"} if token else {}
+        secure = partial(HTTPSConnection, context=ssl.create_default_context())
+        self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
+
+    def take(self, step: Step) -> Answer:
+        return self._ask("POST", "", msgspec.msgpack.encode(step))
+
+    def store_large(self, digest: bytes, path: Path) -> None:
+        with path.open("rb") as file:
+            self._ask("PUT", f"?{digest.hex()}", file)
+
+    def _ask(self, method: str, query: str, body: bytes | BinaryIO) -> Answer:
+        host = urlsplit(self._url).netloc
+        try:
+            with closing(self._connection(host, timeout=self.timeout_s, blocksize=MIB)) as connection:
+                connection.connect()
+                connection.sock.settimeout(max(self.timeout_s, _ANSWER_S))
+                connection.request(method, f"{DEPLOY}{quote(self._site)}/{query}", body, self._headers)
+                with connection.getresponse() as response:
+                    data = response.read(_ANSWER_MAX_BYTES)
+        except ssl.SSLCertVerificationError as error:
+            advice = "SSL_CERT_FILE names an authority of your own"
+            raise ConfigError(f"the certificate of {self._url}: {error.verify_message}; {advice}") from None
+        except (OSError, HTTPException) as error:
+            raise GatewayUnreachable(f"no answer from {self._url}: {error!r}") from None
+        if response.status != 200:
+            raise self._error(response.status, response.getheader(ERROR_FIELD, ""), data)
+        try:
+            return msgspec.msgpack.decode(data, type=Answer)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            raise GatewayUnreachable(f"the answer of {self._url} is cut off, or no gateway's") from None
+
+    def _error(self, status: int, code: str, body: bytes) -> DwsError:
+        text = "".join(filter(str.isprintable, body[:500].decode(errors="replace")))
+        if code:
+            return from_code(code, text)
+        if status in (401, 403):
+            why = text if self._headers or status == 403 else "it takes a token"
+            advice = f"DWS_TOKEN is to hold one of `dws token --deploy {self._site}/`"
+            return NotAllowed(f"{self._url} refuses: {why}; {advice}")
+        if status in (502, 503, 504):
+            return GatewayUnreachable(f"{self._url} answers {status}")
+        advice = f"is it a gateway, and does a proxy before it pass on {DEPLOY}/ with bodies of any size?"
+        return DwsError(f"{self._url} answers {status}: {advice}")

@@ -1,0 +1,26 @@
+"""What `dws deploy` refuses before it sends anything."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.cli.fake_client import Run
+
+
+@pytest.mark.parametrize(
+    ("flags", "code", "why"),
+    [
+        ("--to /blog --exclude *", 1, "no files"),
+        ("--to /blog --grace 3", 2, "no unit"),
+        ("--to /blog --keep 30d", 2, "--keep"),
+        ("--to https://example.org/blog", 2, "is a URL"),
+        ("--to /_dws/s3/x", 2, "reserved"),
+        ("--to /blog/_dws-releases", 2, "reserved"),
+        ("--to /1/2/3/4/5/6/7/8/9", 2, "8 folders"),
+        ("--to /blog --gateway nowhere", 2, "no URL"),
+    ],
+)
+def test_the_cause_is_named(run: Run, flags: str, code: int, why: str) -> None:
+    Path("index.html").write_text("hello")
+    result = run("deploy", ".", *flags.split())
+    assert (result.exit_code, why in result.stderr) == (code, True), result.stderr

@@ -1,0 +1,169 @@
+"""Deploys on a cluster with keys and HTTPS: what is stored, and what comes of steps that cross."""
+
+import json
+import secrets
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from dws import Client, releases
+from dws.cli.program import program
+from dws.errors import Conflict, TryAgain
+from dws.nodes.client import calls_of
+from dws.nodes.deploying import ClientLink, Contents, Deploy
+from dws.nodes.release_store import EndTurn, Publish, Store, Sweep, TakeTurn
+from dws.nodes.trees import scan_tree
+from tests.http.certificates import made
+from tests.http.real_cluster import RealCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+LARGE = bytes(range(256)) * 9000
+Dws = Callable[..., Result]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    home = tmp_path_factory.mktemp("deploys")
+    made(home)
+    tls = ("--tls-cert", str(home / "one.pem"), "--tls-key", str(home / "one.key"))
+    with RealCluster(
+        home / "data", "--keys", "--set", "private=/_dws/", *tls, webservers=2, site=None
+    ) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster: RealCluster) -> Iterator[Client]:
+    with cluster.client() as connected:
+        yield connected
+
+
+@pytest.fixture
+def dws(cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
+    monkeypatch.chdir(tmp_path)
+    settings = {"DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.data / "keys")}
+
+    def run(line: str, code: int = 0, **more: str) -> Result:
+        result = CliRunner().invoke(program, line.split(), env=settings | {"DWS_TIMEOUT_S": "60"} | more)
+        assert result.exit_code == code, result.output
+        return result
+
+    return run
+
+
+def write(directory: Path, **files: bytes) -> dict[str, bytes]:
+    directory.mkdir(exist_ok=True)
+    for name, data in files.items():
+        (directory / name).write_bytes(data)
+    return files
+
+
+def shown(client: Client, site: str) -> dict[str, bytes]:
+    def blob(digest: bytes) -> bytes:
+        return client.get(releases.blob_name(site, digest))
+
+    state = releases.read_state(client.get(releases.state_name(site)))
+    [part] = releases.read_manifest(blob(state.current.manifest)).parts
+    return {path[1:]: blob(file.digest) for path, file in releases.read_part(blob(part)).items()}
+
+
+def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, Publish]:
+    write(directory, a=data)
+    contents = Contents(site, scan_tree(directory, site))
+    return contents, Publish(secrets.token_hex(16), "ann", contents.manifest)
+
+
+def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws, client: Client) -> None:
+    one, two = write(Path("one"), a=b"1", b=LARGE, c=b""), write(Path("two"), a=b"2", moved=LARGE)
+    client.put({"/blog/old": b"old"})
+    assert "release 2 of /blog/ is shown in place of 1" in dws("deploy one --to blog/").stdout
+    assert client.get("/blog/old") == b"old"
+    assert json.loads(dws("deploy two --to /blog --preview --json").stdout)["sent_files"] == 1
+    assert "visitors do not see" in dws("put two --to /blog --delete -y").stderr
+    assert "release 1 is the pages" in dws("rm -r -y /blog").stderr
+    assert "are gone" in dws("rollback /blog", 1).stderr
+    dws("rm /blog/_dws-releases/state", 2)
+    dws("put one --to /blog/_dws-releases", 2)
+    dws("backup saved")
+    dws("rm -r -y --releases /blog")
+    dws("releases /blog", 1)
+    dws("restore saved /blog")
+    assert shown(client, "/blog") == one
+    dws("release /blog 3")
+    assert shown(client, "/blog") == two
+
+
+def test_a_token_deploys_its_site_alone_and_old_files_go(
+    dws: Dws, cluster: RealCluster, client: Client
+) -> None:
+    token = dws("token --deploy /ci --for 1h").stdout
+    job = {
+        "DWS_KEYS": "",
+        "DWS_GATEWAY": cluster.gateway.replace("127.0.0.1", "localhost"),
+        "DWS_TOKEN": token,
+    }
+    write(Path("site"), a=b"1", b=LARGE)
+    assert "certificate" in dws("deploy site --to /ci", 2, **job).stderr
+    job["SSL_CERT_FILE"] = str(cluster.data.parent / "one.pem")
+    for other in ("/", "/ci-2"):
+        dws(f"deploy site --to {other}", 6, **job)
+    dws("deploy site --to /ci --keep 1 --grace 0", **job)
+    write(Path("site"), a=b"2")
+    dws("deploy site --to /ci", **job)
+    assert shown(client, "/ci") == {"a": b"2", "b": LARGE}
+    assert len(list(client.list(releases.blob_name("/ci", b"")))) == 4  # with the manifest and its part
+
+
+def test_a_deploy_waits_for_its_turn_and_each_is_told(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dws.nodes.release_store.TURN_S", 600.0)
+    link, first, told = ClientLink(client, "/turns"), TakeTurn("0" * 32, "bob"), []
+    contents, publish = prepared(tmp_path, "/turns", b"1")
+
+    def tell(line: str) -> None:
+        told.extend([line, link.take(EndTurn(first.secret)).other])
+
+    link.take(first)
+    assert Deploy(link, contents, tell, lambda progress: None).run(publish).shown == 1
+    assert told == ["waiting for the deploy of bob", "ann"]
+
+
+@pytest.mark.parametrize("stalls", ["sweep", "publish"])
+def test_a_step_that_stalls_before_it_acts_breaks_no_release(
+    cluster: RealCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalls: str
+) -> None:
+    site = f"/{stalls}"
+    contents, publish = prepared(tmp_path, site, b"1")
+    link = ClientLink(client, site)
+    link.take(Store([b"1", *contents.manifest_blobs.values()]))
+    slow, call, quick = (Sweep(), "remove", publish) if stalls == "sweep" else (publish, "put", Sweep())
+    with cluster.client() as stalled:
+        act = getattr(calls_of(stalled), call)
+
+        async def late(pages: Any, **options: Any) -> Any:
+            if call == "remove" or releases.state_name(site) in pages:
+                link.take(quick)
+            return await act(pages, **options)
+
+        monkeypatch.setattr(calls_of(stalled), call, late)
+        with pytest.raises(TryAgain):
+            ClientLink(stalled, site).take(slow)
+    if stalls == "sweep":
+        assert shown(client, site) == {"a": b"1"}
+    else:
+        assert client.stat([releases.state_name(site)]) == [None]
+
+
+@pytest.mark.parametrize("data", [b"12", LARGE], ids=["small", "large"])
+def test_a_file_that_changes_meanwhile_makes_no_release(client: Client, tmp_path: Path, data: bytes) -> None:
+    site = f"/changed-{len(data)}"
+    contents, publish = prepared(tmp_path, site, data)
+    write(tmp_path, a=data[::-1])
+    with pytest.raises(Conflict, match="/a changed while"):
+        Deploy(ClientLink(client, site), contents, print, lambda progress: None).run(publish)
+    assert client.stat([releases.state_name(site)]) == [None]

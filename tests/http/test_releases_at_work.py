@@ -1,0 +1,263 @@
+"""Releases on real processes: under visitors, in Chromium, behind nginx, and while processes are killed.
+
+Small, unless DWS_FULL_SIZE is set. With `-s` it prints the figures of docs/releases.md.
+"""
+
+import json
+import os
+import random
+import re
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from urllib.parse import urljoin, urlsplit
+
+import pytest
+import requests
+from selenium.webdriver import Chrome
+
+from dws.config import MODES, PROXY, REDIRECT
+from loadgen.bench.peers import Missing, Nginx
+from loadgen.drill.cluster import BALANCER
+from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
+from tests import chromium
+from tests.http.certificates import made
+from tests.http.real_cluster import ROOT
+from tests.http.released_site import Build, Hosting, Visitor, crowd
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+FULL_SIZE = bool(os.environ.get("DWS_FULL_SIZE"))
+FILES, MANY_FILES, DEPLOYS, KILLS = (5_000, 50_000, 100, 4) if FULL_SIZE else (20, 500, 4, 1)
+#: By plain HTTP to a name, browsers send no Sec-Fetch fields.
+NAME = "site.test"
+
+
+@pytest.fixture(scope="module")
+def hosting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosting]:
+    with Hosting(tmp_path_factory.mktemp("releases")) as running:
+        yield running
+
+
+def shown(urls: Sequence[str], more_parts: Sequence[str] = ()) -> set[int]:
+    """The editions that new visitors get, each of them whole."""
+    editions = set()
+    for url in urls:
+        with Visitor(url) as visitor:
+            editions.add(visitor.open_page())
+            visitor.load_parts(more_parts)
+    return editions
+
+
+# -- mixtures ---------------------------------------------------------------------------------
+
+
+def test_no_visitor_gets_a_mixture_while_deploys_go_by(hosting: Hosting, tmp_path: Path) -> None:
+    build, urls = Build(tmp_path), hosting.urls("/busy")
+    hosting.deploy(build, "/busy", "--keep", "2")
+    with crowd(urls) as visits, ExitStack() as stack:
+        tabs = []
+        for _ in range(DEPLOYS):
+            for url in urls:
+                tabs.append(stack.enter_context(Visitor(url)))
+                assert tabs[-1].open_page() == build.edition
+            hosting.deploy(build, "/busy")
+        for tab in tabs:
+            tab.load_parts()
+    assert len(json.loads(hosting.run("releases", "/busy", "--json"))) == 2
+    print(f"{DEPLOYS} deploys: {visits.total():,} visits to {len(visits)} releases, {len(tabs)} open tabs")
+
+
+def test_a_visitor_who_drops_its_cookies_notices_a_mixture(hosting: Hosting, tmp_path: Path) -> None:
+    build = Build(tmp_path)
+    hosting.deploy(build, "/mixed")
+    with Visitor(f"{hosting.gateways[PROXY]}/mixed/") as visitor:
+        visitor.open_page()
+        hosting.deploy(build, "/mixed")
+        visitor.cookies.clear()
+        with pytest.raises(AssertionError, match="a mixture: a page of 1"):
+            visitor.load_parts()
+
+
+# -- a large site -----------------------------------------------------------------------------
+
+
+def test_only_what_has_changed_travels(hosting: Hosting, tmp_path: Path) -> None:
+    build, urls = Build(tmp_path, MANY_FILES, changed=10), hosting.urls("/large")
+
+    def timed(what: str, edition: int, *words: object, **settings: str) -> dict[str, int]:
+        began_s = time.monotonic()
+        told = json.loads(hosting.run(*words, "--json", **settings))
+        assert shown(urls) == {edition}
+        print(f"{MANY_FILES:,} files, {what}: at all gateways after {time.monotonic() - began_s:.2f} s")
+        return told
+
+    first = timed("all new", 1, "deploy", build.next(), "--to", "/large")
+    second = timed("ten changed", 2, "deploy", build.next(), "--to", "/large")
+    assert (first["sent_files"], second["sent_files"]) == (MANY_FILES, 10)
+    gateway = urlsplit(hosting.gateways[PROXY])
+    with TcpProxy((gateway.hostname, gateway.port)) as meter:
+        job = hosting.ci_job("/large", f"http://{meter.host}:{meter.port}")
+        timed("ten changed, by token", 3, "deploy", build.next(), "--to", "/large", **job)
+    up, down = (meter.line.ways[way].passed_bytes for way in (FORWARD, BACK))
+    print(f"bytes: {first['bytes']:,} in the site, {build.changed_bytes:,} in the ten")
+    print(f"bytes: {second['sent_bytes']:,} stored; by token {up:,} sent and {down:,} received")
+    assert build.changed_bytes < up < first["bytes"] / 10
+    timed("rollback", 2, "rollback", "/large")
+    timed("another rollback", 1, "rollback", "/large")
+
+
+# -- Chromium ---------------------------------------------------------------------------------
+
+
+class Front(Nginx):
+    """With HTTPS, and the locations that the documents give."""
+
+    def __init__(self, directory: Path, gateway: str) -> None:
+        directory.mkdir()
+        self.certificate = made(directory) / "one.pem"
+        both = directory / "both.pem"
+        both.write_bytes(self.certificate.read_bytes() + (directory / "one.key").read_bytes())
+        super().__init__(directory, directory, both)
+        for page in ("http.md", "releases.md"):
+            text = (ROOT / "docs" / page).read_text("utf-8")
+            locations = re.search(r"^    location .*?(?=^\}|^```)", text, re.M | re.S)[0]
+            self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)
+
+
+@pytest.fixture(scope="module")
+def browser(hosting: Hosting, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chrome]:
+    resolved = f"--host-resolver-rules=MAP {NAME} {urlsplit(hosting.gateways[PROXY]).hostname}"
+    flags = [resolved, "--ignore-certificate-errors"]
+    with chromium.start(tmp_path_factory.mktemp("profile"), flags=flags) as started:
+        yield started
+
+
+def edition_in(browser: Chrome) -> int:
+    """Of the open page, of what it has loaded, and of what it loads now."""
+    found = browser.execute_script("""
+        const style = getComputedStyle(document.documentElement).getPropertyValue("--of").trim();
+        const loaded = [document.title, style, window.app, window.chunk];
+        return fetch("data.json").then(answer => answer.json()).then(late => [...loaded, late]);
+    """)
+    assert len(set(found)) == 1, f"a mixture at {browser.current_url}: {found}"
+    return int(found[0].removeprefix("edition "))
+
+
+def go_through_releases(
+    hosting: Hosting, browser: Chrome, build: Build, url: str, settings: dict[str, str]
+) -> None:
+    """Deploy, preview, release and roll back, while others visit."""
+    site = urlsplit(url).path.rstrip("/")
+    urls = hosting.urls(site)
+
+    def opened(address: str = "") -> int:
+        browser.get(urljoin(url, address))
+        return edition_in(browser)
+
+    hosting.deploy(build, site, **settings)
+    with crowd(urls) as before:
+        assert opened() == 1
+        preview = hosting.deploy(build, site, "--preview", **settings)
+        assert opened() == 1
+        assert opened(urlsplit(preview["preview"]).path) == 2
+        assert opened() == 2 and shown(urls) == {1}
+    assert set(before) <= {1}, "nobody else sees a preview"
+    with crowd(urls) as after:
+        hosting.run("release", site, preview["release"], **settings)
+        assert shown(urls) == {2}
+        browser.get(urljoin(url, "about.html"))
+        about = browser.current_url
+        assert opened(urljoin(about, ".")) == 2
+        hosting.run("rollback", site, **settings)
+        assert shown(urls) == {1}
+        assert edition_in(browser) == 2, "an open tab stays with its release"
+        browser.get(about)
+        assert browser.execute_script("return app") == "edition 1", "a 304 leads to the shown release, too"
+        gone = browser.execute_script("return fetch('chunk-2.js').then(answer => answer.text())")
+        assert "chunk = 'edition 2'" in gone, "for the browser's other tabs"
+        assert opened() == 1
+        browser.get(urljoin(url, "nothing"))
+        assert browser.title == "not in edition 1"
+    print(f"{FILES:,} files at {url}: beside {(before + after).total():,} other visits")
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_in_chromium(hosting: Hosting, browser: Chrome, tmp_path: Path, mode: str) -> None:
+    gateway = hosting.gateways[mode]
+    origin = gateway if mode == REDIRECT else f"http://{NAME}:{urlsplit(gateway).port}"
+    go_through_releases(hosting, browser, Build(tmp_path, FILES, FILES // 2), f"{origin}/{mode}/", {})
+
+
+def test_from_a_ci_job_through_nginx_with_https(hosting: Hosting, browser: Chrome, tmp_path: Path) -> None:
+    try:
+        front = Front(tmp_path / "nginx", hosting.gateways[PROXY])
+    except Missing as error:
+        pytest.skip(f"not installed: {error}")
+    with front:
+        origin = front.https_url.replace("127.0.0.1", "localhost")
+        job = hosting.ci_job("/ci", origin) | {"SSL_CERT_FILE": str(front.certificate)}
+        build = Build(tmp_path / "site", FILES, FILES // 2)
+        go_through_releases(hosting, browser, build, f"{origin}/ci/", job)
+
+
+# -- kills ------------------------------------------------------------------------------------
+
+
+def under_way(hosting: Hosting, build: Build, site: str, settings: dict[str, str]) -> "subprocess.Popen[str]":
+    """A deploy of the next edition, once it has stored more than the few pages by which it takes its turn."""
+    with hosting.client() as client:
+        pages = client.status().pages
+        deployer = hosting.begin("deploy", build.next(), "--to", site, **settings)
+        until(lambda: client.status().pages > pages + 3 or deployer.poll() is not None, "the deploy begins")
+    return deployer
+
+
+def test_a_kill_leaves_the_old_release_or_the_new(tmp_path: Path, seed: int) -> None:
+    drawn = random.Random(seed)
+    # A cluster of its own: the nodes that a test starts again must end with it.
+    with Hosting(tmp_path) as hosting:
+        for victim in (BALANCER, "gateway", "deployer"):
+            kill_during_deploys(hosting, Build(tmp_path / f"site-{victim}", FILES, FILES), victim, drawn)
+
+
+def kill_during_deploys(hosting: Hosting, build: Build, victim: str, drawn: random.Random) -> None:
+    site = f"/{victim}"
+    urls, sample = hosting.urls(site), build.changing_articles[::50]
+    settings = hosting.ci_job(site, hosting.gateways[PROXY]) if victim == "gateway" else {}
+    nodes = {"deployer": (), "gateway": MODES, BALANCER: hosting.balancers}[victim]
+
+    def served() -> set[int]:
+        with suppress(requests.RequestException):  # not yet
+            return shown(urls, sample)
+        return set()
+
+    deployer, began_s = under_way(hosting, build, site, settings), time.monotonic()
+    _, err = deployer.communicate()
+    assert deployer.returncode == 0, err
+    takes_s, old, outcomes = time.monotonic() - began_s, 1, Counter[str]()
+    with crowd(urls, outages=bool(nodes)) as visits:
+        for number in range(KILLS):
+            deployer = under_way(hosting, build, site, settings)
+            with suppress(subprocess.TimeoutExpired):
+                deployer.wait(takes_s * (number + drawn.random()) / KILLS)
+            if nodes:
+                hosting.kill(*nodes)
+                hosting.start(*nodes)
+                hosting.await_webservers()
+            else:
+                deployer.kill()
+            _, err = deployer.communicate()
+            assert "Traceback" not in err
+            editions = until(served, "the site is served")
+            assert editions <= ({build.edition} if deployer.returncode == 0 else {old, build.edition})
+            outcomes[f"{'old' if editions == {old} else 'new'} with exit {deployer.returncode}"] += 1
+            old = max(editions)
+    if FULL_SIZE:  # It waits until the turn of a deployer that is gone has run out.
+        hosting.deploy(build, site, **settings)
+        assert shown(urls, sample) == {build.edition}
+    print(f"{victim} killed {KILLS} times under {visits.total():,} visits: {dict(outcomes)}")

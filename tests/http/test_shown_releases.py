@@ -1,0 +1,161 @@
+"""What a gateway and a web server show of releases, which the test stores by itself."""
+
+import gzip
+import http.client
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import pytest
+from blake3 import blake3
+
+from dws.names import format_version
+from dws.releases import File, Release, State, blob_name, pack_manifest, pack_state, preview_path, state_name
+from tests.http.real_cluster import WITHIN_S, RealCluster
+
+pytest.importorskip("werkzeug")
+pytestmark = pytest.mark.slow
+
+LOCKED = b"/*\n  Basic-Auth: a:b\n"
+
+
+class Answer(NamedTuple):
+    status: int
+    body: bytes
+    headers: Any
+
+    @property
+    def cookie(self) -> str:
+        return str(self.headers["set-cookie"]).partition(";")[0]
+
+
+def ask(url: str, method: str = "GET", **fields: str) -> Answer:
+    """Follows a gateway to a web server."""
+    parts = urlsplit(url)
+    with closing(http.client.HTTPConnection(parts.netloc, timeout=WITHIN_S)) as link:
+        link.request(method, parts.path, headers={name.replace("_", "-"): it for name, it in fields.items()})
+        answer = link.getresponse()
+        got = Answer(answer.status, answer.read(), answer.headers)
+    location = got.headers.get("location", "")
+    return ask(location, method, **fields) if location.startswith("http") else got
+
+
+class Site:
+    def __init__(self, cluster: RealCluster, prefix: str) -> None:
+        self.cluster, self.prefix, self.state = cluster, prefix, State()
+
+    def put(self, pages: dict[str, bytes]) -> None:
+        with self.cluster.client() as client:
+            client.put(pages)
+
+    def deploy(self, files: dict[str, bytes], *, is_shown: bool = True) -> None:
+        """Without files: the ordinary pages."""
+        manifest, blobs = pack_manifest({at: File(blake3(it).digest(), len(it)) for at, it in files.items()})
+        self.put(
+            {blob_name(self.prefix, blake3(it).digest()): it for it in [*files.values(), *blobs.values()]}
+        )
+        number = self.state.last_number + 1
+        self.state = self.state.adding(Release(0, manifest if files else b"", f"secret{number}", 0))
+        self.show(number if is_shown else self.state.shown)
+
+    def show(self, number: int) -> None:
+        self.state = self.state.showing(number, time.time())
+        self.put({state_name(self.prefix): pack_state(self.state)})
+
+    def get(self, path: str, **fields: str) -> Answer:
+        """The long way, the shortcut and the replay agree."""
+        answers = [ask(self.cluster.gateway + self.prefix + path, **fields) for _ in range(4)]
+        for each in answers:
+            del each.headers["date"]
+        assert len({(each.status, each.body, str(each.headers)) for each in answers}) == 1
+        return answers[0]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    data = tmp_path_factory.mktemp("releases") / "data"
+    with RealCluster(data, "--listings", webservers=2, site=None) as running:
+        yield running
+
+
+@pytest.fixture
+def site(cluster: RealCluster, request: pytest.FixtureRequest) -> Site:
+    return Site(cluster, f"/{request.node.name}")
+
+
+def test_parts_follow_their_page_there_and_back(site: Site) -> None:
+    site.deploy({"/index.html": b"page", "/a.js": b"one", "/old.js": b"old", "/old.html": b"old"})
+    page, one = site.get("/"), site.get("/a.js")
+    assert site.get("/a.js", cookie=page.cookie).body == b"one"
+    site.deploy({"/index.html": b"page", "/a.js": b"two"})
+    assert site.get("/a.js", if_none_match=one.headers["etag"]).body == b"two"
+    pinned = site.get("/a.js", cookie=page.cookie)
+    assert (pinned.body, pinned.headers["cache-control"]) == (b"one", "private, no-cache")
+    assert (site.get("/old.js").body, site.get("/old.html").status) == (b"old", 404)
+    again = site.get("/", cookie=page.cookie, if_none_match=page.headers["etag"])
+    assert (again.status, site.get("/a.js", cookie=again.cookie).body) == (304, b"two")
+    site.show(1)
+    assert site.get("/a.js", if_modified_since="Fri, 01 Jan 2100 00:00:00 GMT").body == b"one"
+
+
+def test_a_release_brings_its_conventions_along(site: Site) -> None:
+    packed, large = gzip.compress(b"same"), bytes(2_000_000)
+    site.deploy({
+        "/about.html": b"same", "/d/a.css": b"same", "/d/a.css.gz": packed, "/404.html": b"none",
+        "/_redirects": b"/old /about\n/app/* /about.html 200", "/_headers": b"/about\n  X-A: 1",
+        "/v.mp4": large, "/empty": b"",
+    })  # fmt: skip
+    types = [site.get(path).headers.get_content_type() for path in ("/about", "/d/a.css", "/v.mp4")]
+    assert types == ["text/html", "text/css", "video/mp4"]
+    assert site.get("/about").headers["x-a"] == "1"
+    assert site.get("/d/a.css", accept_encoding="gzip").body == packed
+    assert site.get("/old").headers["location"] == f"{site.prefix}/about"
+    got = [site.get(path)[:2] for path in ("/app/x", "/_headers", "/empty")]
+    assert got == [(200, b"same"), (404, b"none"), (200, b"")]
+    listing = site.get("/").body
+    assert b'"./d/"' in listing and b'"./about.html"' in listing and b'"./_' not in listing
+    site.deploy({"/about.html": b"same"})
+    assert (site.get("/about").headers["x-a"], site.get("/old").status) == (None, 404)
+
+
+def test_no_cookie_leads_around_a_password(site: Site) -> None:
+    site.deploy({"/index.html": b"", "/a.js": b"open", "/d/b.js": b"closed", "/d/_headers": LOCKED})
+    cookie = site.get("/").cookie
+    site.deploy({"/index.html": b""})
+    assert (site.get("/a.js").status, site.get("/d/b.js").status) == (200, 401)
+    site.deploy({"/index.html": b"", "/_headers": LOCKED})
+    assert (site.get("/").status, site.get("/a.js", cookie=cookie).status) == (401, 401)
+    assert site.get("/a.js", cookie=cookie, authorization="Basic YTpi").body == b"open"
+
+
+def test_a_preview_is_for_who_has_its_address(site: Site) -> None:
+    site.deploy({"/index.html": b"shown"})
+    site.deploy({"/index.html": b"next", "/new.js": b""}, is_shown=False)
+    address = site.cluster.gateway + preview_path(site.prefix, site.state.releases[1])
+    assert site.get("/", cookie=ask(address).cookie).body == b"next"
+    assert (site.get("/").body, site.get("/new.js").status, ask(f"{address}x").status) == (b"shown", 404, 404)
+    assert "Max-Age=0" in site.get("/_dws-releases/preview/off").headers["set-cookie"]
+
+
+def test_no_route_shows_what_is_not_released(site: Site) -> None:
+    page, late, state = f"{site.prefix}/a.html", f"{site.prefix}/late.js", state_name(site.prefix)
+    site.put({page: b"ordinary"})
+    assert site.get("/a.html").body == b"ordinary"
+    site.deploy({})
+    site.deploy({"/a.html": b"released"})
+    site.put({late: b""})
+    assert (site.get("/a.html").body, site.get("/late.js").status) == (b"released", 404)
+    assert site.get("/late.js", sec_fetch_dest="script").status == 404
+    gateway, cluster = site.cluster.gateway, site.cluster.status().cluster.hex()
+    with site.cluster.client() as client:
+        records = [stat.record for stat in client.stat([page, state])]
+    paths = [f"/_dws/version/{cluster}/{format_version(each.version)}{each.name}" for each in records]
+    paths += [state, state.removesuffix("state"), f"/_dws/why{late}"]
+    assert {ask(gateway + path).status for path in paths} == {404}
+    assert [ask(f"{gateway}/_dws/why{name}").status for name in (page, state)] == [200, 400]
+    assert {ask(gateway + state, method).status for method in ("PUT", "DELETE")} == {400}
+    site.show(1)
+    assert site.get("/a.html").body == b"ordinary"
+    assert b"_dws-releases" not in site.get("/").body
