@@ -14,7 +14,7 @@ from blake3 import blake3
 
 from dws.errors import BadName
 from dws.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME_MAX_BYTES
-from dws.releases import FOLDER, is_hidden
+from dws.releases import DEPTH_MAX, FOLDER, is_hidden
 
 _COUNTER_MASK: Final = (1 << COUNTER_BITS) - 1
 _BUCKET_MASK: Final = MANIFEST_BUCKETS - 1
@@ -89,6 +89,28 @@ def below(text: str) -> str:
     if fault := name_fault(f"/-{prefix}-"):
         raise ValueError(f"no page lies below {text.strip()[:80]!r}: its name {fault}")
     return prefix
+
+
+def checked_site(text: str) -> str:
+    """The site of a prefix, however that is written. Raises BadName."""
+    if "://" in text:
+        raise BadName(f"{text[:80]!r} is a URL: a site is a prefix, such as /blog")
+    try:
+        site = below(text).removesuffix("/")
+    except ValueError as error:
+        raise BadName(str(error)) from None
+    if site.count("/") > DEPTH_MAX:
+        raise BadName(f"a site with releases lies at most {DEPTH_MAX} folders deep")
+    if site:
+        check_path("", site)
+    return site
+
+
+def check_path(site: str, path: str) -> None:
+    """Raises BadName unless a release can have a file there."""
+    name = site + path if path.startswith("/") else path
+    if fault := site_name_fault(name):
+        raise BadName(f"page name {name[:80]!r}: {fault}")
 
 
 def is_below(name: str, prefix: str) -> bool:

@@ -32,8 +32,8 @@ DEPLOY: Final = "/_dws/deploy"
 #: Folders of a site's prefix: each costs a name in every lookup.
 DEPTH_MAX: Final = 8
 FILES_MAX: Final = 250_000
-#: All parts of one manifest together.
-MANIFEST_MAX_BYTES: Final = 64 * MIB
+#: Of a manifest, and of each of its parts.
+PART_MAX_BYTES: Final = MIB
 KEEP_MAX: Final = 100
 #: Releases beyond `keep` whose grace has not ended. Of more, the oldest lose it.
 RETIRED_MAX: Final = 100
@@ -86,10 +86,14 @@ class Manifest(Struct, frozen=True):
         return self.parts[_part_index(path, len(self.parts))]
 
 
+def check_count(files: int) -> None:
+    if files > FILES_MAX:
+        raise OverBound(f"a release has at most {FILES_MAX:,} files, and these are {files:,}")
+
+
 def pack_manifest(files: Mapping[str, File]) -> tuple[bytes, dict[bytes, bytes]]:
     """Its digest, and the blobs of it and its parts by theirs."""
-    if len(files) > FILES_MAX:
-        raise OverBound(f"a release has at most {FILES_MAX:,} files, and these are {len(files):,}")
+    check_count(len(files))
     # A power of two: a site is cut anew only when it has doubled.
     parts: list[dict[str, File]] = [{} for _ in range(1 << (len(files) // _PART_FILES).bit_length())]
     for path in sorted(files):

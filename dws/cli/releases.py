@@ -20,8 +20,9 @@ from dws.cli import exits, exposure, output, released, times
 from dws.cli.session import Session, client_options, gateway_option, json_option, pass_session
 from dws.cli.uploads import tree_options
 from dws.errors import DwsError
+from dws.names import checked_site
 from dws.nodes.deploying import ClientLink, Contents, Deploy, Link, take
-from dws.nodes.release_store import BY_MAX_CHARS, Look, Publish, Show, checked_site
+from dws.nodes.release_store import BY_MAX_CHARS, Look, Publish, Show
 from dws.nodes.trees import scan_tree
 from dws.releases import GRACE_MAX_S, KEEP_MAX, Release, State, preview_path
 

@@ -16,9 +16,10 @@ from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
 from dws.http.pages import NO_STORE, TEXT_HEADERS
 from dws.http.room import Claim, Room
 from dws.limits import MIB
+from dws.names import checked_site
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.gateway_link import ERROR_FIELD
-from dws.nodes.release_store import STORE_MAX_BYTES, Answer, ReleaseStore, Step, checked_site
+from dws.nodes.release_store import STORE_MAX_BYTES, Answer, ReleaseStore, Step
 from dws.nodes.sources import SizedStream
 from dws.releases import DEPLOY
 

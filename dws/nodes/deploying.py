@@ -16,11 +16,13 @@ from blake3 import blake3
 
 from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, TimedOut, TryAgain, Unreachable
 from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES
+from dws.names import check_path
 from dws.nodes.client import Client, calls_of
 from dws.nodes.dispatcher import Result
 from dws.nodes.release_store import (
     STORE_MAX_BYTES,
     TURN_S,
+    Adopt,
     Answer,
     EndTurn,
     Publish,
@@ -29,12 +31,11 @@ from dws.nodes.release_store import (
     Store,
     Sweep,
     TakeTurn,
-    check_path,
 )
 from dws.nodes.results import Progress
 from dws.nodes.runner import complete
 from dws.nodes.trees import PlannedFile
-from dws.releases import File, State, pack_manifest
+from dws.releases import File, State, check_count, pack_manifest
 
 _WAIT_MAX_S: Final = 1800.0
 _PAUSE_S: Final = 0.2
@@ -74,6 +75,8 @@ class Contents:
     """Of a release to be. It reads every file once."""
 
     def __init__(self, site: str, plan: Sequence[PlannedFile]) -> None:
+        check_count(len(plan))
+        self.site = site
         self.sources: dict[bytes, PlannedFile] = {}
         files = {}
         for planned in plan:
@@ -82,6 +85,9 @@ class Contents:
             files[path] = File(_digest_of(planned.path), planned.size)
             self.sources[files[path].digest] = planned
         self.manifest, self.manifest_blobs = pack_manifest(files)
+
+    def among(self, digests: Sequence[bytes]) -> list[bytes]:
+        return [each for each in digests if each in self.sources or each in self.manifest_blobs]
 
 
 class Deploy:
@@ -106,7 +112,7 @@ class Deploy:
         with self._keeping(turn):
             state = self._publish(publish)
             with self._not_fatal("old files stay until the next deploy"):
-                take(self._link, Sweep())
+                self._send(self._contents.among(take(self._link, Sweep()).lacking))
         with self._not_fatal(f"the next deploy waits up to {TURN_S:.0f} s"):
             if waiting := take(self._link, EndTurn(turn.secret)).other:
                 self._tell(f"the deploy of {waiting} has waited for this one, and comes next")
@@ -147,14 +153,13 @@ class Deploy:
             self._tell(f"{consequence}: {error}")
 
     def _publish(self, publish: Publish) -> State:
-        lacking = [publish.manifest]
+        answer = Answer(lacking=[publish.manifest])
         for _ in range(_ROUNDS_MAX):
-            self._send(lacking)
+            self._send(answer.lacking, may_adopt=answer.may_adopt)
             answer = take(self._link, publish)
             if not answer.lacking:
                 return answer.state
-            lacking = answer.lacking
-            self._check_unchanged(lacking)
+            self._check_unchanged(answer.lacking)
         raise Conflict("what was sent is removed again and again; no release was made")
 
     def _check_unchanged(self, lacking: Sequence[bytes]) -> None:
@@ -164,20 +169,26 @@ class Deploy:
             if file and (_digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
                 raise Conflict(f"{file.name} changed while it was deployed; no release was made")
 
-    def _send(self, digests: Sequence[bytes]) -> None:
+    def _send(self, digests: Sequence[bytes], *, may_adopt: bool = False) -> None:
         files, blobs = self._contents.sources, self._contents.manifest_blobs
         sizes = {each: files[each].size if each in files else len(blobs[each]) for each in digests}
         progress = Progress(0, len(sizes), 0, sum(sizes.values()), 0, 0, "")
         for batch in _batches(sizes):
-            if sizes[first := batch[0]] > CHUNK_BYTES:
+            rest = self._not_adopted(batch) if may_adopt and files.keys() >= set(batch) else batch
+            if rest and sizes[first := rest[0]] > CHUNK_BYTES:
                 _retried(partial(self._link.store_large, first, files[first].path), self._link.timeout_s)
-            else:
-                take(self._link, Store([blobs.get(each) or files[each].path.read_bytes() for each in batch]))
+            elif rest:
+                take(self._link, Store([blobs.get(each) or files[each].path.read_bytes() for each in rest]))
+            self.sent_files += sum(each in files for each in rest)
+            self.sent_bytes += sum(sizes[each] for each in rest)
             progress.pages_done += len(batch)
             progress.bytes_done += sum(sizes[each] for each in batch)
             self._on_progress(progress)
-        self.sent_files += len(sizes.keys() & files.keys())
-        self.sent_bytes += progress.bytes_done
+
+    def _not_adopted(self, digests: Sequence[bytes]) -> list[bytes]:
+        files, site = self._contents.sources, self._contents.site
+        by_path = {files[each].name.removeprefix(site): each for each in digests}
+        return take(self._link, Adopt(by_path)).lacking
 
 
 def _batches(sizes: Mapping[bytes, int]) -> Iterator[list[bytes]]:

@@ -1,6 +1,6 @@
 """The steps that read and change a site's releases, for the command line and gateways alike.
 
-Guarantees: the state names no release that lacks a blob. Each step may be repeated, or cut off anywhere.
+Guarantees: a release is added only when its blobs are stored. Each step may be repeated, or cut off anywhere.
 
 Whoever adds a release or removes blobs first puts the page `fence` anew, then looks, and then acts on the
 condition that the fence is still that one. So no blob goes between being found and being named, however long
@@ -9,7 +9,7 @@ a process stalls. The page `turn` only has deployers wait for each other: nothin
 
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -18,19 +18,19 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from dws import releases
-from dws.errors import BadName, BadRequest, Conflict, OverBound, Refused, TryAgain
-from dws.limits import BATCH_MAX_PAGES, KIB, MIB
+from dws.errors import Conflict, Refused, TryAgain
+from dws.limits import BATCH_MAX_PAGES, MIB
 from dws.messages import ABSENT, Record
-from dws.names import below, site_name_fault
+from dws.names import site_name_fault
 from dws.nodes.client_calls import ClientCalls
+from dws.nodes.release_blobs import ReleaseBlobs, records
 from dws.nodes.sources import SizedStream
-from dws.releases import FOLDER, Digest, Release, State, blob_name, is_hidden, state_name
+from dws.releases import FOLDER, Digest, Release, State, state_name
 
 #: A turn that is not taken again ends after so long.
 TURN_S: Final = 10.0
 STORE_MAX_BYTES: Final = 8 * MIB
 BY_MAX_CHARS: Final = 100
-_PART_LIST_MAX_BYTES: Final = 128 * KIB
 
 _Secret = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
@@ -55,6 +55,12 @@ class Store(_Step, frozen=True):
     blobs: Annotated[list[bytes], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
 
 
+class Adopt(_Step, frozen=True):
+    """Make blobs of the ordinary pages that have these paths and digests, and tell the rest."""
+
+    digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
+
+
 class Publish(_Step, frozen=True):
     """Add a release, or tell which blobs it lacks. keep, grace_s: None leaves them as they are."""
 
@@ -72,31 +78,33 @@ class Show(_Step, frozen=True):
 
 
 class Sweep(_Step, frozen=True):
-    """Remove the blobs that no release names."""
+    """Remove the blobs that no release names, and tell those that somebody else has removed."""
 
 
 class EndTurn(_Step, frozen=True):
     secret: _Secret
 
 
-Step = Look | TakeTurn | Store | Publish | Show | Sweep | EndTurn
+Step = Look | TakeTurn | Store | Adopt | Publish | Show | Sweep | EndTurn
 
 
 class Answer(Struct, frozen=True):
-    """other: who has the turn, or at its end who waits for it."""
+    """other: who has the turn, or at its end who waits for it. may_adopt: no deployed release is shown, so
+    what is lacking may be there as ordinary pages."""
 
     state: State = State()
     lacking: list[bytes] = []
     other: str = ""
+    may_adopt: bool = False
 
 
 class ReleaseStore:
-    """known: manifests and parts that the caller has at hand, by digest."""
+    """known: as of ReleaseBlobs."""
 
     def __init__(self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
         self._client = client
         self._site = site
-        self._known = known or {}
+        self._blobs = ReleaseBlobs(client, site, known)
         self._turn, self._next, self._fence = (site + FOLDER + each for each in ("turn", "next", "fence"))
 
     async def take(self, step: Step) -> Answer:
@@ -114,22 +122,20 @@ class ReleaseStore:
                 case EndTurn():
                     return Answer(other=await self._end_turn(step))
                 case Store():
-                    await self._client.put({self._name(blake3(blob).digest()): blob for blob in step.blobs})
+                    await self._blobs.store(step.blobs)
+                case Adopt():
+                    return Answer(lacking=await self._blobs.adopt(step.digests))
                 case Sweep():
-                    await self._sweep()
+                    return Answer(lacking=await self._sweep())
         except Conflict:
             raise self._busy() from None
         return Answer()
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
-        """Its bytes may turn out to be others: so it replaces no sound blob, and only sound ones count."""
-        name = self._name(digest)
-        there = await self._record(name)
-        if there is None or there.digest != digest:
-            try:
-                await self._client.put({name: source}, conditions={name: there.version if there else ABSENT})
-            except Conflict:
-                raise self._busy() from None
+        try:
+            await self._blobs.store_large(digest, source)
+        except Conflict:
+            raise self._busy() from None
 
     # -- turns -----------------------------------------------------------------------------------
 
@@ -154,12 +160,13 @@ class ReleaseStore:
 
     async def _publish(self, step: Publish) -> Answer:
         fence = await self._new_fence()
-        lacking, file_sizes = await self._check(step.manifest)
+        before, _ = await self._state()
+        lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)
         if lacking:
-            return Answer(lacking=lacking)
+            return Answer(lacking=list(lacking), may_adopt=not before.hides_pages)
         now = time.time()
-        new = Release(0, step.manifest, step.secret, now, step.by, len(file_sizes), sum(file_sizes))
-        earlier = None if (await self._state())[0].shown else await self._ordinary_pages(now)
+        new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
+        earlier = None if before.shown else await self._ordinary_pages(now)
 
         def published(state: State) -> State:
             state = replace(state, keep=step.keep or state.keep)
@@ -178,53 +185,24 @@ class ReleaseStore:
         show = State.rolled_back if step.is_rollback else State.showing
         return await self._change(lambda state: show(state, step.number, time.time()))
 
-    async def _check(self, manifest: bytes) -> tuple[list[bytes], list[int]]:
-        """The blobs that are lacking, as far as those that are there tell; and the sizes of the files."""
-        sizes = {
-            each.digest: each.size async for each in self._blobs() if each.name == self._name(each.digest)
-        }
-        if manifest not in sizes:
-            return [manifest], []
-        if sizes[manifest] > _PART_LIST_MAX_BYTES:
-            raise BadRequest(f"a blob of {sizes[manifest]:,} bytes is no manifest")
-        parts = set(releases.read_manifest(*await self._read([manifest])).parts)
-        if lacking := parts - sizes.keys():
-            return list(lacking), []
-        if sum(sizes[part] for part in parts) > releases.MANIFEST_MAX_BYTES:
-            raise OverBound(f"a release's manifest has at most {releases.MANIFEST_MAX_BYTES:,} bytes")
-        file_sizes = []
-        for part in await self._read(parts):
-            for path, file in releases.read_part(part).items():
-                check_path(self._site, path)
-                file_sizes.append(file.size)
-                if sizes.get(file.digest) != file.size:
-                    lacking.add(file.digest)
-        return list(lacking), file_sizes
-
     async def _ordinary_pages(self, now: float) -> Release | None:
         """As a release, if there are any."""
         files = size_bytes = 0
-        async for record in self._records(f"{self._site}/", delimiter=FOLDER[1:]):
+        async for record in records(self._client, f"{self._site}/", delimiter=FOLDER[1:]):
             if not site_name_fault(record.name):
                 files, size_bytes = files + 1, size_bytes + record.size
         return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
 
-    async def _sweep(self) -> None:
+    async def _sweep(self) -> list[bytes]:
         state, _ = await self._state()
-        needed, seen_parts = state.manifests, set[bytes]()
-        for manifest in await self._read(state.manifests):
-            parts = set(releases.read_manifest(manifest).parts) - seen_parts
-            seen_parts |= parts
-            for part in await self._read(parts):
-                needed.update(file.digest for file in releases.read_part(part).values())
-        names = set(map(self._name, needed | seen_parts))
-        garbage = [record.name async for record in self._blobs() if record.name not in names]
+        garbage, lacking = await self._blobs.survey(state.manifests)
         at_once = BATCH_MAX_PAGES - 1  # in one decision with the fence
         for start in range(0, len(garbage), at_once):
             fence = await self._new_fence()
             if (await self._state())[0].manifests - state.manifests:
                 raise self._busy()
             await self._client.remove([*fence, *garbage[start : start + at_once]], conditions=fence)
+        return lacking[: releases.FILES_MAX]
 
     async def _new_fence(self) -> dict[str, int]:
         """The condition that it still stands."""
@@ -248,55 +226,12 @@ class ReleaseStore:
         await self._client.put(pages, conditions=fence | {name: version})
         return state
 
-    async def _read(self, digests: Iterable[bytes]) -> list[bytes]:
-        wanted = set(digests)
-        fetched = await self._client.get_many([self._name(each) for each in wanted - self._known.keys()])
-        return [*fetched.values(), *(self._known[each] for each in wanted & self._known.keys())]
-
     async def _record(self, name: str) -> Record | None:
         [page] = await self._client.stat([name])
         return page.record if page else None
 
-    def _blobs(self) -> AsyncIterator[Record]:
-        return self._records(self._name(b""))
-
-    async def _records(self, prefix: str, delimiter: str = "") -> AsyncIterator[Record]:
-        after = ""
-        while True:
-            listing = await self._client.listing(prefix, after=after, delimiter=delimiter)
-            for record in listing.records:
-                yield record
-            if not listing.more:
-                return
-            after = listing.last
-
-    def _name(self, digest: bytes) -> str:
-        return blob_name(self._site, digest)
-
     def _busy(self) -> TryAgain:
         return TryAgain(f"others are changing the releases of {self._site}/ just now")
-
-
-def checked_site(text: str) -> str:
-    """The site of a prefix, however that is written. Raises BadName."""
-    if "://" in text:
-        raise BadName(f"{text[:80]!r} is a URL: a site is a prefix, such as /blog")
-    try:
-        site = below(text).removesuffix("/")
-    except ValueError as error:
-        raise BadName(str(error)) from None
-    if site.count("/") > releases.DEPTH_MAX:
-        raise BadName(f"a site with releases lies at most {releases.DEPTH_MAX} folders deep")
-    if site:
-        check_path("", site)
-    return site
-
-
-def check_path(site: str, path: str) -> None:
-    """Raises BadName unless a release can have a file there."""
-    name = site + path if path.startswith("/") else path
-    if fault := (f"{FOLDER} is reserved" if is_hidden(name) else site_name_fault(name)):
-        raise BadName(f"page name {name[:80]!r}: {fault}")
 
 
 def _is_of(record: Record, secret: str) -> bool:

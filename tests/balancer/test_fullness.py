@@ -1,6 +1,5 @@
 """How much is to go from where to where: plans on sums alone."""
 
-
 from hypothesis import given
 from hypothesis import strategies as st
 

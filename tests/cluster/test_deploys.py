@@ -67,8 +67,12 @@ def shown(client: Client, site: str) -> dict[str, bytes]:
         return client.get(releases.blob_name(site, digest))
 
     state = releases.read_state(client.get(releases.state_name(site)))
-    [part] = releases.read_manifest(blob(state.current.manifest)).parts
-    return {path[1:]: blob(file.digest) for path, file in releases.read_part(blob(part)).items()}
+    parts = [
+        releases.read_part(blob(it)) for it in releases.read_manifest(blob(state.current.manifest)).parts
+    ]
+    files = {path[1:]: blob(file.digest) for part in parts for path, file in part.items()}
+    assert (state.current.files, state.current.size_bytes) == (len(files), sum(map(len, files.values())))
+    return files
 
 
 def prepared(directory: Path, site: str, data: bytes) -> tuple[Contents, Publish]:
@@ -95,6 +99,34 @@ def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws
     assert shown(client, "/blog") == one
     dws("release /blog 3")
     assert shown(client, "/blog") == two
+
+
+def test_pages_that_were_put_before_do_not_travel_again(dws: Dws, client: Client) -> None:
+    write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"old")
+    dws("put site --to /was")
+    files = write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"new")
+    assert json.loads(dws("deploy site --to /was --json").stdout)["sent_files"] == 1
+    dws("rm -r -y /was")
+    assert shown(client, "/was") == files
+
+
+def test_a_site_that_grows_and_shrinks_is_its_directory(dws: Dws, client: Client) -> None:
+    stored = set[bytes]()
+    # Within one number of parts, and across.
+    for count in (3, 260, 261, 259, 127):
+        files = write(Path(f"d{count}"), n=b"n" * count, **{f"f{it}": b"%d" % it for it in range(count)})
+        told = json.loads(dws(f"deploy d{count} --to /grows --json").stdout)
+        assert (shown(client, "/grows"), told["sent_files"]) == (files, len(set(files.values()) - stored))
+        stored.update(files.values())
+
+
+def test_a_deploy_brings_back_any_blob_that_was_removed(dws: Dws, client: Client) -> None:
+    files = write(Path("site"), a=b"1", b=LARGE)
+    dws("deploy site --to /holes")
+    for record in list(client.list(releases.blob_name("/holes", b""))):
+        client.remove([record.name])
+        dws("deploy site --to /holes")
+        assert shown(client, "/holes") == files
 
 
 def test_a_token_deploys_its_site_alone_and_old_files_go(

@@ -1,0 +1,159 @@
+"""The blobs of one site's releases: storing them, and telling which are lacking and which are left over.
+
+Guarantees: a blob counts only if it has the bytes that its name says. Checking a release takes work for what
+differs from the shown one, not for the whole site. What must not live here: when a blob may go, and the state
+(release_store.py).
+"""
+
+from collections.abc import AsyncIterator, Iterable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from dws import releases
+from dws.errors import NotFound, OverBound, SourceChanged
+from dws.limits import LOCATE_MAX_NAMES
+from dws.messages import ABSENT, DEAD, PageStat, Record, Span
+from dws.names import check_path
+from dws.nodes.client_calls import ClientCalls
+from dws.nodes.sources import SizedStream
+from dws.releases import File, Release, blob_name
+
+#: In a gateway, visitors wait while so many are decoded.
+_PARTS_AT_ONCE: Final = 32
+
+
+class Checked(NamedTuple):
+    """lacking: as far as the blobs that are there tell. The figures count only if none is."""
+
+    lacking: set[bytes]
+    files: int = 0
+    size_bytes: int = 0
+
+
+class ReleaseBlobs:
+    """known: manifests and parts that the caller has at hand, by digest."""
+
+    def __init__(self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
+        self._client = client
+        self._site = site
+        self._known = known or {}
+
+    async def store(self, blobs: Iterable[bytes]) -> None:
+        await self._client.put({self._name(blake3(blob).digest()): blob for blob in blobs})
+
+    async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
+        """Its bytes may turn out to be others, so it replaces no sound blob. Raises Conflict."""
+        name = self._name(digest)
+        [there] = await self._client.stat([name])
+        if not (there and _delivers(there, digest)):
+            version = there.record.version if there else ABSENT
+            await self._client.put({name: source}, conditions={name: version})
+
+    async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
+        """Have the web servers copy the ordinary pages of these paths and digests. Returns the rest."""
+        for path in digests:
+            check_path(self._site, path)
+        pages = await self._client.stat([self._site + path for path in digests])
+        spans = {
+            self._name(digest): Span(page.record.name, page.record.version, 0, page.record.size)
+            for digest, page in zip(digests.values(), pages, strict=True)
+            if page and _delivers(page, digest)
+        }
+        try:
+            if spans:
+                await self._client.put(spans)
+        except SourceChanged:
+            return list(digests.values())
+        return [digest for digest in digests.values() if self._name(digest) not in spans]
+
+    async def check(self, manifest: bytes, shown: Release | None = None) -> Checked:
+        """What the shown release has is taken to be there, unless the cluster has pages without a copy."""
+        if shown is None or not shown.manifest or (await self._client.status()).page_copies[0]:
+            return await self._check(manifest, None)
+        try:
+            return await self._check(manifest, shown)
+        except NotFound:  # the shown one lacks a part of its manifest
+            return await self._check(manifest, None)
+
+    async def survey(self, manifests: Iterable[bytes]) -> tuple[list[str], list[bytes]]:
+        """The names of the blobs that none of these needs, and the digests of those that they lack."""
+        needed, parts = set(manifests), set[bytes]()
+        for manifest in needed:
+            parts |= await self._parts(manifest)
+        needed |= {file.digest async for _, file in self._files(parts)}
+        unseen = {self._name(digest): digest for digest in needed | parts}
+        stored = records(self._client, self._name(b""))
+        left_over = [record.name async for record in stored if not unseen.pop(record.name, None)]
+        return left_over, list(unseen.values())
+
+    async def _check(self, manifest: bytes, base: Release | None) -> Checked:
+        if lacking := await self._lacking_lists({manifest}):
+            return Checked(lacking)
+        parts = await self._parts(manifest)
+        base_parts = await self._parts(base.manifest) if base else set()
+        if lacking := await self._lacking_lists(parts - base_parts):
+            return Checked(lacking)
+        files, size_bytes = (base.files, base.size_bytes) if base else (0, 0)
+        old, new = set[File](), set[File]()
+        async for _, file in self._files(base_parts - parts):
+            files, size_bytes = files - 1, size_bytes - file.size
+            old.add(file)
+        async for path, file in self._files(parts - base_parts):
+            check_path(self._site, path)
+            files, size_bytes = files + 1, size_bytes + file.size
+            releases.check_count(files)
+            new.add(file)
+        new -= old
+        there = await self._there({file.digest for file in new})
+        return Checked({file.digest for file in new - there}, files, size_bytes)
+
+    async def _lacking_lists(self, digests: set[bytes]) -> set[bytes]:
+        """Of manifests and their parts, which are read whole."""
+        there = await self._there(digests)
+        if any(each.size > releases.PART_MAX_BYTES for each in there):
+            raise OverBound(f"a manifest, and each part of it, has at most {releases.PART_MAX_BYTES:,} bytes")
+        return digests - {each.digest for each in there}
+
+    async def _there(self, digests: Iterable[bytes]) -> set[File]:
+        wanted, there = list(digests), set[File]()
+        for start in range(0, len(wanted), LOCATE_MAX_NAMES):
+            some = wanted[start : start + LOCATE_MAX_NAMES]
+            for digest, page in zip(some, await self._client.stat(map(self._name, some)), strict=True):
+                if page and _delivers(page, digest):
+                    there.add(File(digest, page.record.size))
+        return there
+
+    async def _parts(self, manifest: bytes) -> set[bytes]:
+        return set(releases.read_manifest(*await self._read({manifest})).parts)
+
+    async def _files(self, parts: Iterable[bytes]) -> AsyncIterator[tuple[str, File]]:
+        """With their paths."""
+        wanted = list(parts)
+        for start in range(0, len(wanted), _PARTS_AT_ONCE):
+            for part in await self._read(set(wanted[start : start + _PARTS_AT_ONCE])):
+                for entry in releases.read_part(part).items():
+                    yield entry
+
+    async def _read(self, digests: set[bytes]) -> list[bytes]:
+        fetched = await self._client.get_many([self._name(each) for each in digests - self._known.keys()])
+        return [*fetched.values(), *(self._known[each] for each in digests & self._known.keys())]
+
+    def _name(self, digest: bytes) -> str:
+        return blob_name(self._site, digest)
+
+
+async def records(client: ClientCalls, prefix: str, delimiter: str = "") -> AsyncIterator[Record]:
+    after = ""
+    while True:
+        listing = await client.listing(prefix, after=after, delimiter=delimiter)
+        for record in listing.records:
+            yield record
+        if not listing.more:
+            return
+        after = listing.last
+
+
+def _delivers(page: PageStat, digest: bytes) -> bool:
+    return page.record.digest == digest and any(holder.state != DEAD for holder in page.holders)
