@@ -393,6 +393,10 @@ class PageStat(_Message):
     record: Record
     holders: list[Holder]
 
+    @property
+    def live_copies(self) -> int:
+        return sum(holder.state in (ALIVE, SUSPECT, DRAINING) for holder in self.holders)
+
 
 class Stated(_Message, tag="stated"):
     pages: Annotated[list[PageStat | None], Meta(max_length=LOCATE_MAX_NAMES)]

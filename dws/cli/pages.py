@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from dws.messages import Holder, PageStat, Record
     from dws.nodes.client import Client
 
-LIVE = ("alive", "suspect", "draining")
-
 
 def plain_record(record: "Record") -> dict[str, Any]:
     """A page as --json prints it."""
@@ -143,13 +141,9 @@ def _stats(client: "Client", names: Iterable[str]) -> "Iterator[tuple[str, PageS
         yield from zip(group, client.stat(group), strict=True)
 
 
-def _live(page: "PageStat") -> int:
-    return sum(holder.state in LIVE for holder in page.holders)
-
-
 def _plain_stat(page: "PageStat") -> dict[str, Any]:
     holders = [{"name": each.name, "state": each.state, "place": each.place} for each in page.holders]
-    return plain_record(page.record) | {"copies": _live(page), "holders": holders}
+    return plain_record(page.record) | {"copies": page.live_copies, "holders": holders}
 
 
 def _holder_text(holder: "Holder") -> str:
@@ -169,7 +163,7 @@ def _stat_text(page: "PageStat") -> str:
         f"  type      {output.printable(record.content_type)}\n"
         f"  modified  {output.time_text(record.modified)}\n"
         f"{expires}{extra}"
-        f"  copies    {_live(page)}: {output.printable(holders)}"
+        f"  copies    {page.live_copies}: {output.printable(holders)}"
     )
 
 

@@ -131,11 +131,12 @@ class _Restoring:
         plan = []
         found = self._client.stat([entry.name for entry in group])
         for entry, page in zip(group, found, strict=True):
-            if page is not None and _is_same(page.record, entry):
+            is_same = page is not None and _is_same(page.record, entry)
+            if page is not None and is_same and page.live_copies:
                 plan.append(Planned(entry, SAME))
             elif 0 < entry.expires <= time.time():
                 plan.append(Planned(entry, EXPIRED))
-            elif page is not None and not self._overwrite:
+            elif page is not None and not (is_same or self._overwrite):
                 plan.append(Planned(entry, DIFFERS))
             elif not self._archive.has(entry.digest):
                 plan.append(Planned(entry, DAMAGED))

@@ -14,7 +14,7 @@ from blake3 import blake3
 from dws import releases
 from dws.errors import NotFound, OverBound, SourceChanged
 from dws.limits import LOCATE_MAX_NAMES
-from dws.messages import ABSENT, DEAD, PageStat, Record, Span
+from dws.messages import ABSENT, PageStat, Record, Span
 from dws.names import check_path
 from dws.nodes.client_calls import ClientCalls
 from dws.nodes.sources import SizedStream
@@ -156,4 +156,4 @@ async def records(client: ClientCalls, prefix: str, delimiter: str = "") -> Asyn
 
 
 def _delivers(page: PageStat, digest: bytes) -> bool:
-    return page.record.digest == digest and any(holder.state != DEAD for holder in page.holders)
+    return page.record.digest == digest and page.live_copies > 0

@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -9,15 +10,18 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from dws import Client, releases
+from dws import Client, connect, releases
 from dws.cli.program import program
+from dws.config import Config
 from dws.errors import Conflict, TryAgain
 from dws.nodes.client import calls_of
 from dws.nodes.deploying import ClientLink, Contents, Deploy
 from dws.nodes.release_store import EndTurn, Publish, Store, Sweep, TakeTurn
 from dws.nodes.trees import scan_tree
+from loadgen.drill.cluster import DrillCluster
 from tests.http.certificates import made
 from tests.http.real_cluster import RealCluster
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -127,6 +131,28 @@ def test_a_deploy_brings_back_any_blob_that_was_removed(dws: Dws, client: Client
         client.remove([record.name])
         dws("deploy site --to /holes")
         assert shown(client, "/holes") == files
+
+
+def test_a_deploy_and_a_restore_bring_back_what_has_lost_all_copies(dws: Dws, tmp_path: Path) -> None:
+    files = write(Path("site"), a=b"1", b=LARGE)
+    with DrillCluster(tmp_path, 2, Config()) as own, connect(own.endpoint, timeout_s=60) as client:
+        there = {"DWS_BALANCER": own.endpoint, "DWS_KEYS": ""}
+
+        def await_servers(*states: str) -> None:
+            until(lambda: sorted(each.state for each in client.status().servers) == list(states), str(states))
+
+        await_servers("alive", "alive")
+        for line in ("deploy site --to /a", "put site --to /b", "backup saved"):
+            dws(line, **there)
+        own.kill(*own.webservers)
+        for name in own.webservers:
+            shutil.rmtree(own.data(name))
+        own.start(*own.webservers)
+        await_servers("alive", "alive", "dead", "dead")
+        dws(f"restore saved /b {releases.state_name('/a')}", **there)
+        assert client.get("/b/b") == LARGE
+        dws("deploy site --to /a", **there)
+        assert shown(client, "/a") == files
 
 
 def test_a_token_deploys_its_site_alone_and_old_files_go(
