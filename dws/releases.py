@@ -26,6 +26,8 @@ from dws.limits import MIB
 FORMAT: Final = 1
 FOLDER: Final = "/_dws-releases/"
 PREVIEW: Final = f"{FOLDER}preview/"
+#: Pages in that folder by which deploys keep out of each other's way. They are no part of a release.
+LOCKS: Final = (f"{FOLDER}turn", f"{FOLDER}next", f"{FOLDER}fence")
 #: Before a site, the path at which gateways take its deploys.
 DEPLOY: Final = "/_dws/deploy"
 
@@ -212,6 +214,14 @@ class State(Struct, frozen=True):
         if not release.shown_at:
             raise Refused(f"release {number} is a preview, and was never shown: `dws release` shows it")
         return self._switched(release, now)
+
+    def restored(self, saved: "State", now: float) -> Self:
+        """Showing what a backup's state showed. No release goes, and no number is given twice."""
+        if (was := saved.current) is None:
+            return self
+        state = self if self.with_secret(was.secret) else self.adding(was)
+        [release] = (each for each in state.releases if each.secret == was.secret)
+        return state._switched(replace(release, previous=self.shown, is_retired=False), now)
 
     def pruned(self, now: float) -> Self:
         """With the `keep` that were shown last, and as many previews, which so push out no way back."""

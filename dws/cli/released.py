@@ -38,15 +38,20 @@ def is_state(name: str) -> bool:
     return name.endswith(state_name(""))
 
 
+def site_text(name: str) -> str:
+    """For people, the site of a page in the folder of its releases."""
+    return f"{output.printable(name.partition(FOLDER)[0])}/"
+
+
 def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
     """It says whose were left out."""
     for record in records:
         if not is_hidden(record.name):
             yield record
         elif is_state(record.name):
-            site = output.printable(record.name.partition(FOLDER)[0])
+            site = site_text(record.name)
             output.say(
-                f"dws: the releases of {site}/ are left out: see `dws releases` and `dws rm --releases`"
+                f"dws: the releases of {site} are left out: see `dws releases` and `dws rm --releases`"
             )
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from msgspec import Struct, structs
 
-from dws.cli import exits, output, trees
+from dws.cli import exits, output, released, trees
 from dws.cli.groups import grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import Conflict, IntegrityError
@@ -26,6 +26,7 @@ from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
 from dws.messages import ABSENT, Record
 from dws.names import is_below
 from dws.nodes.archive import Archive, Entry
+from dws.releases import LOCKS, State, pack_state, read_state
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
@@ -37,11 +38,13 @@ STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", 
 
 
 class Planned(Struct):
-    """A page of the backup, and what becomes of it. version: what it must have now to be replaced."""
+    """A page of the backup, and what becomes of it. version: what it must have now to be replaced. state: of
+    a site's releases, stored in place of the backup's."""
 
     entry: Entry
     action: str
     version: int = ABSENT
+    state: State | None = None
 
 
 @click.command(
@@ -74,6 +77,8 @@ def restore(
     them. Pages that the backup does not have stay, too.
 
     Pages that were put with --keep get the end that they had; those whose end has passed are left out.
+
+    With --overwrite a site shows the release that it showed then, and keeps its later ones.
     """
     archive = Archive(directory)
     if lists:
@@ -81,7 +86,7 @@ def restore(
     for prefix in prefixes:
         trees.check_name_or_prefix(prefix, True)
     backup = archive.chosen(at or "")
-    entries = _within(archive.entries(backup), prefixes)
+    entries = (each for each in _within(archive.entries(backup), prefixes) if not each.name.endswith(LOCKS))
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:
@@ -136,6 +141,8 @@ class _Restoring:
                 plan.append(Planned(entry, SAME))
             elif 0 < entry.expires <= time.time():
                 plan.append(Planned(entry, EXPIRED))
+            elif page is not None and page.live_copies and released.is_state(entry.name):
+                plan.append(self._plan_state(entry, page.record.version))
             elif page is not None and not (is_same or self._overwrite):
                 plan.append(Planned(entry, DIFFERS))
             elif not self._archive.has(entry.digest):
@@ -143,6 +150,18 @@ class _Restoring:
             else:
                 plan.append(Planned(entry, STORE, ABSENT if page is None else page.record.version))
         return plan
+
+    def _plan_state(self, entry: Entry, version: int) -> Planned:
+        """Of a site whose releases have changed since."""
+        try:
+            saved = read_state(self._archive.check(entry.digest).read_bytes())
+            state = read_state(self._client.get(entry.name))
+        except IntegrityError:
+            # Then it is a page like any other; `_sources` tells if the backup's is damaged.
+            return Planned(entry, STORE if self._overwrite else DIFFERS, version)
+        restored = state.restored(saved, time.time())
+        action = SAME if restored == state else STORE if self._overwrite else DIFFERS
+        return Planned(entry, action, version, restored)
 
     def _store(self, group: Sequence[Entry], copies: int) -> list[Planned]:
         tries = 0
@@ -162,6 +181,11 @@ class _Restoring:
                         extras={page.entry.name: page.entry.extra for page in pages},
                         **self._patience,
                     )
+                for page in pages:
+                    if page.state:
+                        output.say(
+                            f"release {page.state.shown} of {released.site_text(page.entry.name)} is shown"
+                        )
                 return plan
             except Conflict:
                 tries += 1
@@ -172,6 +196,9 @@ class _Restoring:
         """Bytes of the pages to store; those whose bytes are not right are marked, and told."""
         for page in plan:
             if page.action != STORE:
+                continue
+            if page.state:
+                yield page.entry.name, pack_state(page.state)
                 continue
             try:
                 path = self._archive.check(page.entry.digest)

@@ -105,7 +105,7 @@ class ReleaseStore:
         self._client = client
         self._site = site
         self._blobs = ReleaseBlobs(client, site, known)
-        self._turn, self._next, self._fence = (site + FOLDER + each for each in ("turn", "next", "fence"))
+        self._turn, self._next, self._fence = (site + each for each in releases.LOCKS)
 
     async def take(self, step: Step) -> Answer:
         """Raises TryAgain if somebody else came between."""

@@ -155,6 +155,20 @@ def test_a_deploy_and_a_restore_bring_back_what_has_lost_all_copies(dws: Dws, tm
         assert shown(client, "/a") == files
 
 
+def test_a_restore_shows_the_saved_release_and_keeps_later_ones(dws: Dws, client: Client) -> None:
+    one, two = write(Path("one"), a=b"1"), write(Path("two"), a=b"2")
+    dws("deploy one --to /saved --keep 1 --grace 0")
+    dws("backup saved")
+    dws("deploy two --to /saved")
+    assert "1 left" in dws("restore saved /saved", 5).stdout
+    assert shown(client, "/saved") == two
+    assert "release 3 of /saved/ is shown" in dws("restore saved /saved --overwrite").stderr
+    assert shown(client, "/saved") == one
+    assert "restored 0 pages" in dws("restore saved /saved").stdout
+    dws("rollback /saved")
+    assert shown(client, "/saved") == two
+
+
 def test_a_token_deploys_its_site_alone_and_old_files_go(
     dws: Dws, cluster: RealCluster, client: Client
 ) -> None:

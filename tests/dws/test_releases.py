@@ -67,6 +67,21 @@ def test_a_deploy_that_is_repeated_undoes_no_rollback() -> None:
     assert state.deployed(state.releases[1], 2000) == state
 
 
+@pytest.mark.parametrize(
+    ("keep", "grace_s", "kept"),
+    [(9, 0, [1, 2, 3]), (1, 60, [1, 3]), (1, 0, [3, 4])],
+    ids=["kept", "retired", "gone"],
+)
+def test_a_restore_shows_the_saved_release_and_can_be_undone(
+    keep: int, grace_s: float, kept: list[int]
+) -> None:
+    saved = after("a")
+    state = after("a b c", keep, grace_s).restored(saved, 2000)
+    assert (state.current.manifest, [each.number for each in state.kept]) == (b"a", kept)
+    assert state.restored(saved, 3000) == state
+    assert state.rolled_back(None, 3000).shown == 3
+
+
 def test_a_changed_file_changes_one_part() -> None:
     files = {f"/{number}.html": File(bytes(32), number) for number in range(1000)}
     _, before = releases.pack_manifest(files)
