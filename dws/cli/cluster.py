@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.cli import exits, output
+from dws.cli import exits, output, released
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.client.apps import App, apps_of
 from dws.client.balancer_findings import relay_text
@@ -409,11 +409,13 @@ def why(session: Session, /, name: str) -> None:
     busier (near_s).
     """
     check_name(name)
+    others = candidates(name) + candidates(f"{name}/")
     with session.client() as client:
+        stored = released.as_shown(client, name, others)
         try:
-            told = client.why(name)
+            told = client.why(stored)
         except NotFound as error:
-            page = next(filter(None, client.stat(candidates(name) + candidates(f"{name}/"))), None)
+            page = next(filter(None, client.stat(others)), None)
             if page is None:
                 raise
             raise NotFound(f"{error}, but there is {page.record.name}") from None

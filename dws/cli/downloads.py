@@ -16,7 +16,7 @@ from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 
 import click
 
-from dws.cli import exits, output, trees
+from dws.cli import exits, output, released, trees
 from dws.cli.groups import get_together, grouped_by_size
 from dws.cli.pages import pages_within
 from dws.cli.session import Session, client_options, pass_session
@@ -75,6 +75,7 @@ def get(
         raise click.UsageError("-r writes a tree, which does not go to standard output")
     _check_target(names, recursive, to)
     with session.client() as client:
+        released.tell_if_unseen(client, names)
         if to == "-":
             return _to_stdout(client, names)
         if recursive:

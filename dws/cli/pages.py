@@ -103,6 +103,8 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
 
     `copies` counts holders that live. Exit code 3 if a page is missing; the others are shown.
     """
+    from dws.cli import released
+
     for name in names:
         trees.check_name_or_prefix(name, recursive)
     missing: list[str] = []
@@ -115,6 +117,7 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
                 missing.append(name)
 
     with session.client() as client:
+        released.tell_if_unseen(client, names)
         if session.json:
             output.emit_json_list(map(_plain_stat, found()))
         else:

@@ -4,13 +4,14 @@ Guarantees: none of them changes the pages that releases consist of unless it is
 where visitors will not see what it did.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 from dws.cli import output
-from dws.errors import BadName, DwsError
+from dws.errors import BadName, DwsError, NotFound
 from dws.names import name_fault
-from dws.releases import FOLDER, is_hidden, read_state, state_name
+from dws.releases import FOLDER, State, blob_name, is_hidden, read_manifest, read_part, read_state, state_name
 
 if TYPE_CHECKING:
     from dws.messages import Record
@@ -39,7 +40,7 @@ def is_state(name: str) -> bool:
 
 
 def site_text(name: str) -> str:
-    """For people, the site of a page in the folder of its releases."""
+    """For people: a site, or the one among whose releases this page lies."""
     return f"{output.printable(name.partition(FOLDER)[0])}/"
 
 
@@ -57,25 +58,63 @@ def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
 
 def warn_if_unseen(client: "Client", names: Iterable[str]) -> None:
     """After these pages were stored or removed, so it raises nothing."""
-    folders = set()
-    for name in names:
-        while name and (name := name.rpartition("/")[0]) not in folders:
-            folders.add(name)
-    states = [
-        each for each in map(state_name, sorted(folders, key=len)[:_FOLDERS_MAX]) if not name_fault(each)
-    ]
     try:
-        for name in [page.record.name for page in client.stat(states) if page]:
-            if (state := read_state(client.get(name))).hides_pages:
-                output.warn(
-                    f"visitors do not see this change below {output.printable(name.partition(FOLDER)[0])}/"
-                    f" while a deployed release is shown, now {state.shown}; `dws deploy` changes that site"
-                )
-                for release in state.kept:
-                    if not release.manifest:
-                        output.warn(f"release {release.number} is the pages put there, and changes with them")
+        for site, state in _deployed(client, _states_above(client, names)):
+            output.warn(
+                f"visitors do not see this change below {site_text(site)} while a deployed release is shown,"
+                f" now {state.shown}; `dws deploy` changes that site"
+            )
+            for release in state.kept:
+                if not release.manifest:
+                    output.warn(f"release {release.number} is the pages put there, and changes with them")
     except DwsError as error:
         output.warn(f"it is not known whether a release hides this change from visitors: {error}")
+
+
+def tell_if_unseen(client: "Client", names: Iterable[str]) -> None:
+    """Before these pages are read. A state that cannot be read does not keep them from that."""
+    states = _states_above(client, names)
+    try:
+        for site, state in _deployed(client, states):
+            output.say(
+                f"dws: below {site_text(site)} visitors get release {state.shown}, by HTTP;"
+                " this reads only pages that were put"
+            )
+    except DwsError as error:
+        output.warn(f"it is not known whether visitors get a release instead: {error}")
+
+
+def as_shown(client: "Client", name: str, others: Sequence[str]) -> str:
+    """The page that visitors get for this name. Raises NotFound if a release lacks it, and names the first of
+    the `others` that it has."""
+    for site, state in _deployed(client, _states_above(client, [name, *others])):
+        manifest = read_manifest(client.get(blob_name(site, state.kept_release(state.shown).manifest)))
+        missing = f"release {state.shown} of {site}/ has no {name}"
+        for each in (name, *others):
+            path = each.removeprefix(site)
+            if file := read_part(client.get(blob_name(site, manifest.part_of(path)))).get(path):
+                if each != name:
+                    raise NotFound(f"{missing}, but there is {each}")
+                return blob_name(site, file.digest)
+        raise NotFound(missing)
+    return name
+
+
+def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
+    """The names of those that there are, the nearest first."""
+    folders = set()
+    for name in filterfalse(is_hidden, names):
+        while name and (name := name.rpartition("/")[0]) not in folders:
+            folders.add(name)
+    states = map(state_name, reversed(sorted(folders, key=len)[:_FOLDERS_MAX]))
+    return [page.record.name for page in client.stat(list(filterfalse(name_fault, states))) if page]
+
+
+def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, State]]:
+    """The sites among these that show a deployed release."""
+    for name in states:
+        if (state := read_state(client.get(name))).hides_pages:
+            yield name.partition(FOLDER)[0], state
 
 
 def all_sites(client: "Client") -> tuple[str, ...]:

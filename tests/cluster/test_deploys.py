@@ -169,6 +169,19 @@ def test_a_restore_shows_the_saved_release_and_keeps_later_ones(dws: Dws, client
     assert shown(client, "/saved") == two
 
 
+def test_commands_on_pages_tell_of_the_release_that_visitors_get(dws: Dws, client: Client) -> None:
+    write(Path("site"), a=b"released", **{"index.html": b""})
+    client.put({"/told/a": b"put", "/told/gone": b""})
+    assert not dws("get /told/a -o -").stderr
+    dws("deploy site --to /told")
+    assert dws("get /told/a -o -").stdout == "put"
+    for line, code in (("get /told/a", 0), ("get /told/index.html -o -", 3), ("stat /told/index.html", 3)):
+        assert "visitors get release 2" in dws(line, code).stderr
+    assert "would serve it" in dws("why /told/index.html").stdout
+    assert "but there is /told/index.html" in dws("why /told", 3).stderr
+    assert "release 2" in dws("why /told/gone", 3).stderr
+
+
 def test_a_token_deploys_its_site_alone_and_old_files_go(
     dws: Dws, cluster: RealCluster, client: Client
 ) -> None:
