@@ -108,6 +108,8 @@ def _report(session: Session, site: str, state: State, new: Release | None, run:
     size += f"; sent {output.counted(run.sent_files, 'file')}, {output.bytes_text(run.sent_bytes)}"
     if told["preview"]:
         output.data(f"{title} is a preview: {size}\n{told['preview']}")
+        if not _site_url(session):
+            output.say("that path works at every address of the site; DWS_PUBLIC_URL says which to print")
         return output.say(output.printable(f"`dws release {site}/ {new.number}` shows it to everybody"))
     output.data(f"{title} is shown{_in_place_of(new.previous)}: {size}")
     if (old := state.release(new.previous)) and not old.manifest:
@@ -141,17 +143,22 @@ def releases(session: Session, /, prefix: str) -> None:
 
 
 @click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
-@click.argument("prefixes", metavar="[SITE]", nargs=-1)
-@click.argument("number", metavar="N", type=_NUMBER)
+@click.argument("words", metavar="[SITE] N", nargs=-1, required=True)
 @gateway_option
 @json_option
 @client_options
 @pass_session
-def release(session: Session, /, prefixes: tuple[str, ...], number: int) -> None:
+def release(session: Session, /, words: tuple[str, ...]) -> None:
     """Show a preview, or another release, to everybody.
 
     SITE can be left out where the cluster has only one with releases, but not with --gateway.
     """
+    prefixes, last = words[:-1], words[-1]
+    if not (last.isdecimal() and int(last)):
+        raise click.UsageError(
+            "end with a release's number, as in `dws release /blog 7`: `dws releases` lists them"
+        )
+    number = int(last)
     if not prefixes and not session.gateway:
         with session.client() as client:
             prefixes = released.all_sites(client)
@@ -224,9 +231,14 @@ def _in_place_of(number: int) -> str:
     return f" in place of {number}" if number else ""
 
 
+def _site_url(session: Session) -> str:
+    """Where visitors come, if the settings say."""
+    return session.gateway or str(next(iter(session.settings.of("gateway").get("serve.public_url")), ""))
+
+
 def _preview_address(session: Session, site: str, release: Release) -> str:
     """The cluster does not know its gateways: without one, at a web server; without that, the path alone."""
-    urls = [session.gateway, *session.settings.of("gateway").get("serve.public_url")]
+    urls = [_site_url(session)]
     if not any(urls):
         with session.client() as client:
             urls = [server.http_endpoint for server in client.status().servers if server.state == "alive"]
