@@ -161,15 +161,20 @@ class LoopCalls:
                 replied(body, frame)
         finally:
             self._receiving = None
-        if not socket.closed and is_readable(socket):
-            self._schedule(socket)
+            # Also if a callback has raised: the descriptor does not tell again of replies that are left.
+            if not socket.closed and is_readable(socket):
+                self._schedule(socket)
 
     def _expire(self) -> None:
         requester = self._calls.requester
         self._timer = None
         for _, replied in requester.expire(time.monotonic(), _hoped_until):
             self.expired += 1
-            replied(None, None)
+            try:
+                replied(None, None)
+            except Exception as error:
+                # The others have left the table, and would never be told.
+                self.loop.call_exception_handler({"message": f"{replied!r} failed", "exception": error})
         if len(requester) and self._timer is None:
             self._timer = self.loop.call_later(_EXPIRE_EVERY_S, self._expire)
 

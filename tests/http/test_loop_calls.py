@@ -3,6 +3,8 @@
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing
+from math import inf
 from typing import Any
 
 import pytest
@@ -137,3 +139,26 @@ def test_an_answer_that_nobody_awaits_any_more_is_passed_over(peer: Answering) -
         return await calls.ask(peer.endpoint, Ping(), WITHIN_S)
 
     assert run(use).waiting == 2
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_callback_that_raises_leaves_no_other_waiting(is_answered: bool) -> None:
+    def fail(*_: object) -> None:
+        raise KeyError
+
+    async def main(router: "zmq.Socket[bytes]") -> None:
+        loop, raised, replier = asyncio.get_running_loop(), asyncio.Queue[Exception](), Replier[bytes]()
+        loop.set_exception_handler(lambda _, told: raised.put_nowait(told["exception"]))
+        with closing(LoopCalls(loop, router.context)) as calls:
+            for _ in range(5):
+                calls.send("inproc://peer", Ping(), inf if is_answered else 0, fail)
+                sender, frame = router.recv_multipart()
+                if is_answered:
+                    router.send_multipart([sender, replier.reply(frame, b"")])
+            for _ in range(5):
+                assert type(await asyncio.wait_for(raised.get(), WITHIN_S)) is KeyError
+
+    # By inproc all replies are there before the first is taken.
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+        router.bind("inproc://peer")
+        asyncio.run(main(router))
