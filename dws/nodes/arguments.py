@@ -101,6 +101,11 @@ def check_batch(pages: Mapping[str, object]) -> None:
         check_name(name)
 
 
+def check_copies(copies: object) -> None:
+    if copies is not None and (not isinstance(copies, int) or isinstance(copies, bool)):
+        raise TypeError(f"copies: expected an int or None, not {_kind(copies)}")
+
+
 def check_ends(keep_s: object, expires: Mapping[str, object]) -> None:
     if keep_s is not None and not (isinstance(keep_s, int | float) and 0 < keep_s <= KEEP_MAX_S):
         raise ConfigError(f"keep_s={keep_s!r}: wanted are seconds, over 0 and up to {KEEP_MAX_S:,}, or None")

@@ -50,6 +50,7 @@ from dws.messages import (
 from dws.names import check_name, check_sendable
 from dws.nodes.arguments import (
     check_batch,
+    check_copies,
     check_ends,
     check_exclude,
     check_extras,
@@ -242,6 +243,7 @@ class ClientCalls(ClientState):
         runner = self._runner
         check_pages(pages, can_await=runner.can_await)
         check_batch(pages)
+        check_copies(copies)
         check_ends(keep_s, expires or {})
         if extras:
             check_extras(extras, pages)
@@ -311,6 +313,7 @@ class ClientCalls(ClientState):
         on_progress: OnProgress = None,
     ) -> UploadResult:
         """As `upload`, of (page name, file, size) given one by one; several batches at a time."""
+        check_copies(copies)
         check_ends(keep_s, {})
         size_bytes = sum(size for _, _, size in files)
         total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")

@@ -105,6 +105,16 @@ async def test_tasks_share_messages_and_each_has_its_own_end(running: ClusterUnd
         assert len(sent(observer, "locate")[0][0]) == len(reads)
 
 
+@pytest.mark.parametrize("copies", [[2], 2.0])
+@on_a_loop
+async def test_copies_that_are_no_integer_fail_their_own_put(running: ClusterUnderTest, copies: Any) -> None:
+    async with connect(running) as client:
+        puts = [client.put({f"/copies/{n}": b""}, copies=each) for n, each in enumerate([copies, 2])]
+        wrong, right = await asyncio.gather(*puts, return_exceptions=True)
+        assert type(wrong) is TypeError and str(wrong).startswith("copies:")
+        assert right.copies == 2
+
+
 @pytest.mark.parametrize("size", [-1, len(LARGE)])
 @on_a_loop
 async def test_a_page_is_put_from_the_chunks_of_another(running: ClusterUnderTest, size: int) -> None:
