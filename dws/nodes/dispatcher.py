@@ -357,7 +357,9 @@ class Dispatcher(ABC):
     def _end_calls(self) -> None:
         self.closed = True
         self.gathering.fail(DwsError(_CLOSED))
-        self._fail(list(self._running), DwsError(_CLOSED))
+        for operation in list(self._running):
+            self._give_up(operation, DwsError(_CLOSED))
+            self._go_on(operation, ())
 
     # -- time --------------------------------------------------------------------------------
 

@@ -148,7 +148,7 @@ async def test_a_put_ends_while_its_source_waits(running: ClusterUnderTest, end:
         with pytest.raises(dws.DwsError if issubclass(end, OSError) else end):
             await putting
         assert more.done() and asyncio.all_tasks() == tasks
-        assert sent(observer, "abort") or end is dws.DwsError
+        assert sent(observer, "abort") and sent(observer, "unstage")
     async with connect(running) as client:
         assert await client.stat(["/ended"]) == [None]
 
