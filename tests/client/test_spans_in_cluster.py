@@ -5,11 +5,12 @@ from typing import Any
 
 import pytest
 
+from dws.client.operation import Directory
 from dws.client.outbox import PutItem
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
 from dws.errors import BadRequest, Conflict, IntegrityError, Refused, SourceChanged, Unavailable
-from dws.limits import ASSEMBLE_MAX_PARTS, KIB, MIB
+from dws.limits import ASSEMBLE_MAX_PARTS, BATCH_MAX_PAGES, KIB, MIB
 from dws.messages import ABSENT, Span
 from dws.sim.server_node import ServerNode
 from dws.webserver.assembling import ASSEMBLIES_MAX
@@ -81,6 +82,27 @@ def test_a_whole_page_is_linked_by_its_holders_and_nothing_is_sent() -> None:
     served = cluster.served()
     assert cluster.finish(cluster.begin(cluster.spans(WHOLE))) is None
     assert cluster.has(WHOLE) and cluster.served() == served
+
+
+def test_a_whole_page_gets_more_copies_than_its_source_has() -> None:
+    cluster = Stocked(servers=5)
+    assert cluster.finish(cluster.begin(cluster.spans(WHOLE), copies=4)) is None
+    assert cluster.holders("/new", PAGES["/large"]) == 4
+
+
+def test_a_full_batch_is_made_of_pages_from_all_servers_of_which_one_is_dead() -> None:
+    cluster = Stocked(servers=5)
+    pages = [(f"/{n}", b"%d" % n) for n in range(BATCH_MAX_PAGES)]
+    for first, server in enumerate(cluster.servers):
+        cluster.clients[0].directory = Directory()
+        cluster.finish(cluster.begin(*(item(*page) for page in pages[first::5]), primary=server))
+    assert all(server.disk.held for server in cluster.servers)
+    versions = cluster.truth
+    spans = [Span(name, versions[name], 0, len(data)) for name, data in pages]
+    cluster.servers[0].crash()
+    put = cluster.begin(*(PutItem(f"/new{span.name}", SpanSource([span]), span.size) for span in spans))
+    assert cluster.finish(put) is None
+    assert all(cluster.holders(f"/new{name}", data) >= 2 for name, data in pages)
 
 
 @pytest.mark.parametrize("cut", [WHOLE, MOST])

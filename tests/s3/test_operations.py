@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from typing import Any
 
+import psutil
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
@@ -17,7 +18,7 @@ from botocore.exceptions import ClientError
 import dws
 from dws.limits import MIB
 from dws.s3.names import PARTS, UPLOADS
-from tests.http.real_cluster import RealCluster
+from tests.http.real_cluster import RealCluster, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -32,14 +33,18 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 
 @pytest.fixture
 def s3(cluster: RealCluster) -> Iterator[Any]:
+    with connect(cluster) as client:
+        yield client
+
+
+def connect(cluster: RealCluster) -> closing[Any]:
     import boto3  # not installed where the fast tests are collected
 
     client = boto3.client(
         "s3", endpoint_url=cluster.node("s3")["endpoint"], region_name="dws", aws_access_key_id="any",
         aws_secret_access_key="any", config=Config(proxies={}),
     )  # fmt: skip
-    with closing(client):
-        yield client
+    return closing(client)
 
 
 @pytest.fixture
@@ -260,6 +265,24 @@ def test_an_upload_in_parts(s3: Any, pages: dws.Client, bucket: str, at: dict[st
     assert got["Body"].read() == DATA + b"234"
     assert (got["ETag"], got["Metadata"], got["ContentType"]) == (etag, {"a": "1"}, "text/css")
     assert [record.expires for record in pages.list("/") if f"/{bucket}/" in record.name] == [0]
+
+
+def test_an_upload_in_parts_outlives_its_door(cluster: RealCluster, s3: Any, at: dict[str, str]) -> None:
+    upload = at | {"UploadId": s3.create_multipart_upload(**at, Metadata={"a": "1"})["UploadId"]}
+    first = s3.upload_part(**upload, PartNumber=1, Body=DATA)["ETag"]
+    psutil.Process(killed := cluster.node("s3")["pid"]).kill()
+
+    def is_back() -> bool:
+        door = cluster.node("s3")
+        return door["pid"] != killed and bool(door["endpoint"])
+
+    eventually(is_back, "the door is started again")
+    with connect(cluster) as again:
+        second = again.upload_part(**upload, PartNumber=2, Body=b"end")["ETag"]
+        parts = [{"PartNumber": 1, "ETag": first}, {"PartNumber": 2, "ETag": second}]
+        again.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+        got = again.get_object(**at)
+        assert (got["Body"].read(), got["Metadata"]) == (DATA + b"end", {"a": "1"})
 
 
 def test_parts_are_hidden_and_end(
