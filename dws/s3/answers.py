@@ -32,7 +32,7 @@ async def answer_when_done(
         if task.done():
             answer_xml(request, name, task.result())
             return
-        stream = request.stream(200, _HEADERS)
+        stream = request.response_stream(200, _HEADERS)
         await stream.send_bytes(DECLARATION.encode())
         while not task.done():
             await stream.send_bytes(b" ")

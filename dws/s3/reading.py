@@ -12,6 +12,7 @@ from blake3 import blake3
 
 from dws.client.download import LocatePages, Page
 from dws.errors import NotFound, OverBound
+from dws.http.outlet import send_stream
 from dws.http.serving import Headers, Verdict
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record
@@ -66,6 +67,7 @@ class Reading:
             body = await self._client.get(record.name)
         except (NotFound, OverBound):
             return None
+        # The client has checked them, but does not tell of which version they are.
         digest = blake3(body).digest()
         if len(body) <= INLINE_MAX_BYTES and digest not in self._kept:
             self._kept[digest] = body
@@ -91,11 +93,7 @@ class Reading:
             reader = self._fetching.open(page, verdict.start, verdict.end)
             # Before the head, while a failure can still be told.
             chunk = await reader.next()
-            stream = request.stream(verdict.status, headers)
-            while chunk:
-                await stream.send_bytes(chunk)
-                chunk = await reader.next()
-            stream.end()
+            await send_stream(request, verdict.status, headers, chunk, reader.next)
         finally:
             self._streams -= 1
 

@@ -78,7 +78,7 @@ class Request:
     def answer(self, status: int, headers: _Headers = (), body: bytes = b"") -> None:
         self.exchange.response_bytes(status, [*headers, *self._common], body)
 
-    def stream(self, status: int, headers: _Headers) -> Stream:
+    def response_stream(self, status: int, headers: _Headers) -> Stream:
         return self.exchange.response_stream(status, [*headers, *self._common])
 
     def close(self) -> None:

@@ -113,7 +113,7 @@ class WaitingClient:
         self.got = b""
         self.has_waited = asyncio.Event()
 
-    def stream(self, status: int, headers: object) -> Self:
+    def response_stream(self, status: int, headers: object) -> Self:
         assert status == 200
         return self
 
