@@ -49,7 +49,9 @@ def _navigates(fields: Mapping[str, str]) -> bool | None:
     if destination in ("document", "serviceworker"):
         return True
     if fields.get("accept", "").startswith("text/html"):
-        return destination not in _FRAMES
+        # Chromium asks so for every <link rel=prefetch>, also of a script.
+        is_prefetch = "prefetch" in (fields.get("sec-purpose"), fields.get("purpose"))
+        return destination not in _FRAMES and not is_prefetch
     return False if destination or "referer" in fields else None
 
 

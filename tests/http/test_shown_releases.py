@@ -159,3 +159,12 @@ def test_no_route_shows_what_is_not_released(site: Site) -> None:
     site.show(1)
     assert site.get("/a.html").body == b"ordinary"
     assert b"_dws-releases" not in site.get("/").body
+
+
+def test_a_prefetch_is_a_part_of_the_open_page(site: Site) -> None:
+    site.deploy({"/index.html": b"one", "/old.js": b"old"})
+    fields = {"cookie": site.get("/").cookie, "accept": "text/html,*/*", "sec_purpose": "prefetch"}
+    site.deploy({"/index.html": b"two"})
+    answers = [site.get(path, **fields) for path in ("/old.js", "/")]
+    assert [(each.body, each.headers["set-cookie"]) for each in answers] == [(b"old", None), (b"one", None)]
+    assert site.get("/", sec_fetch_dest="document", **fields).body == b"two", "as from the address bar"
