@@ -31,6 +31,7 @@ from dws.http.serving import (
     Shown,
     Verdict,
     answer_headers,
+    as_released,
     is_utf8,
     judge,
     page_type,
@@ -365,8 +366,6 @@ class _Answer:
             own = stand_in_headers(own, of_page, bare_type(kind) == "text/html")
             self._removed -= {"cache-control"}
         self._own = dict(own)
-        if request.file and request.file.cookie:
-            self._own["set-cookie"] = request.file.cookie
         if is_text:
             # It is not compressed, whatever a rule for its whole folder says.
             self._own.pop("content-encoding", None)
@@ -380,12 +379,14 @@ class _Answer:
     def head(self, shown: Shown) -> tuple[Verdict, Headers]:
         request = self._request
         if request.file and not request.file.is_dated:
-            shown = replace(shown, modified=None)
+            shown = as_released(shown, self._own, self._removed)
         verdict = judge(shown, self.asked, self._method)
         if request.is_exact:
             headers = answer_headers(shown, verdict, immutable=True)
         else:
             headers = answer_headers(shown, verdict, list(self._own.items()), self._removed)
+        if request.file and request.file.cookie:
+            headers.append(("set-cookie", request.file.cookie))
         if request.is_private:
             headers = private_headers(headers)
         if request.status != 200:

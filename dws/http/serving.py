@@ -11,8 +11,10 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from msgspec import Struct
+from msgspec.structs import replace
 from werkzeug.http import parse_date, parse_etags
 
 from dws.http.encodings import ENCODINGS, is_compressible
@@ -94,6 +96,14 @@ def shown_of(record: Record, is_utf8: bool, encoding: str = "", size: int | None
         size = -1 if encoding else record.size
     varies = bool(encoding) or is_compressible(kind, record.size)
     return Shown(size, tag, record.modified, shown_type(kind, is_utf8), encoding, varies)
+
+
+def as_released(shown: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
+    """Without a date, and with a tag that covers what a 304 cannot change in a cache: which headers there
+    are, and those about the bytes. own, removed: as for `answer_headers`."""
+    said = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
+    mark = crc32("\n".join(sorted([*said, *removed])).encode())
+    return replace(shown, modified=None, tag=f"{shown.tag}-{mark:08x}" if mark else shown.tag)
 
 
 def _tag(digest: str, encoding: str) -> str:

@@ -168,3 +168,13 @@ def test_a_prefetch_is_a_part_of_the_open_page(site: Site) -> None:
     answers = [site.get(path, **fields) for path in ("/old.js", "/")]
     assert [(each.body, each.headers["set-cookie"]) for each in answers] == [(b"old", None), (b"one", None)]
     assert site.get("/", sec_fetch_dest="document", **fields).body == b"two", "as from the address bar"
+
+
+def test_a_rollback_takes_a_header_out_of_caches(site: Site) -> None:
+    site.deploy({"/index.html": b"same"})
+    site.deploy({"/index.html": b"same", "/_headers": b"/*\n  Content-Security-Policy: script-src 'none'"})
+    tag = site.get("/").headers["etag"]
+    assert site.get("/", if_none_match=tag).status == 304
+    assert site.get("/", if_range=tag, range="bytes=1-")[:2] == (206, b"ame")
+    site.show(1)
+    assert site.get("/", if_none_match=tag).status == 200
