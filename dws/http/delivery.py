@@ -39,6 +39,7 @@ from dws.http.serving import (
     shown_of,
     shown_type,
     stand_in_headers,
+    varying_by,
 )
 from dws.http.urls import SUFFIXES, candidates, fault_of, uncompressed
 from dws.limits import CHUNK_BYTES, MIB
@@ -378,13 +379,17 @@ class _Answer:
 
     def head(self, shown: Shown) -> tuple[Verdict, Headers]:
         request = self._request
-        if request.file and not request.file.is_dated:
+        is_released = request.file and not request.file.is_dated
+        if is_released:
             shown = as_released(shown, self._own, self._removed)
         verdict = judge(shown, self.asked, self._method)
         if request.is_exact:
             headers = answer_headers(shown, verdict, immutable=True)
         else:
             headers = answer_headers(shown, verdict, list(self._own.items()), self._removed)
+        if is_released and bare_type(shown.content_type) == "text/html":
+            # Or a cache hands a new page, without Set-Cookie, to a browser whose cookie names the old parts.
+            headers = varying_by("cookie", headers)
         if request.file and request.file.cookie:
             headers.append(("set-cookie", request.file.cookie))
         if request.is_private:

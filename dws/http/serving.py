@@ -332,6 +332,12 @@ def private_headers(headers: Headers) -> Headers:
     return [*kept, ("cache-control", "private, no-cache" if is_kept else "no-store")]
 
 
+def varying_by(field: str, headers: Headers) -> Headers:
+    """In one Vary, since some caches read only one."""
+    fields = [value for name, value in headers if name == "vary"]
+    return [*(each for each in headers if each[0] != "vary"), ("vary", ", ".join([*fields, field]))]
+
+
 def plain_headers(*more: tuple[str, str]) -> Headers:
     """Of an answer that is no page: a redirect, an error, a figure."""
     return [

@@ -178,3 +178,9 @@ def test_a_rollback_takes_a_header_out_of_caches(site: Site) -> None:
     assert site.get("/", if_range=tag, range="bytes=1-")[:2] == (206, b"ame")
     site.show(1)
     assert site.get("/", if_none_match=tag).status == 200
+
+
+def test_caches_keep_a_page_by_its_cookie(site: Site) -> None:
+    site.deploy({"/index.html": b"page" * 99, "/a.js": b"", "/_headers": b"/*\n  Cache-Control: s-maxage=60"})
+    assert site.get("/", cookie=site.get("/").cookie).headers.get_all("vary") == ["accept-encoding, cookie"]
+    assert site.get("/a.js").headers["vary"] is None
