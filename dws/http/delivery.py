@@ -390,8 +390,8 @@ class _Answer:
         if is_released and bare_type(shown.content_type) == "text/html":
             # Or a cache hands a new page, without Set-Cookie, to a browser whose cookie names the old parts.
             headers = varying_by("cookie", headers)
-        if request.file and request.file.cookie:
-            headers.append(("set-cookie", request.file.cookie))
+        if request.file:
+            headers += [("set-cookie", each) for each in request.file.cookies]
         if request.is_private:
             headers = private_headers(headers)
         if request.status != 200:

@@ -32,7 +32,7 @@ class ReleasedFile(Struct, frozen=True, gc=False):
     """Their blobs, by encoding. None: it is an ordinary page, and no blob."""
     variant: str
     """Tells apart answers with these bytes that may differ in their heads."""
-    cookie: str
+    cookies: tuple[str, ...]
     is_dated: bool
 
 

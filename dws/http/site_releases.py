@@ -169,10 +169,11 @@ class View:
         return {file: await self._passwords.read(page) for file, page in files.pages.items()}
 
     async def _file(self, name: str, page: Page) -> ReleasedFile:
-        key, siblings, cookie = name, None, ""
-        if nearest := next(self._above(name), None):
-            visitor = visitor_of(self._fields)
-            cookie = cookie_for(visitor, self._name, nearest.site, self._root, nearest.release)
+        key, siblings = name, None
+        visitor, above = visitor_of(self._fields), list(self._above(name))
+        # A page may load parts of the sites above its own.
+        due = (cookie_for(visitor, self._name, each.site, self._root, each.release) for each in above)
+        cookies = tuple(filter(None, due))
         if choice := self._choice(name):
             siblings = {
                 encoding: blob
@@ -180,5 +181,5 @@ class View:
                 if (blob := await self._reader.blob_of(choice.site, choice.release, name + suffix))
             }
             key = f"{page.name}{name}\n{siblings}"
-        variant = f"{list(self.basis.values())}{cookie}"
-        return ReleasedFile(name, key, siblings, variant, cookie, is_dated=nearest is None)
+        variant = f"{list(self.basis.values())}{cookies}"
+        return ReleasedFile(name, key, siblings, variant, cookies, is_dated=not above)

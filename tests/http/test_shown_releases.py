@@ -184,3 +184,12 @@ def test_caches_keep_a_page_by_its_cookie(site: Site) -> None:
     site.deploy({"/index.html": b"page" * 99, "/a.js": b"", "/_headers": b"/*\n  Cache-Control: s-maxage=60"})
     assert site.get("/", cookie=site.get("/").cookie).headers.get_all("vary") == ["accept-encoding, cookie"]
     assert site.get("/a.js").headers["vary"] is None
+
+
+def test_a_page_renews_the_cookie_of_the_site_above_too(site: Site) -> None:
+    inner = Site(site.cluster, f"{site.prefix}/docs")
+    inner.deploy({"/index.html": b"<script src=../a.js></script>"})
+    site.deploy({"/index.html": b"one"})
+    old = site.get("/").cookie
+    site.deploy({"/index.html": b"two"})
+    assert site.get("/").headers["set-cookie"] in inner.get("/", cookie=old).headers.get_all("set-cookie")
