@@ -77,6 +77,15 @@ def not_found(name: str, dashboard: str = "/_dws/") -> str:
     return page("Not found", body, _dashboard(dashboard))
 
 
+def not_in_release(path: str) -> str:
+    name = f"{path}index.html" if path.endswith("/") else path
+    body = (
+        f"<p>This release of the site has no page {code(name)}.</p>\n"
+        f"<p>Names are exact: case and spaces count. Pages get here by {code('dws deploy')} alone.</p>"
+    )
+    return page("Not found", body, _dashboard("/_dws/"))
+
+
 def bad_name(fault: str) -> str:
     return page("No page has such a name", f"<p>A page's name {html.escape(fault)}.</p>")
 

@@ -213,7 +213,9 @@ class Site(FastPath):
                 await self._send(_for_page(request, view, lookup, name, 404), page)
                 return
         proto, method = request.proto, request.scope.method
-        if request.path != "/":
+        if view.is_deployed:
+            send_page(proto, method, 404, pages.not_in_release(request.path))
+        elif request.path != "/":
             send_page(proto, method, 404, pages.not_found(request.path))
         elif count := (await self.lookups.status()).pages:
             send_page(proto, method, 404, pages.no_index(count))

@@ -56,6 +56,11 @@ class View:
         choices = filter(None, self._choices.values())
         return any(each.release is not each.today or not each.release.shown_at for each in choices)
 
+    @property
+    def is_deployed(self) -> bool:
+        """Whether a deployed release answers for the name, in place of the ordinary pages."""
+        return self._choice(self._name) is not None
+
     async def locate(self, names: list[str]) -> Lookup:
         """These pages, the best first, with their passwords; and the files of the root's rules."""
         of_rules = SiteRules.names(self._root)

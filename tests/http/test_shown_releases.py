@@ -193,3 +193,10 @@ def test_a_page_renews_the_cookie_of_the_site_above_too(site: Site) -> None:
     old = site.get("/").cookie
     site.deploy({"/index.html": b"two"})
     assert site.get("/").headers["set-cookie"] in inner.get("/", cookie=old).headers.get_all("set-cookie")
+
+
+def test_a_missing_page_is_said_to_be_missing_from_the_release(site: Site) -> None:
+    site.deploy({"/index.html": b""})
+    site.put({f"{site.prefix}/late.html": b""})
+    missing = site.get("/late.html")
+    assert missing.status == 404 and b"dws deploy" in missing.body
