@@ -107,9 +107,10 @@ class View:
         """If the name is the address of a preview, or the way out of one: the headers that lead on."""
         root = self._root
         asked, is_address, secret = self._name.partition(PREVIEW)
-        # The address names the whole prefix, which a host name of the site's own has put before it again.
-        is_doubled = asked == root * 2 or asked.startswith(f"{root * 2}/")
-        for site in dict.fromkeys([asked, asked[len(root) :] if is_doubled else asked]):
+        # The address names the whole prefix, and a host name has put its own before that.
+        named = asked[len(root) :]
+        is_served_here = f"{named}/".startswith(f"{root}/") or root.startswith(f"{named}/")
+        for site in dict.fromkeys([asked, named if is_served_here else asked]):
             if not is_address or name_fault(name := state_name(site)):
                 continue
             lookup = await self._passwords.locate([name])

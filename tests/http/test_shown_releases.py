@@ -5,15 +5,18 @@ import http.client
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import pytest
 from blake3 import blake3
 
+from dws.config import PROXY
 from dws.names import format_version
 from dws.releases import File, Release, State, blob_name, pack_manifest, pack_state, preview_path, state_name
 from tests.http.real_cluster import WITHIN_S, RealCluster
+from tests.http.released_site import Build, Hosting
 
 pytest.importorskip("werkzeug")
 pytestmark = pytest.mark.slow
@@ -200,3 +203,21 @@ def test_a_missing_page_is_said_to_be_missing_from_the_release(site: Site) -> No
     site.put({f"{site.prefix}/late.html": b""})
     missing = site.get("/late.html")
     assert missing.status == 404 and b"dws deploy" in missing.body
+
+
+def test_a_preview_opens_at_a_host_name_for_a_folder_of_its_site(tmp_path: Path) -> None:
+    class Named(Hosting):
+        def _add(self, name: str, arguments: list[str]) -> None:
+            super()._add(name, arguments + (["--site", "a.test=/all/0"] if name == PROXY else []))
+
+    with Named(tmp_path) as hosting:
+        gateway, preview = (
+            hosting.gateways[PROXY],
+            hosting.deploy(Build(tmp_path / "site"), "/all", "--preview"),
+        )
+        led = ask(gateway + urlsplit(preview["preview"]).path, host="a.test")
+        assert (led.status, led.headers["location"]) == (302, "/")
+        assert [ask(f"{gateway}/0.txt", host="a.test", cookie=it).status for it in (led.cookie, "")] == [
+            200,
+            404,
+        ]
