@@ -50,7 +50,7 @@ from dws.http.urls import (
     status_of,
     url_path,
 )
-from dws.http.visitors import NAVIGATION
+from dws.http.visitors import NAVIGATION, visitor_of
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
 from dws.releases import is_hidden
@@ -166,7 +166,8 @@ class Site(FastPath):
         elif first in own:
             stored = lookup.pages[first].name
             # An ordinary `about.html` gives way to an `about` that is put later.
-            if view.basis and not (is_closed or rules.has_forced) and (first == name or stored != first):
+            is_settled = view.basis and not rules.has_forced and (first == name or stored != first)
+            if is_settled and not (is_closed or self._stays_here(scope)):
                 self._shortcuts.keep(request, stored, lookup.files[first], view.basis)
             await self._found(_for_page(request, view, lookup, first), lookup, first)
         else:
@@ -183,10 +184,16 @@ class Site(FastPath):
             return
         is_closed = self._admit(request.scope, name, request.guard) or request.is_private
         # A token, password or cookie is for where it was sent to: no client brings it to another server.
-        may_lead = request.status == 200 and not is_closed
         scope, proto = request.scope, request.proto
+        may_lead = request.status == 200 and not is_closed and not (request.file and self._stays_here(scope))
         if not (may_lead and self._led(url_path(request.path), page.holders, scope, proto, request.began)):
             await self._send(request, page)
+
+    def _stays_here(self, scope: Any) -> bool:
+        """Whether a gateway that redirects is asked for a part by its own cookie. A web server may know
+        another one, and Chromium drops a script that it got here when it is redirected to a 304."""
+        visitor = visitor_of(scope.headers)
+        return self._leads is not None and visitor.navigates is False and bool(visitor.cookies)
 
     async def _rewritten(self, request: Request, view: View, path: str, status: int) -> None:
         """Another page instead. No rule is looked for again, so there is no loop."""

@@ -221,3 +221,13 @@ def test_a_preview_opens_at_a_host_name_for_a_folder_of_its_site(tmp_path: Path)
             200,
             404,
         ]
+
+
+def test_a_gateway_serves_the_parts_of_a_page_that_it_served(site: Site) -> None:
+    site.deploy({"/404.html": b"none", "/a.js": b"one"})
+    cookie = site.get("/nothing").cookie
+    with closing(http.client.HTTPConnection(urlsplit(site.cluster.gateway).netloc, timeout=WITHIN_S)) as link:
+        for _ in range(3):
+            link.request("GET", f"{site.prefix}/a.js", headers={"cookie": cookie, "sec-fetch-dest": "script"})
+            answer = link.getresponse()
+            assert (answer.status, answer.read()) == (200, b"one")
