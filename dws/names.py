@@ -14,7 +14,6 @@ from blake3 import blake3
 
 from dws.errors import BadName
 from dws.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME_MAX_BYTES
-from dws.releases import DEPTH_MAX, FOLDER, is_hidden
 
 _COUNTER_MASK: Final = (1 << COUNTER_BITS) - 1
 _BUCKET_MASK: Final = MANIFEST_BUCKETS - 1
@@ -30,6 +29,10 @@ _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 RESERVED_PREFIX: Final = "/_dws/"
 #: The only pages below it: those that the S3 door keeps for itself. No visitor reads or writes them.
 HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
+#: In any folder: the pages that its releases consist of (releases.py).
+RELEASES_FOLDER: Final = "/_dws-releases/"
+#: Folders in the prefix of a site with releases: each costs a name in every lookup.
+SITE_DEPTH_MAX: Final = 8
 
 
 def check_sendable(names: list[str]) -> None:
@@ -71,10 +74,15 @@ def name_fault(name: str) -> str | None:
     return None
 
 
+def is_in_releases(name: str) -> bool:
+    """Whether it is the folder of some site's releases, or lies in one."""
+    return RELEASES_FOLDER in f"{name}/"
+
+
 def site_name_fault(name: str) -> str | None:
     """As `name_fault`, where visitors come: a hidden page is no page of a site."""
-    if is_hidden(name):
-        return f"lies in {FOLDER}, which is reserved"
+    if is_in_releases(name):
+        return f"lies in {RELEASES_FOLDER}, which is reserved"
     return f"{RESERVED_PREFIX} is reserved" if name.startswith(HIDDEN_PREFIX) else name_fault(name)
 
 
@@ -99,8 +107,8 @@ def checked_site(text: str) -> str:
         site = below(text).removesuffix("/")
     except ValueError as error:
         raise BadName(str(error)) from None
-    if site.count("/") > DEPTH_MAX:
-        raise BadName(f"a site with releases lies at most {DEPTH_MAX} folders deep")
+    if site.count("/") > SITE_DEPTH_MAX:
+        raise BadName(f"a site with releases lies at most {SITE_DEPTH_MAX} folders deep")
     if site:
         check_path("", site)
     return site

@@ -21,18 +21,16 @@ from msgspec.structs import replace
 
 from dws.errors import IntegrityError, OverBound, Refused
 from dws.limits import MIB
+from dws.names import RELEASES_FOLDER
 
 #: Of the state, and with that of all that it names.
 FORMAT: Final = 1
-FOLDER: Final = "/_dws-releases/"
-PREVIEW: Final = f"{FOLDER}preview/"
+PREVIEW: Final = f"{RELEASES_FOLDER}preview/"
 #: Pages in that folder by which deploys keep out of each other's way. They are no part of a release.
-LOCKS: Final = (f"{FOLDER}turn", f"{FOLDER}next", f"{FOLDER}fence")
+LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", f"{RELEASES_FOLDER}fence")
 #: Before a site, the path at which gateways take its deploys.
 DEPLOY: Final = "/_dws/deploy"
 
-#: Folders of a site's prefix: each costs a name in every lookup.
-DEPTH_MAX: Final = 8
 FILES_MAX: Final = 250_000
 #: Of a manifest, and of each of its parts.
 PART_MAX_BYTES: Final = MIB
@@ -51,17 +49,12 @@ _Stored = TypeVar("_Stored")
 
 
 def state_name(site: str) -> str:
-    return f"{site}{FOLDER}state"
+    return f"{site}{RELEASES_FOLDER}state"
 
 
 def blob_name(site: str, digest: bytes) -> str:
     # Before the state in the order of names, so a restore brings that back last.
-    return f"{site}{FOLDER}blobs/{digest.hex()}"
-
-
-def is_hidden(name: str) -> bool:
-    """Whether it is the folder of some site's releases, or lies in one."""
-    return FOLDER in f"{name}/"
+    return f"{site}{RELEASES_FOLDER}blobs/{digest.hex()}"
 
 
 def preview_path(site: str, release: "Release") -> str:

@@ -14,7 +14,7 @@ from dws.cli import exits, output, trees
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import NotFound
 from dws.limits import LOCATE_MAX_NAMES
-from dws.names import format_version
+from dws.names import format_version, is_in_releases
 
 if TYPE_CHECKING:
     from dws.messages import Holder, PageStat, Record
@@ -39,7 +39,6 @@ def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> 
     """The page of that name, if there is one, and all below it. Those of releases only if asked for."""
     # Late: the help loads no msgspec.
     from dws.cli import released
-    from dws.releases import is_hidden
 
     stem = prefix.rstrip("/")
     if stem and stem == prefix:
@@ -47,7 +46,7 @@ def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> 
         if page is not None:
             yield page.record
     records = client.list(stem + "/")
-    yield from records if with_releases or is_hidden(stem) else released.without_releases(records)
+    yield from records if with_releases or is_in_releases(stem) else released.without_releases(records)
 
 
 # -- ls and stat ----------------------------------------------------------------------------------

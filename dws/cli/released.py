@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 from dws.cli import output
 from dws.errors import BadName, DwsError, NotFound
-from dws.names import name_fault
-from dws.releases import FOLDER, State, blob_name, is_hidden, read_manifest, read_part, read_state, state_name
+from dws.names import RELEASES_FOLDER, is_in_releases, name_fault
+from dws.releases import State, blob_name, read_manifest, read_part, read_state, state_name
 
 if TYPE_CHECKING:
     from dws.messages import Record
@@ -24,15 +24,15 @@ _LISTINGS_MAX: Final = 200
 
 
 def check_ordinary(names: Iterable[str]) -> None:
-    if name := next(filter(is_hidden, names), None):
+    if name := next(filter(is_in_releases, names), None):
         raise BadName(
-            f"page name {name[:80]!r}: {FOLDER} holds a site's releases; `dws deploy` adds one, and"
+            f"page name {name[:80]!r}: {RELEASES_FOLDER} holds a site's releases; `dws deploy` adds one, and"
             " `dws rm -r --releases SITE` removes all"
         )
 
 
 def is_folder(name: str) -> bool:
-    return f"{name.rstrip('/')}/".endswith(FOLDER)
+    return f"{name.rstrip('/')}/".endswith(RELEASES_FOLDER)
 
 
 def is_state(name: str) -> bool:
@@ -41,13 +41,13 @@ def is_state(name: str) -> bool:
 
 def site_text(name: str) -> str:
     """For people: a site, or the one among whose releases this page lies."""
-    return f"{output.printable(name.partition(FOLDER)[0])}/"
+    return f"{output.printable(name.partition(RELEASES_FOLDER)[0])}/"
 
 
 def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
     """It says whose were left out."""
     for record in records:
-        if not is_hidden(record.name):
+        if not is_in_releases(record.name):
             yield record
         elif is_state(record.name):
             site = site_text(record.name)
@@ -103,7 +103,7 @@ def as_shown(client: "Client", name: str, others: Sequence[str]) -> str:
 def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
     """The names of those that there are, the nearest first."""
     folders = set()
-    for name in filterfalse(is_hidden, names):
+    for name in filterfalse(is_in_releases, names):
         while name and (name := name.rpartition("/")[0]) not in folders:
             folders.add(name)
     states = map(state_name, reversed(sorted(folders, key=len)[:_FOLDERS_MAX]))
@@ -114,7 +114,7 @@ def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, St
     """The sites among these that show a deployed release."""
     for name in states:
         if (state := read_state(client.get(name))).hides_pages:
-            yield name.partition(FOLDER)[0], state
+            yield name.partition(RELEASES_FOLDER)[0], state
 
 
 def all_sites(client: "Client") -> tuple[str, ...]:
@@ -122,9 +122,9 @@ def all_sites(client: "Client") -> tuple[str, ...]:
     folders: list[str] = []
     after = ""
     for _ in range(_LISTINGS_MAX):
-        listing = client.listing("/", after=after, delimiter=FOLDER[1:])
-        folders += filter(is_hidden, listing.folders)
+        listing = client.listing("/", after=after, delimiter=RELEASES_FOLDER[1:])
+        folders += filter(is_in_releases, listing.folders)
         if not listing.more:
-            return tuple(folder.removesuffix(FOLDER[1:]) for folder in folders)
+            return tuple(folder.removesuffix(RELEASES_FOLDER[1:]) for folder in folders)
         after = listing.last
     return ()

@@ -16,8 +16,8 @@ from dws.http.passwords import Guard, lock_of
 from dws.http.urls import INDEX, is_rules_file, url_path
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing, Record
-from dws.names import RESERVED_PREFIX
-from dws.releases import File, is_hidden
+from dws.names import RESERVED_PREFIX, is_in_releases
+from dws.releases import File
 
 _SHOWN_MAX: Final = 10_000
 #: Questions for one listing. A balancer of an earlier release, which tells the pages in a folder instead of
@@ -45,13 +45,13 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
             break
         after = listing.last
         for name in listing.folders:
-            if not name.startswith(RESERVED_PREFIX) and not is_hidden(name):
+            if not name.startswith(RESERVED_PREFIX) and not is_in_releases(name):
                 found.folders.append(name[len(prefix) : -1])
         for record in listing.records:
             if record.name.startswith(RESERVED_PREFIX):
                 continue
             first, slash, _ = record.name[len(prefix) :].partition("/")
-            if is_hidden(prefix + first):
+            if is_in_releases(prefix + first):
                 continue
             if not slash:
                 found.files.append(record)

@@ -13,11 +13,10 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from dws import releases
 from dws.http.access import Refusal
 from dws.http.path_patterns import Index, Pattern
 from dws.http.urls import HEADERS, INDEXES, STATE, fault_of, uncompressed
-from dws.names import name_fault
+from dws.names import SITE_DEPTH_MAX, name_fault
 
 #: Folders below the cluster's root in which a `_headers` is looked for.
 DEPTH_MAX: Final = 16
@@ -108,7 +107,7 @@ def _files_from(folder: str) -> tuple[str, ...]:
 
 @lru_cache(2_048)
 def _states_from(folder: str) -> tuple[str, ...]:
-    states = (file.rpartition("/")[0] + STATE for file in _files_from(folder)[-releases.DEPTH_MAX - 1 :])
+    states = (file.rpartition("/")[0] + STATE for file in _files_from(folder)[-SITE_DEPTH_MAX - 1 :])
     return tuple(state for state in states if not name_fault(state))
 
 

@@ -51,9 +51,9 @@ from dws.http.urls import (
     url_path,
 )
 from dws.http.visitors import NAVIGATION, visitor_of
+from dws.names import is_in_releases
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
-from dws.releases import is_hidden
 
 _log = logging.getLogger(__name__)
 
@@ -136,7 +136,7 @@ class Site(FastPath):
         is_directory = path.endswith("/")
         name = root + path + (INDEX if is_directory else "")
         view = View(self._passwords, self._reader, scope.headers, root, name)
-        if is_hidden(name):
+        if is_in_releases(name):
             if headers := await view.preview():
                 proto.response_empty(302, headers)
             else:
@@ -328,7 +328,7 @@ class Site(FastPath):
 
     def is_private(self, name: str) -> bool:
         """Whether it is known that not everybody may read it."""
-        return is_hidden(name) or self._takes_token(name) or self._passwords.is_locked(name)
+        return is_in_releases(name) or self._takes_token(name) or self._passwords.is_locked(name)
 
     # -- exact versions ------------------------------------------------------------------------------
 

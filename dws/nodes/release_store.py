@@ -21,11 +21,11 @@ from dws import releases
 from dws.errors import Conflict, Refused, TryAgain
 from dws.limits import BATCH_MAX_PAGES, MIB
 from dws.messages import ABSENT, Record
-from dws.names import site_name_fault
+from dws.names import RELEASES_FOLDER, site_name_fault
 from dws.nodes.client_calls import ClientCalls
 from dws.nodes.release_blobs import ReleaseBlobs, records
 from dws.nodes.sources import SizedStream
-from dws.releases import FOLDER, Digest, Release, State, state_name
+from dws.releases import Digest, Release, State, state_name
 
 #: A turn that is not taken again ends after so long.
 TURN_S: Final = 10.0
@@ -188,7 +188,7 @@ class ReleaseStore:
     async def _ordinary_pages(self, now: float) -> Release | None:
         """As a release, if there are any."""
         files = size_bytes = 0
-        async for record in records(self._client, f"{self._site}/", delimiter=FOLDER[1:]):
+        async for record in records(self._client, f"{self._site}/", delimiter=RELEASES_FOLDER[1:]):
             if not site_name_fault(record.name):
                 files, size_bytes = files + 1, size_bytes + record.size
         return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None

@@ -5,7 +5,7 @@ from typing import Final
 
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Listing
-from dws.releases import FOLDER, is_hidden
+from dws.names import RELEASES_FOLDER, is_in_releases
 from dws.s3.answers import OWNER, answer_xml
 from dws.s3.arguments import key_encoder, limit_of
 from dws.s3.errors import S3Error
@@ -76,12 +76,12 @@ async def _without_releases(storage: Storage, prefix: str, after: str, delimiter
     """They are no objects, and `sync --delete` must leave them. It is empty only at the end."""
     for _ in range(_PASSED_MAX):
         listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
-        records = [each for each in listing.records if not is_hidden(each.name)]
-        folders = [each for each in listing.folders if not is_hidden(each)]
+        records = [each for each in listing.records if not is_in_releases(each.name)]
+        folders = [each for each in listing.folders if not is_in_releases(each)]
         if records or folders or not listing.more:
             return Listing(records, listing.more, folders)
-        site, is_inside, _rest = listing.last.partition(FOLDER)
-        after = max(listing.last, f"{site}{FOLDER}\U0010ffff" if is_inside else "")
+        site, is_inside, _rest = listing.last.partition(RELEASES_FOLDER)
+        after = max(listing.last, f"{site}{RELEASES_FOLDER}\U0010ffff" if is_inside else "")
     raise S3Error(
         "InvalidArgument", f"over {_PASSED_MAX:,} sites with releases lie here: give a longer prefix"
     )
