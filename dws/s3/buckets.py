@@ -43,7 +43,7 @@ async def delete_bucket(storage: Storage, request: Request) -> None:
     bucket = request.bucket
     await storage.require_bucket(bucket)
     if await storage.has_pages(bucket):
-        raise S3Error("BucketNotEmpty", f"the bucket {bucket!r} still has objects")
+        raise S3Error("BucketNotEmpty", f"the bucket {bucket!r} still has objects, or releases of a site")
     await storage.remove_below(f"{UPLOADS}{bucket}/")
     await storage.remove_below(f"{PARTS}{bucket}/")
     await storage.unmark(bucket)
