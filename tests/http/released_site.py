@@ -189,8 +189,8 @@ def crowd(urls: Sequence[str], *, outages: bool = False) -> Iterator[Counter[int
     ended = threading.Event()
 
     def visit(url: str) -> Counter[int]:
-        seen: Counter[int] = Counter()
         with Visitor(url) as visitor:
+            seen = Counter([] if outages else [visitor.visit()])
             while not ended.wait(_THINKS_S):
                 try:
                     seen[visitor.visit()] += 1

@@ -166,7 +166,7 @@ def go_through_releases(
         assert opened() == 1
         assert opened(urlsplit(preview["preview"]).path) == 2
         assert opened() == 2 and shown(urls) == {1}
-    assert set(before) <= {1}, "nobody else sees a preview"
+    assert set(before) == {1}, "nobody else sees a preview"
     with crowd(urls) as after:
         hosting.run("release", site, preview["release"], **settings)
         assert shown(urls) == {2}
