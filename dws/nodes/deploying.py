@@ -15,7 +15,7 @@ from typing import Final, Protocol
 from blake3 import blake3
 
 from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, TimedOut, TryAgain, Unreachable
-from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES
+from dws.limits import BATCH_MAX_PAGES, CHUNK_BYTES, KIB
 from dws.names import check_path
 from dws.nodes.client import Client, calls_of
 from dws.nodes.dispatcher import Result
@@ -39,6 +39,8 @@ from dws.releases import File, State, check_count, pack_manifest
 
 _WAIT_MAX_S: Final = 1800.0
 _PAUSE_S: Final = 0.2
+_BATCH_MIN_BYTES: Final = 256 * KIB
+_BATCH_S: Final = 3.0
 #: The manifest, its parts and the files take one each; and again if a stalled deploy has swept meanwhile.
 _ROUNDS_MAX: Final = 6
 
@@ -85,6 +87,9 @@ class Contents:
             files[path] = File(_digest_of(planned.path), planned.size)
             self.sources[files[path].digest] = planned
         self.manifest, self.manifest_blobs = pack_manifest(files)
+
+    def size_of(self, digest: bytes) -> int:
+        return self.sources[digest].size if digest in self.sources else len(self.manifest_blobs[digest])
 
     def among(self, digests: Sequence[bytes]) -> list[bytes]:
         return [each for each in digests if each in self.sources or each in self.manifest_blobs]
@@ -155,7 +160,7 @@ class Deploy:
     def _publish(self, publish: Publish) -> State:
         answer = Answer(lacking=[publish.manifest])
         for _ in range(_ROUNDS_MAX):
-            self._send(answer.lacking, may_adopt=answer.may_adopt)
+            self._send(self._adopt(answer.lacking) if answer.may_adopt else answer.lacking)
             answer = take(self._link, publish)
             if not answer.lacking:
                 return answer.state
@@ -169,38 +174,49 @@ class Deploy:
             if file and (_digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
                 raise Conflict(f"{file.name} changed while it was deployed; no release was made")
 
-    def _send(self, digests: Sequence[bytes], *, may_adopt: bool = False) -> None:
+    def _send(self, digests: Sequence[bytes]) -> None:
         files, blobs = self._contents.sources, self._contents.manifest_blobs
-        sizes = {each: files[each].size if each in files else len(blobs[each]) for each in digests}
-        progress = Progress(0, len(sizes), 0, sum(sizes.values()), 0, 0, "")
-        for batch in _batches(sizes):
-            rest = self._not_adopted(batch) if may_adopt and files.keys() >= set(batch) else batch
-            if rest and sizes[first := rest[0]] > CHUNK_BYTES:
+        for batch in self._with_progress(digests):
+            if self._contents.size_of(first := batch[0]) > CHUNK_BYTES:
                 _retried(partial(self._link.store_large, first, files[first].path), self._link.timeout_s)
-            elif rest:
-                take(self._link, Store([blobs.get(each) or files[each].path.read_bytes() for each in rest]))
-            self.sent_files += sum(each in files for each in rest)
-            self.sent_bytes += sum(sizes[each] for each in rest)
+            else:
+                take(self._link, Store([blobs.get(each) or files[each].path.read_bytes() for each in batch]))
+        self.sent_files += len(files.keys() & digests)
+        self.sent_bytes += sum(map(self._contents.size_of, digests))
+
+    def _adopt(self, digests: Sequence[bytes]) -> list[bytes]:
+        """Those that are left to send."""
+        files, site = self._contents.sources, self._contents.site
+        rest = [each for each in digests if each not in files]
+        for batch in self._with_progress([each for each in digests if each in files]):
+            by_path = {files[each].name.removeprefix(site): each for each in batch}
+            rest += take(self._link, Adopt(by_path)).lacking
+        return rest
+
+    def _with_progress(self, digests: Sequence[bytes]) -> Iterator[list[bytes]]:
+        sizes = {each: self._contents.size_of(each) for each in digests}
+        progress = Progress(0, len(sizes), 0, sum(sizes.values()), 0, 0, "")
+        for batch in batches(sizes, time.monotonic):
+            yield batch
             progress.pages_done += len(batch)
             progress.bytes_done += sum(sizes[each] for each in batch)
             self._on_progress(progress)
 
-    def _not_adopted(self, digests: Sequence[bytes]) -> list[bytes]:
-        files, site = self._contents.sources, self._contents.site
-        by_path = {files[each].name.removeprefix(site): each for each in digests}
-        return take(self._link, Adopt(by_path)).lacking
 
-
-def _batches(sizes: Mapping[bytes, int]) -> Iterator[list[bytes]]:
-    """A large blob is one by itself."""
+def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[list[bytes]]:
+    """A large blob is one by itself. The others grow while each is sent quickly, since a gateway's patience
+    with a body is bounded, and one that breaks off is sent again whole."""
     batch: list[bytes] = []
-    batch_bytes = 0
+    batch_bytes, room_bytes = 0, _BATCH_MIN_BYTES
     for digest, size in sizes.items():
         if size > CHUNK_BYTES:
             yield [digest]
             continue
-        if len(batch) == BATCH_MAX_PAGES or batch_bytes + size > STORE_MAX_BYTES:
+        if batch and (len(batch) == BATCH_MAX_PAGES or batch_bytes + size > room_bytes):
+            began = now()
             yield batch
+            room_bytes = 2 * room_bytes if now() - began < _BATCH_S else room_bytes // 2
+            room_bytes = min(max(room_bytes, _BATCH_MIN_BYTES), STORE_MAX_BYTES)
             batch, batch_bytes = [], 0
         batch.append(digest)
         batch_bytes += size

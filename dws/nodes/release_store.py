@@ -89,8 +89,8 @@ Step = Look | TakeTurn | Store | Adopt | Publish | Show | Sweep | EndTurn
 
 
 class Answer(Struct, frozen=True):
-    """other: who has the turn, or at its end who waits for it. may_adopt: no deployed release is shown, so
-    what is lacking may be there as ordinary pages."""
+    """other: who has the turn, or at its end who waits for it. may_adopt: the site shows ordinary pages,
+    which may have what is lacking."""
 
     state: State = State()
     lacking: list[bytes] = []
@@ -163,7 +163,7 @@ class ReleaseStore:
         before, _ = await self._state()
         lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)
         if lacking:
-            return Answer(lacking=list(lacking), may_adopt=not before.hides_pages)
+            return Answer(lacking=list(lacking), may_adopt=not before.hides_pages and await self._has_pages())
         now = time.time()
         new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
         earlier = None if before.shown else await self._ordinary_pages(now)
@@ -184,6 +184,10 @@ class ReleaseStore:
             raise Refused(f"release {release.number} was the pages put below {self._site}/, which are gone")
         show = State.rolled_back if step.is_rollback else State.showing
         return await self._change(lambda state: show(state, step.number, time.time()))
+
+    async def _has_pages(self) -> bool:
+        """Beside the folder of its releases."""
+        return (await self._client.listing(f"{self._site}/", delimiter=RELEASES_FOLDER[1:], limit=1)).more
 
     async def _ordinary_pages(self, now: float) -> Release | None:
         """As a release, if there are any."""
