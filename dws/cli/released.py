@@ -71,6 +71,20 @@ def warn_if_unseen(client: "Client", names: Iterable[str]) -> None:
         output.warn(f"it is not known whether a release hides this change from visitors: {error}")
 
 
+def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new: bool) -> None:
+    """After these files were deployed, so it raises nothing. Of a site above only a new one is told."""
+    try:
+        for other, _ in _deployed(client, _states_above(client, names)):
+            outer, inner = sorted((site, other), key=len)
+            if other != site and (is_new or outer == site):
+                output.warn(
+                    f"the site {site_text(inner)} hides whatever {site_text(outer)} has in that folder;"
+                    f" `dws rm -r --releases {output.printable(inner + RELEASES_FOLDER)}` ends that"
+                )
+    except DwsError as error:
+        output.warn(f"it is not known whether another site lies above or in this one: {error}")
+
+
 def tell_if_unseen(client: "Client", names: Iterable[str]) -> None:
     """Before these pages are read. A state that cannot be read does not keep them from that."""
     states = _states_above(client, names)

@@ -51,7 +51,7 @@ Examples:
 @click.option("--preview", is_flag=True, help="Show it only to who has the address that is printed.")
 @click.option(
     "--keep", metavar="N", type=click.IntRange(1, KEEP_MAX),
-    help="Keep so many releases, and as many previews.  [default: as before; at first 10]",
+    help="Keep so many releases, the shown one among them.  [default: as before; at first 10]",
 )  # fmt: skip
 @click.option(
     "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
@@ -88,8 +88,15 @@ def deploy(
     publish = Publish(secrets.token_hex(16), _user(), contents.manifest, preview, keep, grace_s)
     with _link(session, site, contents.manifest_blobs) as link, output.ProgressBar("deploy") as bar:
         run = Deploy(link, contents, lambda line: output.say(f"dws: {output.printable(line)}"), bar)
-        state = run.run(publish)
+        before, state = run.run(publish)
     _report(session, site, state, state.with_secret(publish.secret), run)
+    if gone := sorted({each.number for each in before.kept} - {each.number for each in state.kept}):
+        output.say(f"no longer kept: release {', '.join(map(str, gone))}")
+    if (before.keep, before.grace_s) != (state.keep, state.grace_s):
+        output.say(f"from now on {_policy_text(state)}")
+    if not session.gateway:
+        with session.client() as client:
+            released.warn_if_nested(client, site, (file.name for file in plan), is_new=not before.releases)
     return exits.OK
 
 
@@ -105,7 +112,9 @@ def _report(session: Session, site: str, state: State, new: Release | None, run:
     if new is None:
         return output.data(f"{title} is shown, and has these files already")
     size = f"{output.counted(new.files, 'file')}, {output.bytes_text(new.size_bytes)}"
-    size += f"; sent {output.counted(run.sent_files, 'file')}, {output.bytes_text(run.sent_bytes)}"
+    size += (
+        f"; sent {output.counted(run.sent_files, 'file')}, {output.bytes_text(run.sent_bytes)} with the list"
+    )
     if told["preview"]:
         output.data(f"{title} is a preview: {size}\n{told['preview']}")
         if not _site_url(session):
@@ -114,7 +123,7 @@ def _report(session: Session, site: str, state: State, new: Release | None, run:
     output.data(f"{title} is shown{_in_place_of(new.previous)}: {size}")
     if (old := state.release(new.previous)) and not old.manifest:
         output.say(
-            f"release {old.number} is what was put there, {output.pages_text(old.files)}: it stays stored"
+            f"release {old.number} is what was put there, {output.pages_text(old.files)}: stored, not shown"
         )
 
 
@@ -140,6 +149,7 @@ def releases(session: Session, /, prefix: str) -> None:
         for each in told
     )  # fmt: skip
     output.data(output.table([">release", "state", "made (UTC)", "by", ">files", ">bytes", ""], rows))
+    output.say(_policy_text(state))
 
 
 @click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
@@ -225,6 +235,11 @@ def _plain(session: Session, site: str, state: State, release: Release) -> dict[
 
 def _plain_change(site: str, shown: int, previous: int) -> dict[str, Any]:
     return {"site": site or "/", "shown": shown or None, "previous": previous or None}
+
+
+def _policy_text(state: State) -> str:
+    grace = f"a grace of {output.duration_text(state.grace_s)}" if state.grace_s else "no grace"
+    return f"the site keeps {output.counted(state.keep, 'release')}, with {grace}"
 
 
 def _in_place_of(number: int) -> str:

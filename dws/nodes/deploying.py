@@ -25,6 +25,7 @@ from dws.nodes.release_store import (
     Adopt,
     Answer,
     EndTurn,
+    Look,
     Publish,
     ReleaseStore,
     Step,
@@ -110,18 +111,25 @@ class Deploy:
         self._tell = tell
         self._on_progress = on_progress
 
-    def run(self, publish: Publish) -> State:
-        """The state that it made. If it fails, its turn is left to expire."""
+    def run(self, publish: Publish) -> tuple[State, State]:
+        """The states before and after. If the cluster fails, the turn is left to expire."""
         turn = TakeTurn(publish.secret, publish.by)
         self._wait_for(turn)
-        with self._keeping(turn):
-            state = self._publish(publish)
-            with self._not_fatal("old files stay until the next deploy"):
-                self._send(self._contents.among(take(self._link, Sweep()).lacking))
+        try:
+            with self._keeping(turn):
+                before, state = take(self._link, Look()).state, self._publish(publish)
+                with self._not_fatal("old files stay until the next deploy"):
+                    self._send(self._contents.among(take(self._link, Sweep()).lacking))
+        except (KeyboardInterrupt, Conflict):
+            self._end(turn)
+            raise
+        self._end(turn)
+        return before, state
+
+    def _end(self, turn: TakeTurn) -> None:
         with self._not_fatal(f"the next deploy waits up to {TURN_S:.0f} s"):
-            if waiting := take(self._link, EndTurn(turn.secret)).other:
+            if waiting := self._link.take(EndTurn(turn.secret)).other:
                 self._tell(f"the deploy of {waiting} has waited for this one, and comes next")
-        return state
 
     def _wait_for(self, turn: TakeTurn) -> None:
         deadline, told = time.monotonic() + _WAIT_MAX_S, ""

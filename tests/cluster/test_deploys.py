@@ -214,7 +214,7 @@ def test_a_deploy_waits_for_its_turn_and_each_is_told(
         told.extend([line, link.take(EndTurn(first.secret)).other])
 
     link.take(first)
-    assert Deploy(link, contents, tell, lambda progress: None).run(publish).shown == 1
+    assert Deploy(link, contents, tell, lambda progress: None).run(publish)[1].shown == 1
     assert told == ["waiting for the deploy of bob", "ann"]
 
 
@@ -252,3 +252,28 @@ def test_a_file_that_changes_meanwhile_makes_no_release(client: Client, tmp_path
     with pytest.raises(Conflict, match="/a changed while"):
         Deploy(ClientLink(client, site), contents, print, lambda progress: None).run(publish)
     assert client.stat([releases.state_name(site)]) == [None]
+
+
+def test_a_deploy_that_is_interrupted_gives_up_its_turn(
+    client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dws.nodes.deploying.TURN_S", 600.0)
+    link, (contents, publish) = ClientLink(client, "/left"), prepared(tmp_path, "/left", b"1")
+
+    def interrupt(progress: object) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Deploy(link, contents, print, interrupt).run(publish)
+    assert link.take(TakeTurn("0" * 32, "bob")).other == ""
+
+
+def test_a_deploy_tells_what_it_drops_and_covers(dws: Dws) -> None:
+    write(Path("site"), a=b"1")
+    write(Path("site/css"), b=b"")
+    assert not dws("deploy site --to /outer").stderr
+    assert "/outer/css/ hides whatever /outer/ has" in dws("deploy site --to /outer/css").stderr
+    assert not dws("deploy site --to /outer/css").stderr
+    write(Path("site"), a=b"2")
+    told = dws("deploy site --to /outer --keep 1").stderr
+    assert "/outer/css/ hides" in told and "no longer kept: release 1" in told and "keeps 1 release," in told
