@@ -176,10 +176,11 @@ class State(Struct, frozen=True):
         """Those that were replaced and still serve their open pages, the last one first."""
         return [each for each in self._latest_first() if now < each.grace_until]
 
-    def with_grace(self, grace_s: float, now: float) -> Self:
-        """A shorter one holds for earlier releases too: so a file that was deployed by mistake can go."""
-        cut = (replace(each, grace_until=min(each.grace_until, now + grace_s)) for each in self.releases)
-        return replace(self, releases=tuple(cut), grace_s=grace_s)
+    def graces_cut(self, grace_s: float, now: float) -> Self:
+        """No replaced release has more than this left: so a file that was deployed by mistake can go."""
+        until = _grace_end(grace_s, now)
+        cut = (replace(each, grace_until=min(each.grace_until, until)) for each in self.releases)
+        return replace(self, releases=tuple(cut))
 
     def deployed(self, release: Release, now: float, *, is_preview: bool = False) -> Self:
         """Nothing is added by a deploy that has taken effect before, or that would show what is shown."""
@@ -236,7 +237,7 @@ class State(Struct, frozen=True):
             return self
         changed, shown_at = {}, now
         if old := self.current:
-            changed[old.number] = replace(old, grace_until=now + self.grace_s)
+            changed[old.number] = replace(old, grace_until=_grace_end(self.grace_s, now))
             # The order of these times says what is kept, and deployers' clocks differ.
             shown_at = max(now, old.shown_at + 0.001)
         changed[release.number] = replace(release, shown_at=shown_at, grace_until=0.0)
@@ -245,6 +246,11 @@ class State(Struct, frozen=True):
 
     def _latest_first(self) -> list[Release]:
         return sorted(self.releases, key=lambda each: -each.shown_at)
+
+
+def _grace_end(grace_s: float, now: float) -> float:
+    """A grace of 0 has ended also at a gateway whose clock is behind the deployer's."""
+    return now + grace_s if grace_s else 0.0
 
 
 class _Versioned(Struct):

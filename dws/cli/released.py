@@ -4,14 +4,16 @@ Guarantees: none of them changes the pages that releases consist of unless it is
 where visitors will not see what it did.
 """
 
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 from dws.cli import output
 from dws.errors import BadName, DwsError, NotFound
+from dws.http.visitors import Visitor, releases_for
 from dws.names import RELEASES_FOLDER, is_in_releases, name_fault
-from dws.releases import State, blob_name, read_manifest, read_part, read_state, state_name
+from dws.releases import Release, State, blob_name, read_manifest, read_part, read_state, state_name
 
 if TYPE_CHECKING:
     from dws.messages import Record
@@ -102,16 +104,28 @@ def as_shown(client: "Client", name: str, others: Sequence[str]) -> str:
     """The page that visitors get for this name. Raises NotFound if a release lacks it, and names the first of
     the `others` that it has."""
     for site, state in _deployed(client, _states_above(client, [name, *others])):
-        manifest = read_manifest(client.get(blob_name(site, state.kept_release(state.shown).manifest)))
-        missing = f"release {state.shown} of {site}/ has no {name}"
-        for each in (name, *others):
-            path = each.removeprefix(site)
-            if file := read_part(client.get(blob_name(site, manifest.part_of(path)))).get(path):
-                if each != name:
-                    raise NotFound(f"{missing}, but there is {each}")
-                return blob_name(site, file.digest)
-        raise NotFound(missing)
+        shown = state.kept_release(state.shown)
+        missing = f"release {shown.number} of {site}/ has no {name}"
+        for release in releases_for(Visitor(None, ()), name, site, state, time.time()):
+            if stored := _stored_as(client, site, state, release, name):
+                if release is not shown:
+                    until = output.time_text(release.grace_until)
+                    grace = f"release {release.number} serves it until {until} UTC"
+                    output.say(f"dws: {output.printable(missing)}; {grace}")
+                return stored
+        other = next((each for each in others if _stored_as(client, site, state, shown, each)), None)
+        raise NotFound(f"{missing}, but there is {other}" if other else missing)
     return name
+
+
+def _stored_as(client: "Client", site: str, state: State, release: Release, name: str) -> str | None:
+    if not release.manifest:
+        [page] = client.stat([name])
+        return name if page and page.record.version <= state.replaced_version else None
+    path = name.removeprefix(site)
+    part = read_manifest(client.get(blob_name(site, release.manifest))).part_of(path)
+    file = read_part(client.get(blob_name(site, part))).get(path)
+    return blob_name(site, file.digest) if file else None
 
 
 def _states_above(client: "Client", names: Iterable[str]) -> list[str]:

@@ -180,24 +180,30 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
 @click.command(epilog="\b\nExamples:\n  dws rollback /blog\n  dws rollback /blog 4\n")
 @click.argument("prefix", metavar="SITE")
 @click.argument("number", metavar="[N]", type=_NUMBER, required=False)
+@click.option(
+    "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
+    help="This once, serve files of replaced releases for no longer; 0 withdraws them at once.",
+)  # fmt: skip
 @gateway_option
 @json_option
 @client_options
 @pass_session
-def rollback(session: Session, /, prefix: str, number: int | None) -> None:
+def rollback(session: Session, /, prefix: str, number: int | None, grace_s: float | None) -> None:
     """Show an earlier release of a site again.
 
     Without N it is the one that the shown release replaced. It waits for no deploy.
     """
-    _show(session, checked_site(prefix), number, is_rollback=True)
+    _show(session, checked_site(prefix), number, is_rollback=True, grace_s=grace_s)
 
 
-def _show(session: Session, site: str, number: int | None, *, is_rollback: bool) -> None:
+def _show(
+    session: Session, site: str, number: int | None, *, is_rollback: bool, grace_s: float | None = None
+) -> None:
     with _link(session, site) as link:
         before = _released(link, site)
         # Chosen once, so that a step that is repeated does not go further back.
         number = before.kept_release(number or before.rolled_back(None, time.time()).shown).number
-        take(link, Show(number, is_rollback))
+        take(link, Show(number, is_rollback, grace_s))
     if session.json:
         return output.emit_json(_plain_change(site, number, before.shown))
     change = " already" if number == before.shown else _in_place_of(before.shown)

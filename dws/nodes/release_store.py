@@ -33,6 +33,7 @@ STORE_MAX_BYTES: Final = 8 * MIB
 BY_MAX_CHARS: Final = 100
 
 _Secret = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+_Grace = Annotated[float, Meta(ge=0, le=releases.GRACE_MAX_S)]
 _By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
 
 
@@ -69,12 +70,15 @@ class Publish(_Step, frozen=True):
     manifest: Digest
     is_preview: bool = False
     keep: Annotated[int, Meta(ge=1, le=releases.KEEP_MAX)] | None = None
-    grace_s: Annotated[float, Meta(ge=0, le=releases.GRACE_MAX_S)] | None = None
+    grace_s: _Grace | None = None
 
 
 class Show(_Step, frozen=True):
+    """grace_s: the most that replaced releases have left; it is not remembered."""
+
     number: int
     is_rollback: bool = False
+    grace_s: _Grace | None = None
 
 
 class Sweep(_Step, frozen=True):
@@ -171,7 +175,7 @@ class ReleaseStore:
         def published(state: State) -> State:
             state = replace(state, keep=step.keep or state.keep)
             if step.grace_s is not None:
-                state = state.with_grace(step.grace_s, now)
+                state = replace(state.graces_cut(step.grace_s, now), grace_s=step.grace_s)
             if earlier is not None and not state.shown:
                 state = state.deployed(earlier, now)
             return state.deployed(new, now, is_preview=step.is_preview)
@@ -183,7 +187,13 @@ class ReleaseStore:
         if not release.manifest and await self._ordinary_pages(release.made_at) is None:
             raise Refused(f"release {release.number} was the pages put below {self._site}/, which are gone")
         show = State.rolled_back if step.is_rollback else State.showing
-        return await self._change(lambda state: show(state, step.number, time.time()))
+        now = time.time()
+
+        def shown(state: State) -> State:
+            state = show(state, step.number, now)
+            return state if step.grace_s is None else state.graces_cut(step.grace_s, now)
+
+        return await self._change(shown)
 
     async def _has_pages(self) -> bool:
         """Beside the folder of its releases."""

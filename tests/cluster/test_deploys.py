@@ -277,3 +277,14 @@ def test_a_deploy_tells_what_it_drops_and_covers(dws: Dws) -> None:
     write(Path("site"), a=b"2")
     told = dws("deploy site --to /outer --keep 1").stderr
     assert "/outer/css/ hides" in told and "no longer kept: release 1" in told and "keeps 1 release," in told
+
+
+def test_a_rollback_withdraws_a_file_if_it_is_told_to(dws: Dws) -> None:
+    for name in ("a.txt", "leak.txt"):
+        write(Path("site"), **{name: b"1"})
+        dws("deploy site --to /leak")
+    dws("rollback /leak")
+    assert "release 2 serves it until" in dws("why /leak/leak.txt").stderr
+    dws("rollback /leak 1 --grace 0")
+    dws("why /leak/leak.txt", 3)
+    assert "a grace of 3 d" in dws("releases /leak").stderr

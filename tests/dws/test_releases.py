@@ -59,7 +59,7 @@ def test_files_outlast_keep_for_their_grace_within_a_bound() -> None:
 
 def test_a_shorter_grace_holds_for_earlier_releases_too() -> None:
     state = after("a b c", grace_s=60)
-    assert [len(state.with_grace(grace_s, 1010).in_grace(1010)) for grace_s in (0, 5)] == [0, 2]
+    assert [len(state.graces_cut(grace_s, 1010).in_grace(1009)) for grace_s in (0, 5)] == [0, 2]
 
 
 def test_a_deploy_that_is_repeated_undoes_no_rollback() -> None:
