@@ -24,6 +24,7 @@ from dws.limits import BATCH_MAX_PAGES
 from dws.messages import Record
 from dws.names import format_version
 from dws.nodes.archive import End, Entry, WritableArchive, writable
+from dws.releases import LOCKS
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
@@ -110,7 +111,7 @@ def _take(client: "Client", archive: WritableArchive) -> tuple[str, End]:
 
 def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[Entry]:
     """Every page, once the archive has its bytes."""
-    records = client.list("/")
+    records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
     while some := list(islice(records, BATCH_MAX_PAGES)):
         lacking = {record.digest: record for record in some if not archive.has(record.digest.hex())}
         for group in grouped_by_size(lacking.values()):

@@ -68,8 +68,11 @@ Examples:
 @pass_session
 def ls(session: Session, /, prefix: str, long: bool) -> None:
     """List pages, in order of their names."""
+    from dws.cli import released
+
     trees.check_name_or_prefix(prefix, is_prefix=True)
     with session.client() as client:
+        released.tell_if_unseen(client, [prefix.rstrip("/")])
         records = pages_within(client, prefix)
         if session.json:
             return output.emit_json_list(map(plain_record, records))
@@ -213,7 +216,10 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
         else:
             found = [name for name, page in _stats(client, dict.fromkeys(names)) if page is not None]
         removed = client.remove(found, **session.patience()).removed if found else 0
-        released.warn_if_unseen(client, found or names)
+        if found:
+            released.warn_if_unseen(client, found)
+        else:
+            released.tell_if_unseen(client, names)
     missing = [] if recursive else [name for name in dict.fromkeys(names) if name not in set(found)]
     if session.json:
         output.emit_json({"removed": removed, "missing": missing})

@@ -94,7 +94,7 @@ def tell_if_unseen(client: "Client", names: Iterable[str]) -> None:
         for site, state in _deployed(client, states):
             output.say(
                 f"dws: below {site_text(site)} visitors get release {state.shown}, by HTTP;"
-                " this reads only pages that were put"
+                " this is only about pages that were put"
             )
     except DwsError as error:
         output.warn(f"it is not known whether visitors get a release instead: {error}")

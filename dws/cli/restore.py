@@ -26,7 +26,7 @@ from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
 from dws.messages import ABSENT, Record
 from dws.names import is_below
 from dws.nodes.archive import Archive, Entry
-from dws.releases import LOCKS, State, pack_state, read_state
+from dws.releases import State, pack_state, read_state
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
@@ -86,7 +86,7 @@ def restore(
     for prefix in prefixes:
         trees.check_name_or_prefix(prefix, True)
     backup = archive.chosen(at or "")
-    entries = (each for each in _within(archive.entries(backup), prefixes) if not each.name.endswith(LOCKS))
+    entries = _within(archive.entries(backup), prefixes)
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:
@@ -161,6 +161,9 @@ class _Restoring:
             return Planned(entry, STORE if self._overwrite else DIFFERS, version)
         restored = state.restored(saved, time.time())
         action = SAME if restored == state else STORE if self._overwrite else DIFFERS
+        if action != SAME:
+            site = released.site_text(entry.name)
+            output.say(f"the backup has release {saved.shown} of {site} in place of {state.shown}")
         return Planned(entry, action, version, restored)
 
     def _store(self, group: Sequence[Entry], copies: int) -> list[Planned]:

@@ -115,7 +115,9 @@ def token(
         output.data(f"AWS_SECRET_ACCESS_KEY={made['secret_key']}")
     else:
         output.data(made["token"])
-    for verb, prefixes in (("write", write), ("read", read)):
+    sites = [each.removeprefix(DEPLOY) for each in write if each.startswith(f"{DEPLOY}/")]
+    pages = [each for each in write if not each.startswith(f"{DEPLOY}/")]
+    for verb, prefixes in (("deploy", sites), ("write", pages), ("read", read)):
         if prefixes:
             output.say(f"may {verb} below {', '.join(map(output.printable, prefixes))}")
     output.say(f"until {until:%Y-%m-%d %H:%M:%S} UTC")

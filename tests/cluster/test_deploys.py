@@ -160,7 +160,7 @@ def test_a_restore_shows_the_saved_release_and_keeps_later_ones(dws: Dws, client
     dws("deploy one --to /saved --keep 1 --grace 0")
     dws("backup saved")
     dws("deploy two --to /saved")
-    assert "1 left" in dws("restore saved /saved", 5).stdout
+    assert "release 1 of /saved/ in place of 2" in dws("restore saved /saved", 5).stderr
     assert shown(client, "/saved") == two
     assert "release 3 of /saved/ is shown" in dws("restore saved /saved --overwrite").stderr
     assert shown(client, "/saved") == one
@@ -175,7 +175,13 @@ def test_commands_on_pages_tell_of_the_release_that_visitors_get(dws: Dws, clien
     assert not dws("get /told/a -o -").stderr
     dws("deploy site --to /told")
     assert dws("get /told/a -o -").stdout == "put"
-    for line, code in (("get /told/a", 0), ("get /told/index.html -o -", 3), ("stat /told/index.html", 3)):
+    for line, code in (
+        ("ls /told/a", 0),
+        ("rm /told/index.html", 3),
+        ("get /told/a", 0),
+        ("get /told/index.html -o -", 3),
+        ("stat /told/index.html", 3),
+    ):
         assert "visitors get release 2" in dws(line, code).stderr
     assert "would serve it" in dws("why /told/index.html").stdout
     assert "but there is /told/index.html" in dws("why /told", 3).stderr
