@@ -60,7 +60,9 @@ class _Awaited(Requester[Tag]):
             self._observer.late(time.monotonic(), request_id, self.endpoint, body)
         return received
 
-    def expire(self, now: float, hoped_until: Callable[[Tag], float] | None = None) -> list[tuple[int, Tag]]:
+    def expire(
+        self, now: float, hoped_until: Callable[[Tag], float] | None = None
+    ) -> list[tuple[int, Tag]]:
         expired = super().expire(now, hoped_until)
         for request_id, _ in expired:
             self._observer.expired(now, request_id)

@@ -155,7 +155,9 @@ class CopyJobs:
         op = StoreBatch(copying.all_blobs, self._incarnation, self._epoch, copying.job.decision)
         return [Write("copy", op, CopyCommit(copying.key), copying.memory_bytes)]
 
-    def _fail(self, copying: Copying, code: str, text: str, now: float, *, silent: bool = False) -> Effects:
+    def _fail(
+        self, copying: Copying, code: str, text: str, now: float, *, silent: bool = False
+    ) -> Effects:
         """silent: the source did not answer."""
         self.failed += 1
         job = copying.job

@@ -1,5 +1,6 @@
 """How much is to go from where to where: plans on sums alone."""
 
+
 from hypothesis import given
 from hypothesis import strategies as st
 
