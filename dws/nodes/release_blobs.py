@@ -68,7 +68,7 @@ class ReleaseBlobs:
             return list(digests.values())
         return [digest for digest in digests.values() if self._name(digest) not in spans]
 
-    async def check(self, manifest: bytes, shown: Release | None = None) -> Checked:
+    async def check(self, manifest: bytes, shown: Release | None) -> Checked:
         """What the shown release has is taken to be there, unless the cluster has pages without a copy."""
         if shown is None or not shown.manifest or (await self._client.status()).page_copies[0]:
             return await self._check(manifest, None)
@@ -77,13 +77,11 @@ class ReleaseBlobs:
         except NotFound:  # the shown one lacks a part of its manifest
             return await self._check(manifest, None)
 
-    async def survey(self, manifests: Iterable[bytes]) -> tuple[list[str], list[bytes]]:
+    async def survey(self, manifests: set[bytes]) -> tuple[list[str], list[bytes]]:
         """The names of the blobs that none of these needs, and the digests of those that they lack."""
-        needed, parts = set(manifests), set[bytes]()
-        for manifest in needed:
-            parts |= await self._parts(manifest)
-        needed |= {file.digest async for _, file in self._files(parts)}
-        unseen = {self._name(digest): digest for digest in needed | parts}
+        parts = await self._parts(*manifests)
+        files = {file.digest async for _, file in self._files(parts)}
+        unseen = {self._name(digest): digest for digest in manifests | parts | files}
         stored = records(self._client, self._name(b""))
         left_over = [record.name async for record in stored if not unseen.pop(record.name, None)]
         return left_over, list(unseen.values())
@@ -117,6 +115,7 @@ class ReleaseBlobs:
         return digests - {each.digest for each in there}
 
     async def _there(self, digests: Iterable[bytes]) -> set[File]:
+        """`stat` would cut them up too, but hold the records of all at once."""
         wanted, there = list(digests), set[File]()
         for start in range(0, len(wanted), LOCATE_MAX_NAMES):
             some = wanted[start : start + LOCATE_MAX_NAMES]
@@ -125,20 +124,22 @@ class ReleaseBlobs:
                     there.add(File(digest, page.record.size))
         return there
 
-    async def _parts(self, manifest: bytes) -> set[bytes]:
-        return set(releases.read_manifest(*await self._read({manifest})).parts)
+    async def _parts(self, *manifests: bytes) -> set[bytes]:
+        return {part async for data in self._read(manifests) for part in releases.read_manifest(data).parts}
 
     async def _files(self, parts: Iterable[bytes]) -> AsyncIterator[tuple[str, File]]:
         """With their paths."""
-        wanted = list(parts)
-        for start in range(0, len(wanted), _PARTS_AT_ONCE):
-            for part in await self._read(set(wanted[start : start + _PARTS_AT_ONCE])):
-                for entry in releases.read_part(part).items():
-                    yield entry
+        async for data in self._read(parts):
+            for entry in releases.read_part(data).items():
+                yield entry
 
-    async def _read(self, digests: set[bytes]) -> list[bytes]:
-        fetched = await self._client.get_many([self._name(each) for each in digests - self._known.keys()])
-        return [*fetched.values(), *(self._known[each] for each in digests & self._known.keys())]
+    async def _read(self, digests: Iterable[bytes]) -> AsyncIterator[bytes]:
+        wanted = list(digests)
+        for start in range(0, len(wanted), _PARTS_AT_ONCE):
+            some = set(wanted[start : start + _PARTS_AT_ONCE])
+            fetched = await self._client.get_many([self._name(each) for each in some - self._known.keys()])
+            for data in (*fetched.values(), *(self._known[each] for each in some & self._known.keys())):
+                yield data
 
     def _name(self, digest: bytes) -> str:
         return blob_name(self._site, digest)
