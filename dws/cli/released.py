@@ -103,19 +103,21 @@ def tell_if_unseen(client: "Client", names: Iterable[str]) -> None:
 def as_shown(client: "Client", name: str, others: Sequence[str]) -> str:
     """The page that visitors get for this name. Raises NotFound if a release lacks it, and names the first of
     the `others` that it has."""
-    for site, state in _deployed(client, _states_above(client, [name, *others])):
-        shown = state.kept_release(state.shown)
-        missing = f"release {shown.number} of {site}/ has no {name}"
-        for release in releases_for(Visitor(None, ()), name, site, state, time.time()):
-            if stored := _stored_as(client, site, state, release, name):
-                if release is not shown:
-                    until = output.time_text(release.grace_until)
-                    grace = f"release {release.number} serves it until {until} UTC"
-                    output.say(f"dws: {output.printable(missing)}; {grace}")
-                return stored
-        other = next((each for each in others if _stored_as(client, site, state, shown, each)), None)
-        raise NotFound(f"{missing}, but there is {other}" if other else missing)
-    return name
+    nearest = next(_deployed(client, _states_above(client, [name, *others])), None)
+    if nearest is None:
+        return name
+    site, state = nearest
+    shown = state.kept_release(state.shown)
+    missing = f"release {shown.number} of {site}/ has no {name}"
+    for release in releases_for(Visitor(None, ()), name, site, state, time.time()):
+        if stored := _stored_as(client, site, state, release, name):
+            if release is not shown:
+                until = output.time_text(release.grace_until)
+                grace = f"release {release.number} serves it until {until} UTC"
+                output.say(f"dws: {output.printable(missing)}; {grace}")
+            return stored
+    other = next((each for each in others if _stored_as(client, site, state, shown, each)), None)
+    raise NotFound(f"{missing}, but there is {other}" if other else missing)
 
 
 def _stored_as(client: "Client", site: str, state: State, release: Release, name: str) -> str | None:

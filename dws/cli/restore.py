@@ -184,16 +184,15 @@ class _Restoring:
                         extras={page.entry.name: page.entry.extra for page in pages},
                         **self._patience,
                     )
-                for page in pages:
-                    if page.state:
-                        output.say(
-                            f"release {page.state.shown} of {released.site_text(page.entry.name)} is shown"
-                        )
-                return plan
+                break
             except Conflict:
                 tries += 1
                 if tries == _TRIES_MAX:
                     raise
+        for page in pages:
+            if page.state:
+                output.say(f"release {page.state.shown} of {released.site_text(page.entry.name)} is shown")
+        return plan
 
     def _sources(self, plan: Sequence[Planned]) -> Iterator[tuple[str, Any]]:
         """Bytes of the pages to store; those whose bytes are not right are marked, and told."""

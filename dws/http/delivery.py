@@ -379,7 +379,7 @@ class _Answer:
 
     def head(self, shown: Shown) -> tuple[Verdict, Headers]:
         request = self._request
-        is_released = request.file and not request.file.is_dated
+        is_released = request.file and request.file.is_in_release
         if is_released:
             shown = as_released(shown, self._own, self._removed)
         verdict = judge(shown, self.asked, self._method)

@@ -33,7 +33,8 @@ class ReleasedFile(Struct, frozen=True, gc=False):
     variant: str
     """Tells apart answers with these bytes that may differ in their heads."""
     cookies: tuple[str, ...]
-    is_dated: bool
+    is_in_release: bool
+    """False for an ordinary page that no release stands for."""
 
 
 class Lookup(Struct):

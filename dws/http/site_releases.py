@@ -188,4 +188,4 @@ class View:
             }
             key = f"{page.name}{name}\n{siblings}"
         variant = f"{list(self.basis.values())}{cookies}"
-        return ReleasedFile(name, key, siblings, variant, cookies, is_dated=not above)
+        return ReleasedFile(name, key, siblings, variant, cookies, is_in_release=bool(above))
