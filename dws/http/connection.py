@@ -7,6 +7,7 @@ body may take (bodies.py).
 
 import asyncio
 import logging
+import select
 import ssl
 from collections import deque
 from functools import partial
@@ -155,6 +156,18 @@ class Connection(asyncio.Protocol):
     def write(self, data: bytes | memoryview) -> None:
         self.outlet.add(data)
         self.wake()
+
+    def has_client_closed(self) -> bool:
+        """Return True if the client has closed or reset its side of the connection.
+
+        The transport reports a close only after everything before it has been read, and not at all while
+        reading is paused. The kernel knows earlier, so this asks the kernel.
+        """
+        if self._is_at_eof or self._transport.is_closing():
+            return True
+        poll = select.poll()
+        poll.register(self._socket, select.POLLRDHUP)
+        return bool(poll.poll(0))
 
     def switch(self, exchange: Exchange) -> bool:
         return self._parser.switch(exchange)

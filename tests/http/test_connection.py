@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import socket
 from collections.abc import Iterator
 from typing import Any
 
@@ -74,10 +75,10 @@ class App:
 class Wire(asyncio.Transport):
     """A connection without a socket. In text, "|" at a line's end stands for CRLF."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, descriptor: int = -1) -> None:
         self.loop, self.app = loop, App()
         self.service = Service(self.app, loop)
-        self.connection = Connection(self.service, -1, "::1", 9)
+        self.connection = Connection(self.service, descriptor, "::1", 9)
         self.out = b""
         self.is_shut = self.is_closed = self.is_paused = False
         self.connection.connection_made(self)
@@ -302,3 +303,19 @@ def test_protocols_are_not_switched_for_a_client_that_has_sent_on(wire: Wire, ea
     wire.send(ask("GET /held", UPGRADE), early)
     with pytest.raises(ClientGone):
         wire.app.held[0].switch_protocols("h2c", [])
+
+
+@pytest.mark.parametrize("unread", [b"", b"x" * KIB])
+def test_a_close_is_noticed_before_the_transport_reports_it(
+    loop: asyncio.AbstractEventLoop, unread: bytes
+) -> None:
+    """Otherwise an abandoned upload is committed, and replaces what others have written since."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        wire = Wire(loop, ours.fileno())
+        wire.send(ask("PUT /held", "Content-Length: 1", body="a"))
+        theirs.sendall(unread)
+        [exchange] = wire.app.held
+        assert exchange.is_awaited()
+        theirs.close()
+        assert not exchange.is_awaited()
