@@ -25,6 +25,8 @@ _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
 _END: Final = b"\r\n\r\n"
 _BEYOND_ASCII: Final = re.compile(rb"[\x80-\xff]")
+#: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
+_ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
 
 
 class RequestParser:
@@ -144,10 +146,13 @@ class RequestParser:
         if self._head_bytes > HEAD_MAX_BYTES:
             raise BadRequest(431, _TOO_LARGE)
         fields, lower, text = self._fields, name.lower().decode(), value.rstrip().decode("latin-1")
-        if lower in fields:
-            fields.repeated = [*fields.repeated, (lower, text)]
-        else:
+        if lower not in fields:
             fields[lower] = text
+        elif lower in _ETAG_LISTS:
+            # Without a space, which is also how an S3 signature joins them.
+            fields[lower] += f",{text}"
+        else:
+            fields.repeated = [*fields.repeated, (lower, text)]
 
     def on_headers_complete(self) -> None:
         if self._incoming is not None:

@@ -15,6 +15,7 @@ from zlib import crc32
 
 from msgspec import Struct
 from msgspec.structs import replace
+from werkzeug.datastructures import ETags
 from werkzeug.http import parse_date, parse_etags
 
 from dws.http.encodings import ENCODINGS, is_compressible
@@ -212,8 +213,14 @@ def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
     return not any(field in fields for field in _OF_A_VERSION)
 
 
+def etags_of(field: str) -> ETags:
+    """Parse If-Match or If-None-Match. A `*` also counts inside a list, which repeated lines can produce."""
+    has_star = "*" in field and any(member.strip() == "*" for member in field.split(","))
+    return ETags(star_tag=True) if has_star else parse_etags(field)
+
+
 def _matches(tag: str, field: str, weakly: bool) -> bool:
-    tags = parse_etags(field)
+    tags = etags_of(field)
     return tags.contains_weak(tag) if weakly else tag in tags
 
 

@@ -45,7 +45,7 @@ from dws.errors import (
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader, too_large
 from dws.http.permission import HttpError, Permission
 from dws.http.room import Claim, Room
-from dws.http.serving import lists_page, parse_http_date
+from dws.http.serving import etags_of, lists_page, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
 from dws.names import is_content_type, site_name_fault
@@ -92,13 +92,13 @@ class _Head(Struct):
     url: str
     length: int = -1
     content_type: str = ""
-    if_match: str = ""
-    if_none_match: str = ""
+    if_match: str | None = None
+    if_none_match: str | None = None
     if_unmodified_since: str = ""
 
     @property
     def is_conditional(self) -> bool:
-        return bool(self.if_match or self.if_none_match or self.if_unmodified_since)
+        return self.if_match is not None or bool(self.if_none_match or self.if_unmodified_since)
 
 
 class Uploads:
@@ -173,14 +173,16 @@ class Uploads:
 
     async def _remove(self, head: _Head, proto: Any) -> None:
         condition = await self._condition(head)
-        # A page that is not there is told from one that has changed: 404, not 412.
-        conditions = {} if condition == ABSENT else {head.name: condition}
+        missing = HttpError(404, f"no such page: {head.name}")
+        if condition == ABSENT:
+            # A page that is stored from now on has not been checked against the conditions.
+            raise missing
         with Claim(self._calls, 1):
             result = await self._client.remove(
-                [head.name], conditions=conditions, timeout_s=_PUT_S, is_wanted=proto.is_awaited
+                [head.name], conditions={head.name: condition}, timeout_s=_PUT_S, is_wanted=proto.is_awaited
             )
         if not result.removed:
-            raise HttpError(404, f"no such page: {head.name}")
+            raise missing
         proto.response_empty(204, [("cache-control", "no-store")])
 
     async def _put(self, head: _Head, reader: BodyReader, proto: Any) -> None:
@@ -279,10 +281,13 @@ def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
     head = _Head(
         name,
         quote(scope.path),
-        if_match=headers.get("if-match", ""),
-        if_none_match=headers.get("if-none-match", ""),
+        if_match=headers.get("if-match"),
+        if_none_match=headers.get("if-none-match"),
         if_unmodified_since=headers.get("if-unmodified-since", ""),
     )
+    if head.if_none_match is not None and not etags_of(head.if_none_match):
+        # It would allow every write, which its sender cannot have meant.
+        raise HttpError(400, "If-None-Match is empty or malformed; send * or a quoted ETag")
     if scope.method != "DELETE":
         _read_put_head(head, headers, bounds)
     return head
@@ -324,7 +329,7 @@ def _condition(head: _Head, record: Record | None) -> int:
 
     Raises HttpError if the request's conditions do not hold now. The order is RFC 9110's (13.2.2).
     """
-    if head.if_match:
+    if head.if_match is not None:
         # Of strong tags alone: to compare weakly would let a write pass over another.
         if record is None or not lists_page(head.if_match, record.digest.hex(), weakly=False):
             raise _changed(head.name)

@@ -1,5 +1,6 @@
 """PUT and DELETE over HTTP: the server's part of them alone, in a process of its own, and a real cluster."""
 
+import asyncio
 import json
 import os
 import random
@@ -12,11 +13,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
 from blake3 import blake3
 
+from dws.http.uploads import Uploads
 from dws.limits import CHUNK_BYTES, MIB
 from tests.cluster.conftest import QUICK, ClusterUnderTest, until
 from tests.cluster.half_stored import HalfStored
@@ -327,6 +330,36 @@ def test_conditional_writes(front: Front) -> None:
     assert front.ask(f"DELETE {name}", f"If-Match: {etag(new)}").status == 412
     assert front.ask(f"DELETE {name}", f"If-Match: {etag(old)}").status == 204
     assert front.ask(f"DELETE {name}", f"If-Match: {etag(old)}").status == 412
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+@pytest.mark.parametrize(
+    ("fields", "status"),
+    [
+        (["If-Match:"], 412),
+        (["If-None-Match:"], 400),
+        (['If-None-Match: "unclosed'], 400),
+        (['If-None-Match: "other"', "If-None-Match: *"], 412),
+        (['If-None-Match: "other"', f"If-None-Match: {etag(b'old')}"], 412),
+        (['If-Match: "other"', f"If-Match: {etag(b'old')}"], 204),
+    ],
+)
+def test_empty_and_repeated_preconditions_are_not_dropped(
+    running: ClusterUnderTest, front: Front, method: str, fields: list[str], status: int
+) -> None:
+    front.put("/guarded", b"old")
+    body = b"new" if method == "PUT" else None
+    assert front.ask(f"{method} /guarded", *fields, body=body).status == status
+    if status != 204:
+        running.check_stored("/guarded", b"old")
+
+
+def test_a_conditional_delete_spares_a_page_stored_after_its_check() -> None:
+    client = AsyncMock(**{"stat.return_value": [None]})
+    request = Mock(method="DELETE", path="/new", headers={"if-none-match": "*", "expect": "100-continue"})
+    asyncio.run(Uploads(client, "web-1").handle(request, request))
+    assert request.response_str.call_args.args[0] == 404
+    client.remove.assert_not_called()
 
 
 def test_of_two_that_saw_the_same_page_one_replaces_it(running: ClusterUnderTest, front: Front) -> None:
