@@ -91,7 +91,8 @@ class Connection(asyncio.Protocol):
         self.left.set()
 
     def data_received(self, data: bytes) -> None:
-        if self._is_closing:
+        # A TLS client can send on after its close_notify. OpenSSL would buffer those bytes for ever.
+        if self._is_closing or self._is_at_eof:
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)

@@ -3,7 +3,10 @@
 import asyncio
 import re
 import socket
+import ssl
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,7 +19,9 @@ from dws.http.heads import answer_head
 from dws.http.outlet import ClientGone
 from dws.http.replays import Replays
 from dws.http.service import Service
+from dws.http.tls import Tls
 from dws.limits import KIB
+from tests.http.certificates import made
 
 
 class App:
@@ -319,3 +324,24 @@ def test_a_close_is_noticed_before_the_transport_reports_it(
         assert exchange.is_awaited()
         theirs.close()
         assert not exchange.is_awaited()
+
+
+def test_bytes_after_a_tls_close_are_dropped(loop: asyncio.AbstractEventLoop, tmp_path: Path) -> None:
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(made(tmp_path) / "one.pem", tmp_path / "one.key")
+    wire = Wire(loop)
+    wire.connection.tls = wire.connection.outlet.tls = tls = Tls(server)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = ssl.create_default_context(cafile=tmp_path / "one.pem").wrap_bio(incoming, outgoing)
+    for step in (client.do_handshake, lambda: client.write(ask("GET /held").encode()), client.unwrap):
+        with suppress(ssl.SSLWantReadError):
+            step()
+        wire.send(outgoing.read().decode("latin-1"))
+        incoming.write(wire.out)
+        wire.out = b""
+    assert wire.app.held and tls.has_ended
+
+    wire.after(IDLE_S - 1)
+    wire.send("x" * KIB)
+    assert tls._incoming.pending == 0
+    assert wire.after(2).endswith("$"), "the bytes do not keep the connection open either"
