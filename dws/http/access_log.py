@@ -49,10 +49,14 @@ class AccessLog:
             self._second, self._time = now // 1, f" - - [{time_field(now)}] "
         fields = scope.headers
         forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._proxies else ""
+        # Cut before they become cache keys.
+        path, query = scope.path[:_FIELD_MAX_CHARS], scope.query_string[:_FIELD_MAX_CHARS]
+        referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
+        agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
         self._append(
             f"{self._visitor(peer, forwarded)}{self._time}"
-            f"{_asked(scope.method, scope.path, scope.query_string, scope.http_version, status, size_bytes)}"
-            f"{_sender(fields.get('referer'), fields.get('user-agent'))}"
+            f"{_asked(scope.method, path, query, scope.http_version, status, size_bytes)}"
+            f"{_sender(referer, agent)}"
         )
 
     def _find_visitor(self, peer: str, forwarded: str) -> str:
@@ -105,12 +109,12 @@ def _asked(method: str, path: str, query: str, version: str, status: int, size_b
 
 
 @lru_cache(_REMEMBERED)
-def _sender(referer: str | None, agent: str | None) -> str:
+def _sender(referer: str, agent: str) -> str:
     return f' "{_shown(referer)}" "{_shown(agent)}"\n'
 
 
 @lru_cache(_REMEMBERED)
-def _shown(field: str | None) -> str:
+def _shown(field: str) -> str:
     return _cleaned(field) if field else "-"
 
 

@@ -117,7 +117,7 @@ class Connection(asyncio.Protocol):
         self._is_idle = False
 
     def resume_writing(self) -> None:
-        self.outlet.is_blocked = False
+        self.outlet.unblock()
         self._active_at = self.service.now
         self.wake()
 

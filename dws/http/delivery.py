@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
 from dws.http.access import is_private
+from dws.http.body_budget import BodyBudget, Reservation
 from dws.http.encodings import compress, is_compressible, wanted
 from dws.http.heads import Head
 from dws.http.local import LocalPages
@@ -51,8 +52,6 @@ from dws.nodes.loop_runner import LoopRunner
 
 _log = logging.getLogger(__name__)
 
-#: Texts that are read into memory at once, of up to TEXT_MAX each.
-_LONG_LOADS_MAX: Final = 32
 #: Large pages that come from other servers at once: each has a few MiB on the way.
 _STREAMS_MAX: Final = 512
 #: Up to here an answer is fetched whole before its head is sent, so that a failure can be told.
@@ -118,7 +117,7 @@ class Delivery:
         self._local = local
         self._broken_off = broken_off
         self._streams = 0
-        self._long_loads = asyncio.Semaphore(_LONG_LOADS_MAX)
+        self._budget = BodyBudget()
         self._loading: dict[tuple[str, int], asyncio.Task[tuple[HeldPage, bool]]] = {}
         self._large: dict[tuple[str, int], tuple[Record, bool]] = {}
 
@@ -151,9 +150,14 @@ class Delivery:
         if file and file.name != page.name:
             # One blob may be files of several types.
             record = replace(record, content_type=content_type(file.name))
-        if is_small(record):
+        if is_small(record) and self._can_hold(record, key):
             return await self._send_small(request, page, record, key)
         return await self._send_large(request, page, record, key)
+
+    def _can_hold(self, record: Record, key: str) -> bool:
+        """Return False if the page has to be streamed because slow clients keep too many others in memory."""
+        is_counted = self.memory.get(key, record.version) or (key, record.version) in self._loading
+        return bool(is_counted) or self._budget.has_room(record.size)
 
     async def _record(self, page: Page, key: str) -> Record:
         name, version = page.name, page.version
@@ -210,11 +214,15 @@ class Delivery:
         if not answer.has_body(verdict):
             answer.send_empty(verdict, headers)
             return Sent(0, is_fetched)
-        part = body if verdict.end - verdict.start == len(body) else body[verdict.start : verdict.end]
+        # A view, because a slice would give every slow reader of a range its own copy.
+        part = memoryview(body)[verdict.start : verdict.end]
         request.proto.response_bytes(answer.status_of(verdict), headers, part)
         if answer.is_plain:
             way = way_of(request.scope, request.file.variant if request.file else "")
+            is_new = way not in held.answers
             held.keep_answer(*way, headers, body)
+            if is_new and self.memory.get(key, page.version) is held:
+                self.memory.keep(held)
         return Sent(len(part), is_fetched, is_first=not verdict.start)
 
     async def _held(self, page: Page, record: Record, key: str) -> tuple[HeldPage, bool]:
@@ -228,24 +236,21 @@ class Delivery:
         loading = self._loading.get(which := (key, page.version))
         is_first = loading is None
         if loading is None:
-            loading = self._loading[which] = self._loop.create_task(self._load(page, record, key))
+            load = self._load(page, record, key, Reservation(self._budget, record.size))
+            loading = self._loading[which] = self._loop.create_task(load)
             loading.add_done_callback(lambda _: self._loading.pop(which, None))
         # A client that hangs up must not take the page from the others.
         loaded, is_fetched = await asyncio.shield(loading)
         return loaded, is_fetched and is_first
 
-    async def _load(self, page: Page, record: Record, key: str) -> tuple[HeldPage, bool]:
-        if record.size <= PAGE_MAX:
-            return await self._load_now(page, record, key)
-        async with self._long_loads:
-            return await self._load_now(page, record, key)
-
-    async def _load_now(self, page: Page, record: Record, key: str) -> tuple[HeldPage, bool]:
+    async def _load(
+        self, page: Page, record: Record, key: str, reservation: Reservation
+    ) -> tuple[HeldPage, bool]:
         body = await self._local.body(record) if self._local is not None else None
         is_fetched = body is None
         if body is None:
             body = await self.fetching.whole(page)
-        held = HeldPage(record, body, key)
+        held = HeldPage(record, reservation.attach(body), key)
         self.memory.keep(held)
         return held, is_fetched
 
@@ -270,7 +275,8 @@ class Delivery:
                 if encoding not in held.bodies:
                     body = held.bodies[""]
                     encoded = await self._loop.run_in_executor(None, compress, body, encoding)
-                    held.bodies[encoding] = encoded if len(encoded) < len(body) else b""
+                    encoded = encoded if len(encoded) < len(body) else b""
+                    held.bodies[encoding] = Reservation(self._budget, len(encoded)).attach(encoded)
                     self.memory.keep(held)
         return encoding if held.bodies[encoding] else ""
 
@@ -310,11 +316,11 @@ class Delivery:
         """From another server."""
         reader = self.fetching.open(page, start, end)
         part = await reader.next()
-        if end - start <= _SHORT_BYTES:
-            parts = [part]
+        if end - start <= _SHORT_BYTES and self._budget.has_room(end - start):
+            reservation, parts = Reservation(self._budget, end - start), [part]
             while part := await reader.next():
                 parts.append(part)
-            request.proto.response_bytes(status, headers, b"".join(parts))
+            request.proto.response_bytes(status, headers, reservation.attach(b"".join(parts)))
             return Sent(end - start, is_fetched=True, is_first=not start)
         try:
             await send_stream(request.proto, status, headers, part, reader.next)
@@ -322,6 +328,8 @@ class Delivery:
             # Its head is sent: that it breaks off is all that the client can be told.
             _log.warning("%s broke off: %s", ascii(page.name[:200]), error)
             self._broken_off()
+        # It counts as a stream until the client has taken the last chunks, which stay in memory until then.
+        await request.proto.connection.outlet.drained()
         return Sent(end - start, is_fetched=True, is_first=not start)
 
     async def _is_utf8(self, page: Page, record: Record, key: str) -> bool:

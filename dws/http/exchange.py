@@ -144,7 +144,7 @@ class Exchange:
     def response_str(self, status: int, headers: Headers, body: str) -> None:
         self.response_bytes(status, headers, body.encode())
 
-    def response_bytes(self, status: int, headers: Headers, body: bytes) -> None:
+    def response_bytes(self, status: int, headers: Headers, body: bytes | memoryview) -> None:
         # Without a body, the headers have the length of the one that GET would bring.
         if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
             self.is_answered = True
@@ -197,7 +197,9 @@ class Exchange:
     def _has_body(self, status: int) -> bool:
         return self.method != "HEAD" and status not in WITHOUT_BODY
 
-    def _send_head(self, status: int, headers: Headers, length: int | None, body: bytes = b"") -> Head | None:
+    def _send_head(
+        self, status: int, headers: Headers, length: int | None, body: bytes | memoryview = b""
+    ) -> Head | None:
         """With `body`, if one is due. None: nothing may follow, since there is another answer."""
         if self.stream is not None:
             self.stream.break_off()
@@ -212,7 +214,7 @@ class Exchange:
         self._write(status, head, body)
         return head
 
-    def _write(self, status: int, head: Head, body: bytes) -> None:
+    def _write(self, status: int, head: Head, body: bytes | memoryview) -> None:
         connection = self.connection
         service = connection.service
         lines, length = head

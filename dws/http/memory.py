@@ -11,6 +11,8 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import starmap
+from sys import getsizeof
 from typing import Final
 
 from msgspec import Struct
@@ -31,7 +33,7 @@ _OVERHEAD_BYTES: Final = 2 * KIB
 #: Ways in which one page is asked for: paths and Accept-Encoding fields.
 _ANSWERS_MAX: Final = 32
 _HEADS_BYTES_MAX: Final = 64 * MIB
-_HEAD_OVERHEAD_BYTES: Final = KIB
+_HEAD_OVERHEAD_BYTES: Final = 768
 #: After so many reads from the store a page is worth its memory again.
 _READS_MAX: Final = 100
 
@@ -74,6 +76,7 @@ class HeldPage:
         return wanted(accept) if is_compressible(page_type(record), record.size) else ()
 
     def keep_answer(self, path: str, accept: str | None, headers: Headers, body: bytes) -> None:
+        """Cache a response. Call `Memory.keep` afterwards, so that its size is counted."""
         if len(self.answers) >= _ANSWERS_MAX:
             self.answers.clear()
         # A head that HTTP cannot carry was reported when it was to be sent.
@@ -118,11 +121,12 @@ class Memory:
         return page
 
     def keep(self, page: HeldPage) -> None:
-        """Also one that has become larger, by an encoding."""
+        """Add a page, or count it again after it has gained an encoding or a cached response."""
         self._drop(page.key)
         self._pages[page.key] = page
         bodies = [*page.bodies.values(), *(page.siblings or {}).values()]
         page.size_bytes = _OVERHEAD_BYTES + len(page.record.packed_extra) + sum(map(len, bodies))
+        page.size_bytes += sum(_head_bytes(way, head) for way, (head, _) in page.answers.items())
         self._bytes += page.size_bytes
         while self._bytes > self._most_bytes and len(self._pages) > 1:
             oldest = next(iter(self._pages.values()))
@@ -134,10 +138,7 @@ class Memory:
         heads = {way: head for way, (head, body) in page.answers.items() if body is page.bodies[""]}
         if not heads:
             return
-        size_bytes = len(page.record.packed_extra) + sum(
-            _HEAD_OVERHEAD_BYTES + 2 * len(path) + len(accept or "") + len(head.lines)
-            for (path, accept), head in heads.items()
-        )
+        size_bytes = len(page.record.packed_extra) + sum(starmap(_head_bytes, heads.items()))
         self._stored[page.key] = StoredPage(page.record, heads, size_bytes)
         self._stored_bytes += size_bytes
         while self._stored_bytes > _HEADS_BYTES_MAX:
@@ -157,3 +158,8 @@ class Memory:
             self._bytes -= page.size_bytes
         if (stored := self._stored.pop(name, None)) is not None:
             self._stored_bytes -= stored.size_bytes
+
+
+def _head_bytes(way: Way, head: Head) -> int:
+    """Return the memory that a cached head takes. Its key counts too, because the client chooses that."""
+    return _HEAD_OVERHEAD_BYTES + sum(map(getsizeof, way)) + len(head.lines)

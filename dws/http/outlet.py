@@ -76,6 +76,7 @@ class Outlet:
         self._progress: tuple[int, int, bytes] | None = None
         self._progress_at = 0.0
         self._room: asyncio.Event | None = None
+        self._drained: asyncio.Event | None = None
 
     def add(self, part: bytes | memoryview | FileRange) -> None:
         self._waiting.append(part)
@@ -106,6 +107,17 @@ class Outlet:
             self.waiting_bytes -= sent
         if self._room is not None and not waiting:
             self._room.set()
+        self._notify_if_drained()
+
+    def unblock(self) -> None:
+        """Note that the kernel has taken everything that the transport held."""
+        self.is_blocked = False
+        self._notify_if_drained()
+
+    def _notify_if_drained(self) -> None:
+        if self._drained is not None and not (self.waiting_bytes or self.is_blocked):
+            self._drained.set()
+            self._drained = None
 
     def _piece(self) -> bytes | memoryview:
         """Small parts together, or a large one without a copy."""
@@ -145,6 +157,12 @@ class Outlet:
         if self._transport.is_closing():
             raise ClientGone
 
+    async def drained(self) -> None:
+        """Wait until the kernel has taken all bytes, or the connection is closed."""
+        if (self.waiting_bytes or self.is_blocked) and not self._transport.is_closing():
+            self._drained = self._drained or asyncio.Event()
+            await self._drained.wait()
+
     def is_stalled(self, now: float) -> bool:
         """To be asked regularly while it is blocked."""
         # The kernel holds megabytes: a slow client takes from those for minutes before there is room.
@@ -160,8 +178,9 @@ class Outlet:
             if isinstance(part := self._waiting.pop(), FileRange):
                 part.close()
         self.waiting_bytes = 0
-        if self._room is not None:
-            self._room.set()
+        for event in (self._room, self._drained):
+            if event is not None:
+                event.set()
 
 
 async def send_stream(

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from dws.http.access import Refusal
 from dws.http.path_patterns import Index, Pattern
 from dws.http.urls import HEADERS, INDEXES, STATE, fault_of, uncompressed
+from dws.limits import NAME_MAX_BYTES
 from dws.names import SITE_DEPTH_MAX, name_fault
 
 #: Folders below the cluster's root in which a `_headers` is looked for.
@@ -76,17 +77,17 @@ def lock_of(name: str, guard: Guard) -> Lock | None:
 
 def files_above(name: str) -> tuple[str, ...]:
     """Names of each `_headers` that would have a say about this page, the nearest first."""
-    return _files_from(name.rpartition("/")[0])
+    return _files_from(_folder_of(name))
 
 
 def states_above(name: str) -> tuple[str, ...]:
     """The same of the states of releases, since a release brings its own `_headers`."""
-    return _states_from(name.rpartition("/")[0])
+    return _states_from(_folder_of(name))
 
 
 def names_above(name: str) -> tuple[str, ...]:
     """Both: all that is looked up together with a page."""
-    folder = name.rpartition("/")[0]
+    folder = _folder_of(name)
     return _files_from(folder) + _states_from(folder)
 
 
@@ -96,6 +97,11 @@ def digests_of(value: str) -> frozenset[bytes]:
     if not pairs or not all(all(pair.partition(":")) and pair.isprintable() for pair in pairs):
         raise ValueError("passwords are written 'Basic-Auth: name:password name:password'")
     return frozenset(map(_digest, pairs))
+
+
+def _folder_of(name: str) -> str:
+    """Return the folder of `name`, cut to the longest page name because it becomes a cache key."""
+    return name.rpartition("/")[0][:NAME_MAX_BYTES]
 
 
 @lru_cache(2_048)

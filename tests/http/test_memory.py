@@ -37,3 +37,13 @@ def test_they_go_with_the_rules_that_made_them() -> None:
 def test_a_page_that_is_read_often_is_loaded_again() -> None:
     memory = crowded_out()
     assert sum(memory.stored("/first", 1) is not None for _ in range(200)) == 100
+
+
+def test_the_keys_of_cached_responses_count_towards_the_limit() -> None:
+    memory = Memory(100_000)
+    for name in ("/first", "/second"):
+        page = HeldPage(Record(name, 1, bytes(16), 4, bytes(32), b"", "text/plain", 0.0, 1), b"page")
+        page.keep_answer(name, "x" * 60_000, HEAD, page.bodies[""])
+        memory.keep(page)
+    assert memory.get("/first", 1) is None
+    assert memory.get("/second", 1) is not None
