@@ -7,7 +7,7 @@ leads to (site.py), and how a head is made (serving.py).
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from msgspec import Struct
@@ -21,7 +21,7 @@ from dws.http.encodings import compress, is_compressible, wanted
 from dws.http.heads import Head
 from dws.http.local import LocalPages
 from dws.http.lookup import ReleasedFile
-from dws.http.memory import PAGE_MAX, HeldPage, Memory, Way, is_small
+from dws.http.memory import PAGE_MAX, HeldPage, Memory, Sibling, Way, is_small
 from dws.http.outlet import send_stream
 from dws.http.pages import Headers
 from dws.http.passwords import Guard, lock_of
@@ -32,9 +32,11 @@ from dws.http.serving import (
     Shown,
     Verdict,
     answer_headers,
+    as_precompressed,
     as_released,
     is_utf8,
     judge,
+    may_be_old,
     page_type,
     private_headers,
     shown_of,
@@ -125,17 +127,22 @@ class Delivery:
         """Send a page whole that somebody has asked for in the same way; its bytes, or -1 if it cannot."""
         if scope.method != "GET" or not CONDITIONS.isdisjoint(scope.headers):
             return -1
-        answer = self.prepared(name, version, way_of(scope, variant))
+        answer = self.prepared(name, version, way_of(scope, variant), scope.headers)
         if answer is None:
             return -1
         head, body = answer
         proto.response_prepared(head, body)
         return len(body)
 
-    def prepared(self, name: str, version: int, way: Way) -> tuple[Head, bytes] | None:
-        """What `at_once` would send."""
+    def prepared(
+        self, name: str, version: int, way: Way, fields: Mapping[str, str] | None = None
+    ) -> tuple[Head, bytes] | None:
+        """Return what `at_once` would send. Without the request's `fields`, nothing stale is returned."""
         if (held := self.memory.get(name, version)) is not None:
-            return held.answers.get(way)
+            answer = held.answers.get(way)
+            if held.siblings and answer is not None and answer[1] is not held.bodies[""]:
+                return answer if self._are_siblings_current(held, fields) else None
+            return answer
         stored = self.memory.stored(name, version)
         if stored is None or self._local is None or (head := stored.heads.get(way)) is None:
             return None
@@ -202,15 +209,16 @@ class Delivery:
         held, is_fetched = await self._held(page, record, key)
         answer = _Answer(request, record, held.is_utf8)
         accept = request.scope.headers.get("accept-encoding")
-        encoding, body = "", held.bodies[""]
+        encoding, body, sibling = "", held.bodies[""], None
         if answer.encodings:
             siblings = {} if request.is_exact else await self._held_siblings(request, held)
             if encoding := next((each for each in answer.encodings if each in siblings), ""):
-                body = siblings[encoding]
+                sibling, body = siblings[encoding]
             elif encodings := held.encodings(accept):
                 encoding = await self._encoded(held, encodings[0])
                 body = held.bodies[encoding]
-        verdict, headers = answer.head(shown_of(record, held.is_utf8, encoding, len(body)))
+        shown = shown_of(record, held.is_utf8, encoding, len(body))
+        verdict, headers = answer.head(as_precompressed(shown, sibling) if sibling else shown)
         if not answer.has_body(verdict):
             answer.send_empty(verdict, headers)
             return Sent(0, is_fetched)
@@ -254,19 +262,30 @@ class Delivery:
         self.memory.keep(held)
         return held, is_fetched
 
-    async def _held_siblings(self, request: Request, held: HeldPage) -> dict[str, bytes]:
-        """Looked for once, so that a page without any costs no further lookup."""
-        if held.siblings is not None:
+    async def _held_siblings(self, request: Request, held: HeldPage) -> dict[str, Sibling]:
+        """Return the page's precompressed files by encoding.
+
+        A page that has none is not checked again, so it costs no further lookup.
+        """
+        if held.siblings is not None and self._are_siblings_current(held, request.scope.headers):
             return held.siblings
-        async with held.encoding:
-            if held.siblings is None:
-                held.siblings = {
-                    encoding: (await self._held(page, record, page.name))[0].bodies[""]
-                    for encoding, (page, record) in (await self._siblings(request, held.record)).items()
-                    if record.size <= max(held.record.size, PAGE_MAX)
-                }
-                self.memory.keep(held)
-            return held.siblings
+        siblings = {
+            encoding: Sibling(record, (await self._held(page, record, page.name))[0].bodies[""])
+            for encoding, (page, record) in (await self._siblings(request, held.record)).items()
+            if record.size <= max(held.record.size, PAGE_MAX)
+        }
+        if siblings != held.siblings:
+            held.siblings = siblings
+            held.answers.clear()
+            self.memory.keep(held)
+        return siblings
+
+    def _are_siblings_current(self, held: HeldPage, fields: Mapping[str, str] | None) -> bool:
+        may_be_stale = fields is not None and may_be_old(fields, held.record.digest)
+        return all(
+            self._lookups.is_visible(record.name, record.version, may_be_stale=may_be_stale)
+            for record, _ in (held.siblings or {}).values()
+        )
 
     async def _encoded(self, held: HeldPage, encoding: str) -> str:
         """This encoding, once the page is held in it; none if that is no shorter."""
@@ -289,7 +308,7 @@ class Delivery:
             siblings = await self._siblings(request, record)
             if encoding := next((each for each in answer.encodings if each in siblings), ""):
                 page, sibling = siblings[encoding]
-                shown, record = shown_of(record, is_text, encoding, sibling.size), sibling
+                shown, record = as_precompressed(shown_of(record, is_text, encoding), sibling), sibling
         verdict, headers = answer.head(shown)
         if not answer.has_body(verdict):
             answer.send_empty(verdict, headers)

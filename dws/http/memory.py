@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import starmap
 from sys import getsizeof
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -48,6 +48,13 @@ def is_small(record: Record) -> bool:
     return record.size <= TEXT_MAX and is_compressible(page_type(record), record.size)
 
 
+class Sibling(NamedTuple):
+    """A precompressed file, such as `app.js.gz`, that is sent for the page beside it."""
+
+    record: Record
+    body: bytes
+
+
 class HeldPage:
     """One version of a page, its bytes checked.
 
@@ -63,7 +70,7 @@ class HeldPage:
         self.key = key or record.name
         self.record = record
         self.bodies = {"": body}
-        self.siblings: dict[str, bytes] | None = None
+        self.siblings: dict[str, Sibling] | None = None
         self.is_utf8 = is_utf8(body[:CHUNK_BYTES], len(body) <= CHUNK_BYTES, page_type(record))
         self.answers: dict[Way, tuple[Head, bytes]] = {}
         self.encoding = asyncio.Lock()
@@ -124,7 +131,7 @@ class Memory:
         """Add a page, or count it again after it has gained an encoding or a cached response."""
         self._drop(page.key)
         self._pages[page.key] = page
-        bodies = [*page.bodies.values(), *(page.siblings or {}).values()]
+        bodies = [*page.bodies.values(), *(each.body for each in (page.siblings or {}).values())]
         page.size_bytes = _OVERHEAD_BYTES + len(page.record.packed_extra) + sum(map(len, bodies))
         page.size_bytes += sum(_head_bytes(way, head) for way, (head, _) in page.answers.items())
         self._bytes += page.size_bytes

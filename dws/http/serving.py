@@ -39,6 +39,9 @@ _RANGE: Final = re.compile(r"[ \t]*bytes[ \t]*=[ \t]*(?P<first>[0-9]*)-(?P<last>
 _DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
+#: What may follow the digest in an ETag: an encoding, and then the digest of a precompressed file.
+_TAG_SUFFIX: Final = re.compile(rf"(-({'|'.join(ENCODINGS)})(-[0-9a-f]{{16}})?)?")
+
 _CHARSET: Final = re.compile(r";\s*charset\s*=", re.IGNORECASE)
 #: Where browsers look for what a page says of its charset.
 _DECLARED_WITHIN: Final = 1_024
@@ -92,11 +95,20 @@ def page_type(record: Record) -> str:
 
 def shown_of(record: Record, is_utf8: bool, encoding: str = "", size: int | None = None) -> Shown:
     """size: of the encoded bytes, if they are known."""
-    kind, tag = page_type(record), _tag(record.digest.hex(), encoding)
+    kind, tag = page_type(record), record.digest.hex() + (f"-{encoding}" if encoding else "")
     if size is None:
         size = -1 if encoding else record.size
     varies = bool(encoding) or is_compressible(kind, record.size)
     return Shown(size, tag, record.modified, shown_type(kind, is_utf8), encoding, varies)
+
+
+def as_precompressed(shown: Shown, sibling: Record) -> Shown:
+    """Return the representation that a file such as `app.js.gz` provides.
+
+    Its validators also depend on that file. Otherwise caches would keep its old bytes after it is replaced.
+    """
+    tag = f"{shown.tag}-{sibling.digest[:8].hex()}"
+    return replace(shown, size=sibling.size, tag=tag, modified=max(shown.modified or 0, sibling.modified))
 
 
 def as_released(shown: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
@@ -105,10 +117,6 @@ def as_released(shown: Shown, own: Mapping[str, str], removed: Collection[str]) 
     said = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
     mark = crc32("\n".join(sorted([*said, *removed])).encode())
     return replace(shown, modified=None, tag=f"{shown.tag}-{mark:08x}" if mark else shown.tag)
-
-
-def _tag(digest: str, encoding: str) -> str:
-    return f"{digest}-{encoding}" if encoding else digest
 
 
 def shown_type(content_type: str, is_utf8: bool) -> str:
@@ -200,7 +208,9 @@ def _precondition(shown: Shown, asked: Asked) -> int:
 def lists_page(field: str, digest: str, *, weakly: bool) -> bool:
     """Whether If-Match or If-None-Match lists the page with this digest (in hex), in whatever encoding the
     client got it: for writes, which change all its representations at once."""
-    return any(_matches(_tag(digest, encoding), field, weakly) for encoding in ("", *ENCODINGS))
+    tags = etags_of(field)
+    listed = (tag for tag in tags.as_set(include_weak=weakly) if tag.startswith(digest))
+    return tags.star_tag or any(_TAG_SUFFIX.fullmatch(tag, len(digest)) for tag in listed)
 
 
 def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:

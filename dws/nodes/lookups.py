@@ -97,6 +97,14 @@ class Lookups:
         found = locations.find((name,), time.monotonic()) if locations is not None else None
         return found[0] if found is not None else None
 
+    def is_visible(self, name: str, version: int, *, may_be_stale: bool) -> bool:
+        """Return True if this version is known to be the visible one, without asking the balancer."""
+        if (leased := self._holding.find((name,))) is not None:
+            found = leased[0]
+        else:
+            found = self.remembered(name) if may_be_stale else None
+        return found is not None and found[0] == version
+
     async def locate_together(self, names: list[str]) -> Located:
         """A Locate of its own, for names that must be answered together; none if the lease has them all."""
         if names and (pages := self._holding.find(names)) is not None:

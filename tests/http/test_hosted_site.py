@@ -247,3 +247,19 @@ def test_a_sibling_is_sent_to_who_takes_it_unless_it_is_older(cluster, size):
         assert ask(url, "HEAD").headers["content-length"] == str(size)
     put(cluster, {"/a.js": b"b" * size})
     assert all(ask(url, Accept_Encoding="gzip").body != packed for url in urls)
+
+
+@pytest.mark.parametrize("size", [1_000, TEXT_MAX + 1])
+def test_a_replaced_or_removed_precompressed_file_is_not_served(cluster, size):
+    body = b"a" * size
+    wrong, right = gzip.compress(b"wrong build"), gzip.compress(body, mtime=1)
+    urls = [f"{front}/a.js" for front in deploy(cluster, {"/a.js": body, "/a.js.gz": wrong})]
+    # Several times, so that each level of caching has the response.
+    [tag] = {ask(url, Accept_Encoding="gzip").headers["etag"] for url in urls * 4}
+    put(cluster, {"/a.js.gz": right})
+    for url in urls * 4:
+        assert ask(url, Accept_Encoding="gzip").body == right
+        assert ask(url, Accept_Encoding="gzip", If_None_Match=tag).status == 200
+    with cluster.client() as client:
+        client.remove(["/a.js.gz"])
+    assert right not in [ask(url, Accept_Encoding="gzip").body for url in urls]

@@ -1,5 +1,6 @@
 """A gateway that may show pages as they were an hour ago: what it asks the balancer for all the same."""
 
+import gzip
 from collections.abc import Iterator
 
 import pytest
@@ -53,3 +54,12 @@ def test_writes_are_exact_and_seen_at_once(cluster: RealCluster) -> None:
     assert ask(cluster, "/b")[2] == b"new"
     assert ask(cluster, "/b", method="DELETE")[0] == 204
     assert ask(cluster, "/b")[0] == 404
+
+
+def test_a_reload_gets_a_replaced_precompressed_file(cluster: RealCluster) -> None:
+    old, new = gzip.compress(b"old"), gzip.compress(b"new")
+    with cluster.client() as client:
+        client.put({"/c.js": b"c", "/c.js.gz": old})
+    assert [ask(cluster, "/c.js", Accept_Encoding="gzip")[2] for _ in range(3)] == [old] * 3
+    put(cluster, "/c.js.gz", new)
+    assert ask(cluster, "/c.js", Accept_Encoding="gzip", Cache_Control="no-cache")[2] == new

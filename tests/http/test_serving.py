@@ -158,7 +158,7 @@ def test_what_is_no_date_is_no_condition(field: str) -> None:
 
 
 def test_a_write_may_name_any_representation() -> None:
-    for tag in (TAG, f'"{HEX}-br"', f'"x", "{HEX}-gzip"', "*"):
+    for tag in (TAG, f'"{HEX}-br"', f'"x", "{HEX}-gzip"', f'"{HEX}-br-{HEX[:16]}"', "*", '"x",*'):
         assert lists_page(tag, HEX, weakly=False)
         assert lists_page(tag, HEX, weakly=True)
     assert lists_page(f"W/{TAG}", HEX, weakly=True)
