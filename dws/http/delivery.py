@@ -8,6 +8,7 @@ leads to (site.py), and how a head is made (serving.py).
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from time import time
 from typing import Any, Final
 
 from msgspec import Struct
@@ -410,6 +411,9 @@ class _Answer:
         if is_released:
             shown = as_released(shown, self._own, self._removed)
         verdict = judge(shown, self.asked, self._method)
+        if shown.modified is not None and shown.modified > (now := time()):
+            # Last-Modified must not be later than Date (RFC 9110, 8.8.2.1).
+            shown = replace(shown, modified=now)
         if request.is_exact:
             headers = answer_headers(shown, verdict, immutable=True)
         else:

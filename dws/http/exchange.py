@@ -24,8 +24,10 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 class Shared(Protocol):
     """What all answers of a process have in common (service.py)."""
 
-    end_of_head: bytes
     access_log: AccessLog | None
+
+    @property
+    def end_of_head(self) -> bytes: ...
 
 
 class Channel(Protocol):

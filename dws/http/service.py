@@ -14,6 +14,7 @@ import logging
 import ssl
 from collections.abc import Callable
 from email.utils import formatdate
+from time import time
 from typing import Any
 
 from dws.http.access_log import AccessLog
@@ -38,12 +39,21 @@ class Service:
         self._loop = loop
         self._due: list[Connection] = []
         self._tasks: set[asyncio.Task[None]] = set()
+        self._date_s = 0.0
+        self._end_of_head = b""
         self.tick(loop.time())
+
+    @property
+    def end_of_head(self) -> bytes:
+        """The Date field and the empty line. A date from the last tick could be before a Last-Modified."""
+        if (second := time() // 1) != self._date_s:
+            self._date_s = second
+            self._end_of_head = f"date: {formatdate(second, usegmt=True)}\r\n\r\n".encode()
+        return self._end_of_head
 
     def tick(self, now: float) -> None:
         """At least once a second."""
         self.now = now
-        self.end_of_head = f"date: {formatdate(usegmt=True)}\r\n\r\n".encode()
         for connection in list(self.connections):
             connection.tick(now)
 

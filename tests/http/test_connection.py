@@ -345,3 +345,9 @@ def test_bytes_after_a_tls_close_are_dropped(loop: asyncio.AbstractEventLoop, tm
     wire.send("x" * KIB)
     assert tls._incoming.pending == 0
     assert wire.after(2).endswith("$"), "the bytes do not keep the connection open either"
+
+
+def test_the_date_is_current_between_ticks(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.http.service.time", lambda: 86_400.5)
+    wire.send(NOW)
+    assert b"date: Fri, 02 Jan 1970 00:00:00 GMT" in wire.out

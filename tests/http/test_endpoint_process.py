@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any
 
@@ -325,3 +326,11 @@ def test_an_idle_endpoint_costs_nothing(site: Site) -> None:
     share = (sum(endpoint.cpu_times()[:2]) - before) / (time.monotonic() - began)
     print(f"{share:.2%} of a core")
     assert share < 0.01
+
+
+def test_last_modified_is_never_later_than_date(site: Site) -> None:
+    with site.client() as client:
+        client.put({"/future": b"x"}, modified={"/future": time.time() + 3600})
+    for _ in range(3):
+        headers = site.get("/future")[1]
+        assert parsedate_to_datetime(headers["last-modified"]) <= parsedate_to_datetime(headers["date"])
