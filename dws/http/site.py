@@ -12,6 +12,7 @@ What lives here: what a path leads to, by the conventions that sites bring along
 
 import asyncio
 import logging
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from time import monotonic
@@ -62,6 +63,8 @@ _TRIES: Final = 3
 _AGAIN_WITHIN_S: Final = 2.0
 #: While the balancer is away every request fails for the same reason.
 _WARN_EVERY_S: Final = 1.0
+#: Versions that a web server remembers having served without a password or token.
+_PUBLIC_VERSIONS_MAX: Final = 16_384
 
 
 class Site(FastPath):
@@ -95,6 +98,7 @@ class Site(FastPath):
         self.rest: Callable[[Any, Any, str], Awaitable[bool]] = _nobody
         """Answers what there is no page for, if it can."""
         self._warned_at = -_WARN_EVERY_S
+        self._served_publicly: OrderedDict[tuple[str, int], None] = OrderedDict()
 
     async def answer(self, scope: Any, proto: Any, found: tuple[Request, Page] | None = None) -> None:
         """GET or HEAD of any path that is not reserved. found: its page, by a lookup of this moment."""
@@ -261,6 +265,10 @@ class Site(FastPath):
         # Also where a rule led to it, from a path that is open.
         if self._admit(request.scope, request.name_of(page), request.guard):
             request = replace(request, is_private=True)
+        if self._local is not None and not request.is_private:
+            self._served_publicly[page.name, page.version] = None
+            if len(self._served_publicly) > _PUBLIC_VERSIONS_MAX:
+                self._served_publicly.popitem(last=False)
         try:
             sent = await self._delivery.send(request, page)
         except Unavailable:
@@ -333,7 +341,7 @@ class Site(FastPath):
     # -- exact versions ------------------------------------------------------------------------------
 
     async def version(self, scope: Any, proto: Any, path: str) -> None:
-        """Exactly this version of a page, for as long as a server has it."""
+        """Send exactly this version of a page, if it is visible or this process has served it publicly."""
         began = monotonic()
         asked = exact(path) if len(path) <= EXACT_MAX_CHARS else None
         if asked is not None and not is_rules_file(asked.name):
@@ -352,7 +360,9 @@ class Site(FastPath):
             self._cluster = (await self.lookups.status()).cluster.hex()
         if cluster != self._cluster:
             return None
-        if self._local is not None and (record := self._local.record(name, version)):
+        # Any other version must be the visible one: the password that protected it may have been removed.
+        was_public = (name, version) in self._served_publicly
+        if was_public and self._local is not None and (record := self._local.record(name, version)):
             return Page(name, version, record.size, record.digest, record.list_digest, [])
         [found] = (await self.lookups.locate_together([name])).pages
         return Page(name, *found) if found is not None and found[0] == version else None

@@ -263,3 +263,17 @@ def test_a_replaced_or_removed_precompressed_file_is_not_served(cluster, size):
     with cluster.client() as client:
         client.remove(["/a.js.gz"])
     assert right not in [ask(url, Accept_Encoding="gzip").body for url in urls]
+
+
+@pytest.mark.parametrize("successor", [{}, {"/www/index.html": b"public now"}])
+def test_an_old_version_stays_closed_after_its_password_is_removed(cluster, fronts, successor):
+    protected, public = exact(cluster, "/www/index.html"), exact(cluster, "/about.html")
+    for front in fronts:
+        assert ask(front + protected, Authorization=ANN).body == INSIDE
+        assert ask(f"{front}/about.html").status == 200
+    with cluster.client() as client:
+        client.remove(["/www/index.html", "/www/_headers", "/about.html"])
+        if successor:
+            client.put(successor)
+    assert {ask(front + protected).status for front in fronts * 2} == {404}
+    assert {ask(front + public).body for front in fronts[1:]} == {SITE["/about.html"]}
