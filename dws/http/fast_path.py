@@ -133,7 +133,7 @@ class FastPath(ABC):
         if leased is None:
             found = self.lookups.remembered(name)
             will_do = found is not None and may_be_old(scope.headers, found[2])
-            if not will_do or not self._simply_there(found, *asker):
+            if not (will_do and self._passwords.are_recent(files) and self._simply_there(found, *asker)):
                 self.lookups.locate(name, asker, files)
             return
         found = leased[0]

@@ -21,8 +21,8 @@ from dws.nodes.lookups import Lookups
 #: Names that are remembered, most of them of files that there are not; and files that were read.
 _SEEN_MAX: Final = 32_768
 _READ_MAX: Final = 1_024
-#: For so long the address of an exact version is answered without asking the balancer again.
-_RECENT_S: Final = 1.0
+#: How long passwords are trusted for requests that look up no page: version URLs, and stale reads.
+_RECENT_S: Final = 1.5
 _UNREAD: Final = Passwords.closed(f"{HEADERS} cannot be read now")
 
 
@@ -43,9 +43,15 @@ class SitePasswords:
             self._seen.clear()
             self._versions.clear()
             self._asked_at.clear()
+            self._lookups.forget_remembered()
+        now = monotonic()
         for file, each in zip(files, found, strict=True):
-            self._versions[file] = 0 if each is None else each[0]
-            self._seen[file] = NO_PASSWORDS if each is None else self._known(file, each[0])
+            version = 0 if each is None else each[0]
+            if self._versions.get(file, 0) not in (0, version):
+                # A stale page may have been removed with its password, and must not outlive it here.
+                self._lookups.forget_remembered()
+            self._versions[file], self._asked_at[file] = version, now
+            self._seen[file] = NO_PASSWORDS if each is None else self._known(file, version)
 
     def is_open(self, name: str, files: Sequence[str]) -> bool:
         """Whether surely no password or release has a say, as of the last lookup. files: `names_above`."""
@@ -56,9 +62,14 @@ class SitePasswords:
                 return is_known and not self.is_locked(name) and not self.has_releases(name)
         return True
 
+    def are_recent(self, files: Sequence[str]) -> bool:
+        """Return True if `files`, a result of `names_above`, were looked up a moment ago."""
+        # The nearest file is never looked up without the ones above it.
+        return monotonic() - self._asked_at.get(files[0], 0.0) < _RECENT_S
+
     def is_recently_open(self, name: str) -> bool:
         files = names_above(name)
-        return monotonic() - self._asked_at.get(files[0], 0.0) < _RECENT_S and self.is_open(name, files)
+        return self.are_recent(files) and self.is_open(name, files)
 
     def is_locked(self, name: str) -> bool:
         """By the files that have been looked up."""
@@ -91,7 +102,7 @@ class SitePasswords:
             guard = self.last_guard(name)
             if _UNREAD in guard.values():
                 raise
-        self._asked_at[files[0]] = monotonic()
+            self._asked_at[files[0]] = monotonic()
         return guard
 
     def _known(self, file: str, version: int) -> Passwords:

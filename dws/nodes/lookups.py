@@ -97,6 +97,11 @@ class Lookups:
         found = locations.find((name,), time.monotonic()) if locations is not None else None
         return found[0] if found is not None else None
 
+    def forget_remembered(self) -> None:
+        """Make `remembered` return None for every page until it is looked up again."""
+        if (locations := self.directory.locations) is not None:
+            locations.clear()
+
     def is_visible(self, name: str, version: int, *, may_be_stale: bool) -> bool:
         """Return True if this version is known to be the visible one, without asking the balancer."""
         if (leased := self._holding.find((name,))) is not None:
@@ -208,8 +213,8 @@ class Lookups:
         locations = self.directory.locations
         if located.servers is not None:
             private = tuple(located.private)
-            if locations is not None and self.private not in (None, private):
-                locations.clear()
+            if self.private not in (None, private):
+                self.forget_remembered()
             self.private = private
         if locations is not None and asked is not None:
             locations.learn(names, located.pages, asked)

@@ -1,16 +1,20 @@
 """A gateway that may show pages as they were an hour ago: what it asks the balancer for all the same."""
 
 import gzip
+import time
 from collections.abc import Iterator
 
 import pytest
 
-from tests.http.real_cluster import RealCluster
+from tests.http.real_cluster import RealCluster, eventually
+from tests.http.test_passwords import basic
 from tests.http.test_proxy_gateway import ask
 
 pytestmark = pytest.mark.slow
 
 pytest.importorskip("werkzeug")
+
+LOCKED = b"/*\n  Basic-Auth: ann:secret\n"
 
 
 @pytest.fixture(scope="module")
@@ -63,3 +67,27 @@ def test_a_reload_gets_a_replaced_precompressed_file(cluster: RealCluster) -> No
     assert [ask(cluster, "/c.js", Accept_Encoding="gzip")[2] for _ in range(3)] == [old] * 3
     put(cluster, "/c.js.gz", new)
     assert ask(cluster, "/c.js", Accept_Encoding="gzip", Cache_Control="no-cache")[2] == new
+
+
+def test_a_new_password_in_a_subfolder_does_not_wait_for_stale_pages(cluster: RealCluster) -> None:
+    put(cluster, "/team/page", b"open")
+    assert [ask(cluster, "/team/page")[0] for _ in range(3)] == [200] * 3
+    put(cluster, "/team/_headers", LOCKED)
+    protected_at = time.monotonic()
+
+    def is_closed() -> bool:
+        age_s = time.monotonic() - protected_at
+        status = ask(cluster, "/team/page")[0]
+        assert status == 401 or age_s < 2, "open to a request that began after two seconds"
+        return status == 401
+
+    eventually(is_closed, "the page asks for a password")
+
+
+def test_a_stale_page_does_not_outlive_its_password(cluster: RealCluster) -> None:
+    with cluster.client() as client:
+        client.put({"/gone/_headers": LOCKED, "/gone/page": b"secret"})
+        assert ask(cluster, "/gone/page", Authorization=basic("ann:secret"))[2] == b"secret"
+        client.remove(["/gone/_headers", "/gone/page"])
+    assert ask(cluster, "/gone/other")[0] == 404  # the gateway learns that the password is gone
+    assert ask(cluster, "/gone/page")[0] == 404
