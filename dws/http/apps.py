@@ -146,7 +146,7 @@ class AppFront:
         self._table = 0
         self._is_asking = False
         self._asked_once = asyncio.Event()
-        self._routes: dict[str, tuple[_App, str, str] | None] = {}
+        self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
         self._visits: dict[int, _Visit] = {}
         """Those that a process has, by the number that they have there."""
         self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
@@ -237,10 +237,9 @@ class AppFront:
 
         An app at the root of a site gets what no page answers: see `rest`.
         """
-        name = site + path
-        if name in self._routes:
-            return self._routes[name]
-        found = None
+        if (key := (site, path)) in self._routes:
+            return self._routes[key]
+        name, found = site + path, None
         for prefix in sorted(self._apps, key=len, reverse=True):
             if len(prefix) > len(site) + 1 and (name + "/").startswith(prefix):
                 root = prefix[len(site) : -1]
@@ -249,7 +248,7 @@ class AppFront:
         if len(self._routes) >= _ROUTES_MAX:
             self._routes.clear()
         if len(name) <= NAME_MAX_BYTES:
-            self._routes[name] = found
+            self._routes[key] = found
         return found
 
     def rest(self, site: str, path: str) -> tuple[_App, str, str] | None:

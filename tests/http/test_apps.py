@@ -162,6 +162,14 @@ def test_the_longest_prefix_wins() -> None:
     play(test)
 
 
+def test_a_route_by_address_is_not_reused_for_a_host_name() -> None:
+    async def test(front: AppFront, calls: Calls) -> None:
+        assert front.route("", "/shop/b.html") is not None
+        assert front.route("/shop", "/b.html") is None, "at the root of a site, pages come before the app"
+
+    play(test, ONE)
+
+
 def test_requests_are_spread_and_told_together() -> None:
     async def test(front: AppFront, calls: Calls) -> None:
         visitors = [ask(front) for _ in range(4)]
