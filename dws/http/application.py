@@ -194,7 +194,11 @@ class Application:
             await self.site.answer(scope, proto)
         elif method in ("PUT", "DELETE"):
             await self._uploads.handle(scope, proto, self.site.root_of(scope) + path)
-        elif not await self._by_app(scope, proto, path):
+        elif self.apps.rest(site := self.site.root_of(scope), path) is not None:
+            # A GET reaches this app through `site.answer`, which makes the same checks.
+            await self.site.check_token_and_password(scope, site + path)
+            await self._by_app(scope, proto, path)
+        else:
             proto.response_str(405, [*TEXT_HEADERS, ALLOW], f"{method[:20]} is not known here\n")
 
     async def _to_app(self, path: str, scope: Any, proto: Any) -> bool:
@@ -202,7 +206,7 @@ class Application:
         site = self.site.root_of(scope)
         route = self.apps.route(site, path)
         if route is not None:
-            await self.site.check_read(scope, site + path)
+            await self.site.check_token(scope, site + path)
             self._admit_websocket(scope, site + path)
             await self.apps.answer(scope, proto, route)
         return route is not None

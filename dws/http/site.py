@@ -310,7 +310,20 @@ class Site(FastPath):
         if names[0].startswith(WHY):
             name = names[-1] + (INDEX if names[-1].endswith("/") else "")
             if not fault_of(name):
-                self._admit(scope, name, (await self.as_shown(name))[1])
+                await self.check_token_and_password(scope, name)
+
+    async def check_token(self, scope: Any, name: str) -> None:
+        """Raise HttpError if `name` is private and the request has no token for it. Raises DwsError."""
+        await self.lookups.learn_private()
+        self._check(scope, name)
+
+    async def check_token_and_password(self, scope: Any, name: str) -> None:
+        """Raise HttpError unless the request's credentials would allow a GET of `name`. Raises DwsError."""
+        name += INDEX if name.endswith("/") else ""
+        if fault := fault_of(name):
+            raise HttpError(status_of(name), f"the path {fault}")
+        _, guard = await self.as_shown(name)
+        self._admit(scope, name, guard)
 
     async def as_shown(self, name: str) -> tuple[str | None, Guard]:
         """The page that new visitors get for this name, None if a release has none; and its passwords."""
