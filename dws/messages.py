@@ -1147,11 +1147,13 @@ class AppRef(_Message):
 
 class AppsAre(_Message, tag="apps-are"):
     """apps: None if the asker has them. settled: a balancer that has started a moment ago may not have heard
-    of all."""
+    of all. reserved: prefixes whose pages stay hidden while no app runs there; None from a balancer of an
+    earlier release."""
 
     table: U64
     apps: Annotated[list[AppRef], Meta(max_length=APPS_MAX)] | None
     settled: bool = True
+    reserved: Annotated[list[Name], Meta(max_length=APPS_MAX)] | None = None
 
 
 class AppRequest(_Message, tag="app-request"):

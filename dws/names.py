@@ -27,8 +27,11 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 RESERVED_PREFIX: Final = "/_dws/"
-#: The only pages below it: those that the S3 door keeps for itself. No visitor reads or writes them.
+#: The only pages below it are the S3 gateway's own records and the reservations of app prefixes. Visitors
+#: can neither read nor write them.
 HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
+RESERVATIONS_PREFIX: Final = f"{RESERVED_PREFIX}apps/"
+_INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX)
 #: In any folder: the pages that its releases consist of (releases.py).
 RELEASES_FOLDER: Final = "/_dws-releases/"
 #: Folders in the prefix of a site with releases: each costs a name in every lookup.
@@ -62,7 +65,7 @@ def name_fault(name: str) -> str | None:
         return f"is {size:,} bytes long, over the bound of {NAME_MAX_BYTES:,}"
     if _CONTROL.search(name):
         return "holds a control character"
-    if is_below(name, RESERVED_PREFIX) and not name.startswith(HIDDEN_PREFIX):
+    if is_below(name, RESERVED_PREFIX) and not name.startswith(_INTERNAL_PREFIXES):
         return f"{RESERVED_PREFIX} is reserved"
     if name == "/":
         return "names no page: a name has at least one segment"
@@ -83,7 +86,17 @@ def site_name_fault(name: str) -> str | None:
     """As `name_fault`, where visitors come: a hidden page is no page of a site."""
     if is_in_releases(name):
         return f"lies in {RELEASES_FOLDER}, which is reserved"
-    return f"{RESERVED_PREFIX} is reserved" if name.startswith(HIDDEN_PREFIX) else name_fault(name)
+    return f"{RESERVED_PREFIX} is reserved" if name.startswith(_INTERNAL_PREFIXES) else name_fault(name)
+
+
+def reservation_name(prefix: str) -> str:
+    """Return the page that reserves `prefix` for an app: `/_dws/apps/shop` for `/shop/`."""
+    return RESERVATIONS_PREFIX + prefix.strip("/")
+
+
+def reserved_app_prefix(name: str) -> str:
+    """Return the prefix that the page `name` reserves. This is the inverse of `reservation_name`."""
+    return f"/{name.removeprefix(RESERVATIONS_PREFIX)}/"
 
 
 def below(text: str) -> str:

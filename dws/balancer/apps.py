@@ -8,7 +8,8 @@ that it is drained. So a balancer that starts has the whole picture within `SETT
 has it when it takes the lead.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from heapq import nsmallest
 from typing import Final
 
 from dws.addresses import endpoint_fault
@@ -31,7 +32,7 @@ from dws.messages import (
     Maintained,
     Resume,
 )
-from dws.names import site_name_fault
+from dws.names import reserved_app_prefix, site_name_fault
 from patterns.heartbeat import Watcher
 
 #: Silence until a process is suspect, and until it is dead. HTTP processes notice sooner what they ask.
@@ -158,18 +159,22 @@ class AppRegistry:
 
     # -- requests ------------------------------------------------------------------------------------
 
-    def told(self, request: Apps, now: float) -> AppsAre:
-        """All live processes: those that get no new requests may have some to end."""
+    def told(self, request: Apps, now: float, reservations: Iterable[str] = ()) -> AppsAre:
+        """Return all live processes, since drained ones may have requests to finish, and reserved prefixes.
+
+        reservations: the names of the pages that reserve prefixes.
+        """
+        reserved = [reserved_app_prefix(name) for name in nsmallest(APPS_MAX, reservations)]
         self._look(now)
         is_settled = now >= self._settled_at
         if request.table == self._table:
-            return AppsAre(self._table, None, is_settled)
+            return AppsAre(self._table, None, is_settled, reserved)
         refs = []
         for process in self._live():
             each = process.hello
             gets_none = bool(process.text) or self._is_leaving(each)
             refs.append(AppRef(each.prefix, each.app, each.name, each.endpoint, each.room, gets_none))
-        return AppsAre(self._table, refs, is_settled)
+        return AppsAre(self._table, refs, is_settled, reserved)
 
     def maintain(self, request: Drain | Resume, now: float) -> Maintained | Error:
         """Drain an app's processes, by their name, or take that back."""

@@ -19,7 +19,7 @@ from dws.balancer.groups import Group, GroupKey, Groups
 from dws.balancer.order import Order
 from dws.limits import MANIFEST_BUCKETS
 from dws.messages import Record
-from dws.names import bucket_of, page_key, record_hash
+from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
 
 _MASK_64 = (1 << 64) - 1
 #: What unpack_page would say of a page that is not in the catalog: no version is 0.
@@ -135,6 +135,8 @@ class Catalog:
         """The same pages for everybody else."""
         self.pictures: dict[int, Picture] = {}
         self.ends = Ends()
+        self.reservations: set[str] = set()
+        """The pages that reserve app prefixes. Listing them instead would force all names to be sorted."""
         self.bytes_visible = 0
         self._order: Order | None = None
         for record in records:
@@ -165,6 +167,7 @@ class Catalog:
         if kept is None:
             return False
         del self.packed[name]
+        self.reservations.discard(name)
         if self._order is not None:
             self._order.note(kept, False)
         return True
@@ -174,6 +177,8 @@ class Catalog:
         group = self.groups.of(record.copies, holders)
         self.packed[name] = pack(record, group.number, self.groups.add(name, record.size, group))
         self.bytes_visible += record.size
+        if name.startswith(RESERVATIONS_PREFIX):
+            self.reservations.add(name)
         if record.expires:
             self.ends.note(name, record.expires)
         if self._order is not None and (is_new or not self._order.is_complete):

@@ -248,7 +248,7 @@ class Front:
         if not isinstance(self.machine, Balancer):
             return None
         if type(message) is Apps:
-            return self.apps.told(message, now)
+            return self.apps.told(message, now, self.machine.catalog.reservations)
         if not isinstance(message, Drain | Resume | Forget):
             return None
         # Apps and balancers may be called anything: a web server of the same name comes first.

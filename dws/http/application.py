@@ -26,6 +26,7 @@ from dws.errors import DwsError
 from dws.http import pages
 from dws.http.access_log import AccessLog
 from dws.http.app_requests import asks_for_websocket
+from dws.http.app_reservations import AppReservations
 from dws.http.apps import AppFront
 from dws.http.deploys import Deploys
 from dws.http.outlet import ClientGone
@@ -112,9 +113,13 @@ class Application:
         self.runner = LoopRunner(self.calls, key=self._keyring.key if self._keyring else None)
         self._uploads = Uploads(AsyncClient(self.runner), self.name, permission=self.permission)
         self._deploys = Deploys(AsyncClient(self.runner))
-        self.apps = AppFront(loop, self.calls, self.balancer, self._own_hosts, self.replays.clear)
+        self._reservations = AppReservations(loop, AsyncClient(self.runner))
+        self.apps = AppFront(
+            loop, self.calls, self.balancer, self._own_hosts, self.replays.clear, self._reservations.reserve
+        )
         self.start(loop)
         self.site.rest = self._by_app
+        self.site.is_hidden = lambda site, path: self.apps.route(site, path) is not None
         self._tick()
 
     def ending(self) -> None:
@@ -126,6 +131,7 @@ class Application:
     def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._timer.cancel()
         self.apps.close()
+        self._reservations.close()
         self.stop()
         self.runner.close()
 
@@ -179,9 +185,9 @@ class Application:
 
     async def _answer(self, method: str, scope: Any, proto: Any) -> None:
         path = resolved(scope.path)
-        if not self.apps.are_known and not is_reserved(path):
-            # Or a PUT to an app would become a page.
-            await self.apps.learnt()
+        if not self.apps.are_known and (not is_reserved(path) or path.startswith(VERSIONS)):
+            # Otherwise an app's data could be served, and a PUT to an app would become a page.
+            await self.apps.learn()
         if not is_reserved(path) and self.apps and await self._to_app(path, scope, proto):
             return
         if method == "OPTIONS":
@@ -194,10 +200,10 @@ class Application:
             await self.site.answer(scope, proto)
         elif method in ("PUT", "DELETE"):
             await self._uploads.handle(scope, proto, self.site.root_of(scope) + path)
-        elif self.apps.rest(site := self.site.root_of(scope), path) is not None:
+        elif route := self.apps.rest(site := self.site.root_of(scope), path):
             # A GET reaches this app through `site.answer`, which makes the same checks.
             await self.site.check_token_and_password(scope, site + path)
-            await self._by_app(scope, proto, path)
+            await self.apps.answer(scope, proto, route)
         else:
             proto.response_str(405, [*TEXT_HEADERS, ALLOW], f"{method[:20]} is not known here\n")
 

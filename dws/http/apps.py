@@ -14,12 +14,13 @@ Guarantees
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Any, Final
 
-from dws.errors import DwsError, Unreachable
+from dws.errors import BadRequest, DwsError, Unreachable
 from dws.http import pages
 from dws.http.app_requests import answer_headers, app_request, is_simple
 from dws.http.app_talk import UNTAKEN_BYTES, AppTalker
@@ -60,7 +61,7 @@ _LOST_AFTER_S: Final = 0.5
 _LOOK_EVERY_S: Final = 0.05
 #: A process that has come is given its turn within this time, whatever else there is to wait for.
 _LOOK_MOST_S: Final = 0.5
-#: How long requests to an app of which no process is left are answered 503, and not as if it had never been.
+#: How long an app without processes still gets its requests, as 503. A reserved prefix has no such limit.
 _REMEMBERED_S: Final = 600.0
 #: After so long it is watched whether a visitor still waits.
 _WATCHED_AFTER_S: Final = 1.0
@@ -84,8 +85,12 @@ class _App:
             waiting_max=1024, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S
         )
         self.processes: dict[str, AppTalker] = {}
-        self.gone_at = 0.0
+        self.gone_at = -inf
         """When its last process went."""
+
+    def is_expected(self, now: float) -> bool:
+        """Return True if it runs, or has stopped so recently that it may be restarting."""
+        return bool(self.processes) or now - self.gone_at < _REMEMBERED_S
 
 
 class _Visit:
@@ -131,13 +136,19 @@ class _Visit:
 
 class AppFront:
     """balancer: its clients' endpoint. own_origins: by which browsers reach this process. added: called
-    when an app takes over a prefix."""
+    when an app takes over a prefix. reserve: called with the prefixes of running apps that are not reserved
+    yet (app_reservations.py)."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str],
-        added: Callable[[], None],
+        added: Callable[[], None], reserve: Callable[[Collection[str]], None] = lambda prefixes: None,
     ) -> None:  # fmt: skip
+        self.are_known = False
+        """Whether the balancer has said which apps there are. Until then any page may be an app's data."""
         self._added = added
+        self._reserve = reserve
+        self._reserved: frozenset[str] = frozenset()
+        self._serving: set[str] = set()
         self._loop = loop
         self._calls = calls
         self._balancer = balancer
@@ -145,7 +156,6 @@ class AppFront:
         self._apps: dict[str, _App] = {}
         self._table = 0
         self._is_asking = False
-        self._asked_once = asyncio.Event()
         self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
         self._visits: dict[int, _Visit] = {}
         """Those that a process has, by the number that they have there."""
@@ -167,24 +177,26 @@ class AppFront:
     def __bool__(self) -> bool:
         return bool(self._apps)
 
-    @property
-    def are_known(self) -> bool:
-        """Whether the balancer has been asked, if in vain."""
-        return self._asked_once.is_set()
-
-    async def learnt(self) -> None:
-        """Until that is so: some seconds at the most."""
-        await self._asked_once.wait()
+    async def learn(self) -> None:
+        """Ask the balancer now which apps there are. Raises DwsError if they remain unknown."""
+        try:
+            self._update(await self._calls.ask(self._balancer, Apps(), self._calls.patience_s))
+        except DwsError as error:
+            self._update(error)
+            if not self.are_known:
+                raise
 
     def tick(self, now: float) -> None:
         """Once a second."""
         for visit in list(self._visits.values()):
             if visit.watch is None and now - visit.began >= _WATCHED_AFTER_S:
                 visit.watch = self._begin_task(self._watch(visit))
-        for app in [each for each in self._apps.values() if not each.processes]:
-            if now - app.gone_at >= _REMEMBERED_S:
+        for app in list(self._apps.values()):
+            if not app.is_expected(now) and app.prefix not in self._reserved:
                 del self._apps[app.prefix]
                 self._routes.clear()
+                # Requests that wait for it would never be answered.
+                self._do(app, app.pool.tick(now + _WAIT_S))
         if not self._is_asking:
             self._is_asking = True
             try:
@@ -194,12 +206,29 @@ class AppFront:
 
     def _told(self, answer: Any) -> None:
         self._is_asking = False
-        self._asked_once.set()
-        # One that does not answer, or is of an earlier release, changes nothing.
-        if isinstance(answer, AppsAre) and answer.apps is not None:
+        self._update(answer)
+
+    def _update(self, answer: object) -> None:
+        # BadRequest comes from a balancer of a release without apps. Other errors change nothing.
+        self.are_known |= isinstance(answer, AppsAre | BadRequest)
+        if not isinstance(answer, AppsAre):
+            return
+        if answer.apps is not None:
             self._learn(answer.apps, answer.settled)
             # Until the balancer has heard of all it is asked anew.
             self._table = answer.table if answer.settled else 0
+        if answer.reserved is not None:
+            self._learn_reserved(frozenset(answer.reserved))
+
+    def _learn_reserved(self, reserved: frozenset[str]) -> None:
+        for prefix in self._reserved - reserved:
+            # The operator has released it, so its app is not about to return.
+            self._apps[prefix].gone_at = -inf
+        self._reserved = reserved
+        for prefix in reserved:
+            self._app_at(prefix)
+        # An app at the root hides no pages.
+        self._reserve(self._serving - reserved - {"/"})
 
     def _learn(self, refs: Sequence[AppRef], settled: bool) -> None:
         now = monotonic()
@@ -212,17 +241,21 @@ class AppFront:
                 app.gone_at = now
                 self._do(app, app.pool.remove(process, now))
                 process.close()
+        self._serving = {ref.prefix for ref in refs if not ref.draining}
         for ref in refs:
-            if ref.prefix not in self._apps:
-                self._apps[ref.prefix] = _App(ref.prefix)
-                self._added()
-                self._routes.clear()
-            app = self._apps[ref.prefix]
+            app = self._app_at(ref.prefix)
             process = app.processes.get(ref.endpoint) or self._made(app, ref.endpoint)
             if ref.draining:
                 app.pool.drain(process)
             else:
                 self._do(app, app.pool.add(process, ref.room, now))
+
+    def _app_at(self, prefix: str) -> _App:
+        if prefix not in self._apps:
+            self._apps[prefix] = _App(prefix)
+            self._added()
+            self._routes.clear()
+        return self._apps[prefix]
 
     def _made(self, app: _App, endpoint: str) -> AppTalker:
         process = app.processes[endpoint] = AppTalker(
@@ -254,7 +287,7 @@ class AppFront:
     def rest(self, site: str, path: str) -> tuple[_App, str, str] | None:
         """The app at the root of the site."""
         app = self._apps.get(f"{site}/")
-        return (app, "", path) if app is not None else None
+        return (app, "", path) if app is not None and app.is_expected(monotonic()) else None
 
     # -- a request's way -----------------------------------------------------------------------------
 

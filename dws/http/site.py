@@ -97,6 +97,8 @@ class Site(FastPath):
         self._reader = ReleaseReader(self.lookups, self._delivery.fetching)
         self.rest: Callable[[Any, Any, str], Awaitable[bool]] = _nobody
         """Answers what there is no page for, if it can."""
+        self.is_hidden: Callable[[str, str], bool] = lambda site, path: False
+        """Returns True for a path below an app's prefix, whose pages only the app may show."""
         self._warned_at = -_WARN_EVERY_S
         self._served_publicly: OrderedDict[tuple[str, int], None] = OrderedDict()
 
@@ -201,7 +203,8 @@ class Site(FastPath):
 
     async def _rewritten(self, request: Request, view: View, path: str, status: int) -> None:
         """Another page instead. No rule is looked for again, so there is no loop."""
-        names = candidates(request.root + resolved(path))
+        path = resolved(path)
+        names = [] if self.is_hidden(request.root, path) else candidates(request.root + path)
         lookup = await view.locate(names)
         if name := lookup.first(names):
             await self._found(_for_page(request, view, lookup, name, status), lookup, name)

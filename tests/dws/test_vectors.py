@@ -350,7 +350,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (REPLY, AppWelcome(True, ""), None),
     (BEAT, AppBeat(2, 70, 1, 9000, 3.5, [60, 10], 0.25), None),
     (REQUEST, Apps(7), None),
-    (REPLY, AppsAre(8, [AppRef("/shop/", "shop:app", "shop-1", SHOP, 16, False)], True), None),
+    (REPLY, AppsAre(8, [AppRef("/shop/", "shop:app", "shop-1", SHOP, 16, False)], True, ["/shop/"]), None),
     (
         REQUEST,
         AppTalk([

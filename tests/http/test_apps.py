@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dws.errors import BadRequest, Unreachable
 from dws.http.apps import AppFront
 from dws.http.exchange import Stream
 from dws.limits import MIB
@@ -168,6 +169,42 @@ def test_a_route_by_address_is_not_reused_for_a_host_name() -> None:
         assert front.route("/shop", "/b.html") is None, "at the root of a site, pages come before the app"
 
     play(test, ONE)
+
+
+def test_a_reserved_prefix_stays_the_apps_until_it_is_released() -> None:
+    async def test(front: AppFront, calls: Calls) -> None:
+        calls.table = AppsAre(2, [], reserved=["/shop/"])
+        front.tick(monotonic())
+        front.tick(monotonic() + 86_400)
+        visitor = ask(front)
+        assert front.rest("/shop", "/missing") is None, "a site at that prefix gets its own 404 again"
+        calls.table = AppsAre(2, None, reserved=[])
+        front.tick(monotonic())
+        front.tick(monotonic())
+        assert front.route("", "/shop/cart") is None
+        assert [status for status, _ in visitor.answers] == [503]
+
+    play(test)
+
+
+@pytest.mark.parametrize(
+    ("reserved", "requested"), [([], [{"/shop/"}]), (["/shop/"], [set()]), (None, [])], ids=str
+)
+def test_running_apps_get_their_prefixes_reserved(reserved: Any, requested: list[set[str]]) -> None:
+    calls: Any = Calls()
+    refs = [AppRef(at, "a:a", "a", ONE, 8, at == "/drained/") for at in ("/", "/shop/", "/drained/")]
+    calls.table, seen = AppsAre(1, refs, reserved=reserved), []
+    AppFront(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None, seen.append).tick(0.0)
+    assert seen == requested
+
+
+@pytest.mark.parametrize(("answer", "are_known"), [(Unreachable("silent"), False), (BadRequest("old"), True)])
+def test_a_silent_balancer_leaves_the_apps_unknown(answer: Any, are_known: bool) -> None:
+    calls: Any = Calls()
+    calls.table = answer
+    front = AppFront(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None)
+    front.tick(0.0)
+    assert front.are_known == are_known
 
 
 def test_requests_are_spread_and_told_together() -> None:

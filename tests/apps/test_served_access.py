@@ -1,0 +1,88 @@
+"""Tokens, passwords and hidden pages in a real cluster with keys, where apps start and stop."""
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dws.http.tokens import Grant, issue
+from dws.names import format_version
+from dws.nodes.keyring import Keyring
+from tests.apps.served import ServedApp
+from tests.http.real_cluster import RealCluster, eventually
+from tests.http.test_hosted_site import ask
+from tests.http.test_passwords import basic
+
+pytestmark = pytest.mark.slow
+
+PAGES = {
+    "/index.html": b"the site",
+    "/_headers": b"/admin/*\n  Basic-Auth: ann:secret\n",
+    "/_redirects": b"/raw/* /:splat 200\n",
+    "/shop/orders/17": b"2 kg of apples",
+}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    data = tmp_path_factory.mktemp("access") / "data"
+    flags = ("--keys", "--http-mode", "proxy", "--set", "private=/internal/")
+    with RealCluster(data, *flags, webservers=2, site=None) as running:
+        with running.client() as client:
+            client.put(PAGES)
+        yield running
+
+
+def app_at(cluster: RealCluster, log: Path, prefix: str) -> ServedApp:
+    name = f"app{prefix.replace('/', '-')}"
+    return ServedApp(cluster, log, "tried:app", prefix, "--name", name, "--keys", str(cluster.data / "keys"))
+
+
+def restart_gateway(cluster: RealCluster) -> None:
+    def is_back() -> bool:
+        try:
+            return cluster.node("gateway")["pid"] != pid and ask(f"{cluster.gateway}/health").status == 200
+        except ConnectionError:
+            return False
+
+    os.kill(pid := cluster.node("gateway")["pid"], signal.SIGKILL)
+    eventually(is_back, "the gateway has restarted")
+
+
+def test_pages_stay_hidden_until_the_prefix_is_released(cluster: RealCluster, tmp_path: Path) -> None:
+    order = f"{cluster.gateway}/shop/orders/17"
+    with app_at(cluster, tmp_path / "log", "/shop"):
+        eventually(lambda: b"GET /shop" in ask(order).body, "the app answers")
+        with cluster.client() as client:
+            eventually(lambda: client.stat(["/_dws/apps/shop"])[0], "its prefix is reserved")
+            [stat] = client.stat(["/shop/orders/17"])
+    eventually(lambda: not cluster.status().apps, "the balancer has forgotten the app")
+    restart_gateway(cluster)
+
+    version = f"/_dws/version/{cluster.status().cluster.hex()}/{format_version(stat.record.version)}"
+    assert ask(f"{cluster.gateway}{version}/shop/orders/17").status == 404
+    assert ask(f"{cluster.gateway}/raw/shop/orders/17").status == 404
+    assert ask(f"{cluster.gateway}/raw/index.html").body == b"the site"
+    assert ask(f"{cluster.gateway}/_dws/apps/shop").status == 404
+    assert ask(order).status == 503
+
+    with cluster.client() as client:
+        client.remove(["/_dws/apps/shop"])
+    eventually(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
+
+
+def test_an_app_at_the_root_is_protected_for_every_method(cluster: RealCluster, tmp_path: Path) -> None:
+    secret = Keyring(cluster.data / "keys").secrets()[0]
+    token = issue(Grant(write=(), read=("/internal/",), until=time.time() + 3600), secret)
+    credentials = {"/internal/report": f"Bearer {token}", "/admin/": basic("ann:secret")}
+    with app_at(cluster, tmp_path / "log", "/"):
+        for front in (cluster.gateway, *cluster.http_endpoints().values()):
+            eventually(lambda front=front: ask(f"{front}/open", "POST").status == 200, "the app answers")
+            for method in ("GET", "POST", "PATCH", "PROPFIND"):
+                for path, authorization in credentials.items():
+                    assert ask(front + path, method).status == 401, (method, path)
+                    assert ask(f"{front}/open/..{path}", method).status == 401, (method, path)
+                    assert method.encode() in ask(front + path, method, Authorization=authorization).body
