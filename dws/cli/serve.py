@@ -110,8 +110,8 @@ def access_log_options(command: _Command) -> _Command:
     """--access-log and --trust-proxy: they fill `access_log_settings`."""
     command = click.option(
         "--trust-proxy", metavar="ADDRESS", multiple=True,
-        help="Log the visitor that this proxy names in X-Forwarded-For; an address or a network, such as"
-        " 10.0.0.0/8; repeatable.  [env DWS_TRUST_PROXY]",
+        help="Take the visitor's address from this proxy's X-Forwarded-For, for the access log and for apps;"
+        " an address or a network, such as 10.0.0.0/8; repeatable.  [env DWS_TRUST_PROXY]",
     )(command)  # fmt: skip
     return click.option(
         "--access-log", metavar="FILE",

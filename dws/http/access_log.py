@@ -1,7 +1,7 @@
 """The access log: one line for each answer, in the combined format of Apache and nginx.
 
 Whatever a visitor sends, its line is one line of printable ASCII with the same fields, and has no
-credentials. What lives here: the line, and whose address it has. What must not: the file (log_file.py).
+credentials. The file is written by log_file.py, and the visitor's address comes from proxies.py.
 """
 
 import re
@@ -9,12 +9,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from email.utils import formatdate
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from time import time
 from typing import Any, Final
 from urllib.parse import unquote
 
 from dws.http.log_file import LogFile
+from dws.http.proxies import TrustedProxies
 from dws.http.urls import url_path
 from dws.nodes.processes import AccessLogSettings
 
@@ -23,7 +23,6 @@ _FIELD_MAX_CHARS: Final = 1200
 _METHOD_MAX_CHARS: Final = 20
 #: Of each kind of field; visitors send the same ones again and again.
 _REMEMBERED: Final = 512
-_PROXIES_MAX: Final = 16
 
 _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
 _PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
@@ -38,8 +37,7 @@ class AccessLog:
 
     def __init__(self, file: LogFile, proxies: Sequence[str] = ()) -> None:
         self._append = file.append
-        self._proxies = [ip_network(proxy) for proxy in proxies]
-        self._visitor = lru_cache(_REMEMBERED)(self._find_visitor)
+        self._visitor = TrustedProxies(proxies).visitor
         self._second = 0.0
         self._time = ""
 
@@ -48,27 +46,15 @@ class AccessLog:
         if not 0.0 <= (now := time()) - self._second < 1.0:
             self._second, self._time = now // 1, f" - - [{time_field(now)}] "
         fields = scope.headers
-        forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._proxies else ""
         # Cut before they become cache keys.
         path, query = scope.path[:_FIELD_MAX_CHARS], scope.query_string[:_FIELD_MAX_CHARS]
         referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
         agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
         self._append(
-            f"{self._visitor(peer, forwarded)}{self._time}"
+            f"{self._visitor(peer, fields)}{self._time}"
             f"{_asked(scope.method, path, query, scope.http_version, status, size_bytes)}"
             f"{_sender(referer, agent)}"
         )
-
-    def _find_visitor(self, peer: str, forwarded: str) -> str:
-        """The nearest one that is no proxy of ours: what stands before that, it may have made up."""
-        visitor = "-"
-        for hop in reversed([*forwarded.split(",")[-_PROXIES_MAX:], peer]):
-            if (address := _address(hop.strip())) is None:
-                break
-            visitor = str(address)
-            if not any(address in proxy for proxy in self._proxies):
-                break
-        return visitor
 
 
 @contextmanager
@@ -79,20 +65,6 @@ def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
         return
     with LogFile(settings.path) as file:
         yield AccessLog(file, settings.proxies)
-
-
-def _address(text: str) -> IPv4Address | IPv6Address | None:
-    """With a port or without; None if it is none."""
-    if text.startswith("["):
-        text = text[1:].partition("]")[0]
-    elif text.count(":") == 1:
-        text = text.partition(":")[0]
-    try:
-        # A zone may be any text.
-        address = ip_address(text.partition("%")[0])
-    except ValueError:
-        return None
-    return getattr(address, "ipv4_mapped", None) or address
 
 
 def time_field(now: float) -> str:

@@ -7,6 +7,7 @@ visitor. What must not: sockets, and which process of the app is asked (apps.py)
 from collections.abc import Iterable
 from typing import Any, Final
 
+from dws.http.proxies import TrustedProxies
 from dws.messages import AppRequest
 
 Headers = list[tuple[str, str]]
@@ -23,7 +24,9 @@ _WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
-def app_request(scope: Any, root: str, path: str, own_origins: frozenset[str]) -> AppRequest:
+def app_request(
+    scope: Any, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None = None
+) -> AppRequest:
     """root, path: the app's prefix as the visitor sees it, and what follows. Its number is given later.
 
     own_origins: those by which browsers reach this process. A proxy in front may have taken HTTPS off.
@@ -48,7 +51,7 @@ def app_request(scope: Any, root: str, path: str, own_origins: frozenset[str]) -
     scheme = scope.scheme
     if own_origins and scheme == "http" and f"https://{host}" in own_origins:
         scheme = "https"
-    client = scope.client
+    client = _client_behind(proxies, scope) if proxies else scope.client
     told = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
     kept += (_VIA, ("forwarded", f'for="{client}"{told};proto={scheme}'))
     request = AppRequest(0, scope.method, scheme, host, client, root, path, scope.query_string, kept, size)
@@ -58,6 +61,15 @@ def app_request(scope: Any, root: str, path: str, own_origins: frozenset[str]) -
     if connection and connection not in _NAME_NONE and not size:
         request.websocket = asks_for_websocket(scope)
     return request
+
+
+def _client_behind(proxies: TrustedProxies, scope: Any) -> str:
+    """Return the visitor as `address:port`. The port is 0 behind a proxy, which does not report it."""
+    client: str = scope.client
+    peer = client.rpartition(":")[0]
+    visitor = proxies.visitor(peer, scope.headers)
+    host = f"[{visitor}]" if ":" in visitor else visitor
+    return client if host == peer else f"{host}:0"
 
 
 def asks_for_websocket(scope: Any) -> bool:

@@ -32,6 +32,7 @@ from dws.http.deploys import Deploys
 from dws.http.outlet import ClientGone
 from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
 from dws.http.permission import HttpError, Permission, send_refusal
+from dws.http.proxies import TrustedProxies
 from dws.http.replays import Replays
 from dws.http.site import Site, send_page
 from dws.http.uploads import Uploads
@@ -71,6 +72,7 @@ class Application:
         self.balancer = balancer
         self.permission = Permission(keyring, own_hosts)
         self.access_log: AccessLog | None = None
+        self.proxies = TrustedProxies()
         self.replays = Replays(lease_clock)
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
@@ -115,8 +117,9 @@ class Application:
         self._deploys = Deploys(AsyncClient(self.runner))
         self._reservations = AppReservations(loop, AsyncClient(self.runner))
         self.apps = AppFront(
-            loop, self.calls, self.balancer, self._own_hosts, self.replays.clear, self._reservations.reserve
-        )
+            loop, self.calls, self.balancer, self._own_hosts, self.replays.clear, self._reservations.reserve,
+            self.proxies,
+        )  # fmt: skip
         self.start(loop)
         self.site.rest = self._by_app
         self.site.is_hidden = lambda site, path: self.apps.route(site, path) is not None

@@ -28,6 +28,7 @@ from dws.http.app_tunnel import Tunnel
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
 from dws.http.outlet import ClientGone, send_stream
 from dws.http.pages import PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS
+from dws.http.proxies import TrustedProxies
 from dws.limits import KIB, NAME_MAX_BYTES
 from dws.messages import (
     AppBody,
@@ -137,11 +138,12 @@ class _Visit:
 class AppFront:
     """balancer: its clients' endpoint. own_origins: by which browsers reach this process. added: called
     when an app takes over a prefix. reserve: called with the prefixes of running apps that are not reserved
-    yet (app_reservations.py)."""
+    yet (app_reservations.py). proxies: those that may say who the visitor is."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str],
         added: Callable[[], None], reserve: Callable[[Collection[str]], None] = lambda prefixes: None,
+        proxies: TrustedProxies | None = None,
     ) -> None:  # fmt: skip
         self.are_known = False
         """Whether the balancer has said which apps there are. Until then any page may be an app's data."""
@@ -153,6 +155,7 @@ class AppFront:
         self._calls = calls
         self._balancer = balancer
         self._own_origins = own_origins
+        self._proxies = proxies
         self._apps: dict[str, _App] = {}
         self._table = 0
         self._is_asking = False
@@ -306,7 +309,7 @@ class AppFront:
     ) -> None:
         """Answer it, later. answered: is done then."""
         app, root, path = route
-        visit = _Visit(app, proto, app_request(scope, root, path, self._own_origins), answered)
+        visit = _Visit(app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered)
         if is_simple(visit.request):
             self._submit(visit)
         else:

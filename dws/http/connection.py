@@ -9,8 +9,10 @@ import asyncio
 import logging
 import select
 import ssl
+import struct
 from collections import deque
 from functools import partial
+from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
 from dws.http.exchange import Exchange, Shared
@@ -34,6 +36,7 @@ _SLICE_BYTES: Final = 16 * KIB
 _UNREAD_BYTES: Final = 256 * KIB
 #: Slices and requests of one connection before the others have their turn.
 _TURN_STEPS: Final = range(64)
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "this port speaks HTTPS, and the request was plain HTTP: begin the URL with https://"
 
 
@@ -260,6 +263,12 @@ class Connection(asyncio.Protocol):
     def abort(self) -> None:
         self._take_no_more()
         self._transport.abort()
+
+    def reset(self) -> None:
+        """Abort with a TCP reset, which the client sees as an error rather than as the end of a body."""
+        if not self._transport.is_closing():
+            self._transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, _NO_LINGER)
+        self.abort()
 
     def _pause(self, is_paused: bool) -> None:
         if is_paused != self._is_paused and not self._transport.is_closing():

@@ -23,6 +23,7 @@ from dws.http.application import Application
 from dws.http.certificates import certificate_of, url_of
 from dws.http.local import LocalPages
 from dws.http.origins import own_hosts
+from dws.http.proxies import TrustedProxies
 from dws.http.reports import Reporter
 from dws.http.server import listeners_for, run_http
 from dws.http.site import Site
@@ -158,6 +159,7 @@ def _run(
     )  # fmt: skip
     with closing(SharedPageReader(settings.data)) as reader:
         app = Endpoint(told, reader)
+        app.proxies = TrustedProxies(settings.http.access_log.proxies)
         with access_log_of(settings.http.access_log) as app.access_log:
             run_http(app, listener, on_listening, certificate=certificate, on_certificate=on_certificate)
 

@@ -46,6 +46,7 @@ class Channel(Protocol):
     def switch(self, exchange: "Exchange") -> bool: ...
     def wake(self) -> None: ...
     def abort(self) -> None: ...
+    def reset(self) -> None: ...
 
 
 class Exchange:
@@ -276,6 +277,9 @@ class Stream:
         exchange.is_answered, exchange.stream = True, None
         if not is_whole:
             exchange.is_kept = False
+            if self._left_bytes is None and exchange.http_version == "1.0":
+                # Here a normal close marks the end of the body, so it would look complete.
+                self._connection.reset()
         elif self._is_chunked:
             self._connection.write(b"0\r\n\r\n")
         self._connection.wake()

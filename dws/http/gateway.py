@@ -32,6 +32,7 @@ from dws.http.certificates import certificate_of, url_of
 from dws.http.figures import Figures
 from dws.http.origins import own_hosts
 from dws.http.pages import ANY_ORIGIN, JSON_HEADERS, NO_STORE, TEXT_HEADERS, Headers
+from dws.http.proxies import TrustedProxies
 from dws.http.reports import Reporter
 from dws.http.site import Site
 from dws.http.tally import ROW_BYTES, Redirects
@@ -296,6 +297,7 @@ def _run(
     )
     url = url_of(host, listener.getsockname()[1], certificate)
     gateway.url = settings.public_urls[0].rstrip("/") if settings.public_urls else url
+    gateway.proxies = TrustedProxies(settings.access_log.proxies)
     with access_log_of(settings.access_log) as gateway.access_log:
         run_http(
             gateway, listener, listening, certificate=certificate, on_certificate=gateway.certificate_taken

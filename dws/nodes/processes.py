@@ -66,7 +66,8 @@ class AccessLogSettings(Struct, frozen=True):
 
     def flags(self) -> list[str]:
         """How a node that speaks HTTP is told them."""
-        return ["--access-log", self.path, "--trust-proxy", ",".join(self.proxies)] if self.path else []
+        log = ["--access-log", self.path] if self.path else []
+        return [*log, "--trust-proxy", ",".join(self.proxies)] if self.path or self.proxies else []
 
 
 def tls_flags(cert: Path | None, key: Path | None) -> list[str]:

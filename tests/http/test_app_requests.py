@@ -7,6 +7,8 @@ from urllib.parse import unquote
 import pytest
 
 from dws.http.app_requests import answer_headers, app_request, is_simple
+from dws.http.heads import Fields
+from dws.http.proxies import TrustedProxies
 
 
 def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:
@@ -85,3 +87,20 @@ def test_an_answer_keeps_what_is_the_apps() -> None:
     kept = [("content-type", "text/html"), ("set-cookie", "a=1"), ("set-cookie", "b=2")]
     assert answer_headers(fields, keeps_length=False) == kept
     assert answer_headers(fields, keeps_length=True) == [*kept, ("content-length", "5")]
+
+
+@pytest.mark.parametrize(
+    ("proxy", "forwarded", "client"),
+    [
+        ("192.0.2.7", "203.0.113.9", "203.0.113.9:0"),
+        ("192.0.2.7", "10.6.6.6, 2001:db8::1", "[2001:db8::1]:0"),
+        ("192.0.2.7", "unknown", "192.0.2.7:5001"),
+        ("192.0.2.8", "203.0.113.9", "192.0.2.7:5001"),
+    ],
+)
+def test_only_a_trusted_proxy_names_the_visitor(proxy: str, forwarded: str, client: str) -> None:
+    asked = scope()
+    asked.headers = Fields({"x-forwarded-for": forwarded})
+    request = app_request(asked, "", "/", frozenset(), TrustedProxies([proxy]))
+    assert request.client == client
+    assert request.headers[-1] == ("forwarded", f'for="{client}";proto=http')

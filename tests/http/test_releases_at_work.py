@@ -6,7 +6,6 @@ Small, unless DWS_FULL_SIZE is set. With `-s` it prints the figures of docs/rele
 import json
 import os
 import random
-import re
 import subprocess
 import time
 from collections import Counter
@@ -20,12 +19,11 @@ import requests
 from selenium.webdriver import Chrome
 
 from dws.config import MODES, PROXY, REDIRECT
-from loadgen.bench.peers import Missing, Nginx
+from loadgen.bench.peers import Missing
 from loadgen.drill.cluster import BALANCER
 from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
 from tests import chromium
-from tests.http.certificates import made
-from tests.http.real_cluster import ROOT
+from tests.http.nginx_front import Front
 from tests.http.released_site import Build, Hosting, Visitor, crowd
 from tests.waiting import until
 
@@ -112,21 +110,6 @@ def test_only_what_has_changed_travels(hosting: Hosting, tmp_path: Path) -> None
 
 
 # -- Chromium ---------------------------------------------------------------------------------
-
-
-class Front(Nginx):
-    """With HTTPS, and the locations that the documents give."""
-
-    def __init__(self, directory: Path, gateway: str) -> None:
-        directory.mkdir()
-        self.certificate = made(directory) / "one.pem"
-        both = directory / "both.pem"
-        both.write_bytes(self.certificate.read_bytes() + (directory / "one.key").read_bytes())
-        super().__init__(directory, directory, both)
-        for page in ("http.md", "releases.md"):
-            text = (ROOT / "docs" / page).read_text("utf-8")
-            locations = re.search(r"^    location .*?(?=^\}|^```)", text, re.M | re.S)[0]
-            self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,70 @@
+"""Apps behind a reverse proxy: the visitor's address, broken streams and WebSockets."""
+
+import http.client
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from websockets.sync.client import connect
+
+from loadgen.bench.peers import Missing
+from tests.apps.served import ServedApp
+from tests.apps.test_served import answered, ask
+from tests.http.nginx_front import Front
+from tests.http.real_cluster import WITHIN_S, RealCluster, eventually
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
+    directory = tmp_path_factory.mktemp("behind")
+    flags = ("--http-mode", "proxy", "--trust-proxy", "127.0.0.1")
+    with (
+        RealCluster(directory / "data", *flags, webservers=2, site=None) as running,
+        ServedApp(running, directory / "shop.log", "tried:app", "/shop", "--name", "shop"),
+        ServedApp(running, directory / "chat.log", "compared:asgi", "/chat", "--name", "chat"),
+    ):
+        answered(running, "/shop/x")
+        yield running
+
+
+@pytest.fixture
+def nginx(cluster: RealCluster, tmp_path: Path) -> Iterator[str]:
+    try:
+        front = Front(tmp_path / "nginx", cluster.gateway)
+    except Missing as error:
+        pytest.skip(f"not installed: {error}")
+    with front:
+        yield front.url
+
+
+def test_an_app_sees_the_visitors_address(nginx: str) -> None:
+    visitor = http.client.HTTPConnection(urlsplit(nginx).netloc, timeout=WITHIN_S)
+    visitor.source_address = ("127.0.0.9", 0)
+    with closing(visitor):
+        visitor.request("GET", "/shop/address", headers={"X-Forwarded-For": "203.0.113.66"})
+        assert visitor.getresponse().read() == b"127.0.0.9"
+
+
+def test_a_broken_stream_does_not_look_complete(nginx: str) -> None:
+    with pytest.raises(http.client.IncompleteRead):
+        ask(nginx, "/shop/breaks")
+
+
+def test_a_websocket_opens(cluster: RealCluster, nginx: str) -> None:
+    eventually(lambda: ask(cluster.gateway, "/chat/")[0] != 404, "the gateway has found the app")
+    with connect(f"{nginx.replace('http', 'ws')}/chat/", proxy=None, open_timeout=WITHIN_S) as websocket:
+        websocket.send("hello")
+        assert websocket.recv(WITHIN_S) == "hello"
+
+
+def test_a_broken_stream_resets_an_http_1_0_connection(cluster: RealCluster) -> None:
+    url = urlsplit(cluster.gateway)
+    with socket.create_connection((url.hostname, url.port), WITHIN_S) as proxy:
+        proxy.sendall(b"GET /shop/breaks HTTP/1.0\r\n\r\n")
+        with proxy.makefile("rb") as response, pytest.raises(ConnectionResetError):
+            response.read()

@@ -1,0 +1,23 @@
+"""nginx in front of a gateway, configured as the documentation says."""
+
+import re
+from pathlib import Path
+
+from loadgen.bench.peers import Nginx
+from tests.http.certificates import made
+from tests.http.real_cluster import ROOT
+
+
+class Front(Nginx):
+    """With HTTPS, and the locations that the documents give."""
+
+    def __init__(self, directory: Path, gateway: str) -> None:
+        directory.mkdir()
+        self.certificate = made(directory) / "one.pem"
+        both = directory / "both.pem"
+        both.write_bytes(self.certificate.read_bytes() + (directory / "one.key").read_bytes())
+        super().__init__(directory, directory, both)
+        for page in ("http.md", "releases.md"):
+            text = (ROOT / "docs" / page).read_text("utf-8")
+            locations = re.search(r"^    location .*?(?=^\}|^```)", text, re.M | re.S)[0]
+            self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)
