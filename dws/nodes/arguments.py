@@ -5,7 +5,7 @@ cannot be. What must not: the rules of names, keys and places, which their modul
 """
 
 import io
-from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterable, Callable, Container, Iterable, Mapping, Sequence
 from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any
@@ -114,13 +114,22 @@ def check_ends(keep_s: object, expires: Mapping[str, object]) -> None:
             raise ConfigError(f"expires of {name!r}: {end!r} is no time in seconds since 1970")
 
 
-def check_extras(extras: object, pages: Mapping[str, object]) -> None:
-    """Pairs that are given without their page's name would be dropped without a word."""
-    if not isinstance(extras, Mapping):
-        raise TypeError(f"extras: expected a mapping of page names to their pairs, not {_kind(extras)}")
-    for name in extras:
-        if name not in pages:
-            raise ConfigError(f"extras: {name!r} is no page of this put; wanted is {{page: {{name: text}}}}")
+def check_per_page(names: Container[str], **arguments: object) -> None:
+    """Raise unless each argument is None or a mapping whose keys are all among `names`.
+
+    The protocol carries these values with the page that is written, so any other entry would be ignored.
+    """
+    for argument, values in arguments.items():
+        if values is None:
+            continue
+        if not isinstance(values, Mapping):
+            raise TypeError(f"{argument}: expected a mapping with page names as keys, not {_kind(values)}")
+        for name in values:
+            if name not in names:
+                raise ConfigError(
+                    f"{argument}: {name!r} is not a page that this call stores or removes; "
+                    "add the page to the call, or leave out the entry"
+                )
 
 
 def check_listing(limit: object, **texts: object) -> None:

@@ -53,11 +53,11 @@ from dws.nodes.arguments import (
     check_copies,
     check_ends,
     check_exclude,
-    check_extras,
     check_is_directory_path,
     check_is_name,
     check_listing,
     check_pages,
+    check_per_page,
     check_target,
     checked_names,
 )
@@ -239,14 +239,18 @@ class ClientCalls(ClientState):
         returns them, which for a stream is called at its end.
         is_wanted: for a caller that puts them for visitors, who may leave: asked before they
         can become visible. If it says no, nothing is stored, and NeverStored is raised.
+
+        Raises ConfigError if a per-page argument, such as `conditions`, has a name that is not in `pages`.
         """
         runner = self._runner
         check_pages(pages, can_await=runner.can_await)
         check_batch(pages)
         check_copies(copies)
+        check_per_page(
+            pages, conditions=conditions, content_types=content_types, modified=modified, expires=expires,
+            extras=extras,
+        )  # fmt: skip
         check_ends(keep_s, expires or {})
-        if extras:
-            check_extras(extras, pages)
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
         with ExitStack() as held, _Wish(is_wanted) as wish:
             items = await items_of(runner, pages, held, has_end=bool(keep_s))
@@ -370,9 +374,13 @@ class ClientCalls(ClientState):
         is_wanted: IsWanted = None,
     ) -> RemoveResult:
         """Take pages out of the catalog; up to 1,000 names are one decision. Missing ones are no error.
-        is_wanted: as of `put`."""
+        is_wanted: as of `put`.
+
+        Raises ConfigError if `conditions` has a name that is not in `names`.
+        """
         removed = 0
         unique = list(dict.fromkeys(checked_names(names)))
+        check_per_page(set(unique), conditions=conditions)
         for start in range(0, len(unique), BATCH_MAX_PAGES):
             some = {
                 name: (conditions or {}).get(name, ANY) for name in unique[start : start + BATCH_MAX_PAGES]

@@ -2,7 +2,8 @@
 
 import asyncio
 import io
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -29,6 +30,7 @@ WRONG: list[tuple[Callable[[Any], Any], str]] = [
     (lambda client: client.upload("site"), "directory: expected a pathlib.Path, not str"),
     (lambda client: client.upload(Path(), exclude="*.bak"), "exclude: expected several patterns.* not str"),
     (lambda client: client.remove("/a"), "names: .* not str"),
+    (lambda client: client.remove(["/a"], conditions=5), "conditions: expected a mapping .* not int"),
     (lambda client: client.stat("/a"), "names: .* not str"),
     (lambda client: client.why(5), "name: .* not int"),
 ]
@@ -39,6 +41,43 @@ def test_an_argument_of_a_wrong_type_is_a_type_error(call: Callable[[Any], Any],
     # Nobody listens there: what was sent would end in Unreachable.
     with dws.connect("tcp://127.0.0.1:9", timeout_s=0.05) as client, pytest.raises(TypeError, match=says):
         call(client)
+
+
+@pytest.fixture
+def silent() -> Iterator[str]:
+    """Return an endpoint at which nothing listens."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield f"tcp://127.0.0.1:{held.getsockname()[1]}"
+
+
+@pytest.mark.parametrize(
+    ("method", "argument", "value"),
+    [
+        ("put", "conditions", 7),
+        ("put", "content_types", "text/plain"),
+        ("put", "modified", 1000.0),
+        ("put", "expires", 2_000_000_000),
+        ("put", "extras", {"author": "Ada"}),
+        ("remove", "conditions", 7),
+    ],
+)
+def test_an_entry_for_a_page_outside_the_call_is_refused(
+    silent: str, method: str, argument: str, value: object
+) -> None:
+    def call(client: dws.Client | dws.AsyncClient) -> Any:
+        pages = {"/data": b"new"} if method == "put" else ["/data"]
+        return getattr(client, method)(pages, timeout_s=0.05, **{argument: {"/data": value, "/lock": value}})
+
+    async def call_async() -> None:
+        async with dws.connect_async(silent) as client:
+            await call(client)
+
+    message = f"{argument}: '/lock' is not a page that this call"
+    with dws.connect(silent) as client, pytest.raises(dws.ConfigError, match=message):
+        call(client)
+    with pytest.raises(dws.ConfigError, match=message):
+        asyncio.run(call_async())
 
 
 def test_both_clients_have_the_same_calls() -> None:
