@@ -11,6 +11,7 @@ from typing import Annotated
 
 from fastapi import Depends, FastAPI, Header, Request
 from fastapi.responses import JSONResponse, StreamingResponse
+from starlette.requests import ClientDisconnect
 
 import dws
 
@@ -54,3 +55,9 @@ async def remove(name: str, request: Request) -> None:
 @app.exception_handler(dws.DwsError)
 async def failed(_: Request, error: dws.DwsError) -> JSONResponse:
     return JSONResponse({"error": str(error)}, STATUS.get(type(error), 503))
+
+
+@app.exception_handler(ClientDisconnect)
+async def disconnected(_: Request, error: ClientDisconnect) -> JSONResponse:
+    """Handle an upload whose sender left. Reading the body raised this error, so nothing was stored."""
+    return JSONResponse({"error": "the upload is incomplete"}, 400)

@@ -30,7 +30,11 @@ def write(name: str) -> Response:
     if request.content_length is None:
         # A body of unknown length would be cut off at the bound without an error.
         return Response(status=411)
-    client.put({f"/files/{name}": request.get_data()})
+    body = request.get_data()
+    if len(body) != request.content_length:
+        # If the sender disconnects, gunicorn returns the part that has arrived, without an error.
+        return Response(status=400)
+    client.put({f"/files/{name}": body})
     return Response(status=204)
 
 

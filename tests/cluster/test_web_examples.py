@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,8 +22,9 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = {
-    "fastapi": "uvicorn --app-dir examples files_fastapi:app",
-    "flask": "flask --app examples/files_flask.py run",
+    "fastapi": "uvicorn --app-dir examples files_fastapi:app --port 0",
+    "flask": "flask --app examples/files_flask.py run --port 0",
+    "gunicorn": "gunicorn --pythonpath examples files_flask:app --threads 4 --bind 127.0.0.1:0",
 }
 VISITORS = 16
 WITHIN_S = 120.0
@@ -39,8 +41,9 @@ def address(
     request: pytest.FixtureRequest, cluster: ClusterUnderTest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[str]:
     log = tmp_path_factory.mktemp(request.param) / "log"
-    command = [sys.executable, "-m", *COMMANDS[request.param].split(), "--port", "0"]
-    environment = os.environ | {"DWS_BALANCER": cluster.endpoint}
+    command = [sys.executable, "-m", *COMMANDS[request.param].split()]
+    # gunicorn creates its control socket in XDG_RUNTIME_DIR.
+    environment = os.environ | {"DWS_BALANCER": cluster.endpoint, "XDG_RUNTIME_DIR": str(log.parent)}
 
     def announced() -> re.Match[str] | None:
         assert server.poll() is None, log.read_text("utf-8")
@@ -85,6 +88,16 @@ def test_a_large_file_is_a_page_of_the_cluster(address: str, cluster: ClusterUnd
     assert ask(address, "PUT", "/files/large", body) == (204, b"")
     cluster.check_stored("/files/large", body)
     assert ask(address, "GET", "/files/large") == (200, body)
+
+
+@pytest.mark.parametrize("size_bytes", [1000, 3 * CHUNK_BYTES])
+def test_a_truncated_upload_leaves_the_page_unchanged(address: str, size_bytes: int) -> None:
+    assert ask(address, "PUT", "/files/kept", b"good") == (204, b"")
+    with closing(HTTPConnection(address, timeout=WITHIN_S)) as connection:
+        connection.request("PUT", "/files/kept", bytes(size_bytes // 2), {"Content-Length": str(size_bytes)})
+        connection.sock.shutdown(socket.SHUT_WR)
+        connection.sock.recv(1)  # Wait until the server answers or closes the connection.
+    assert ask(address, "GET", "/files/kept") == (200, b"good")
 
 
 def test_a_bad_name_is_refused(address: str) -> None:
