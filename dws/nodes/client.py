@@ -176,12 +176,25 @@ class OpenPage(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
+        """Fill `buffer` and return the number of bytes read, which is smaller only at the page's end."""
+        target = memoryview(buffer).cast("B")
+        filled = 0
+        while filled < len(target) and (rest := self._unread()):
+            count = min(len(target) - filled, len(rest))
+            target[filled : filled + count] = rest[:count]
+            self._rest = rest[count:]
+            filled += count
+        return filled
+
+    def peek(self, size: int = 0, /) -> bytes:
+        """Return some of the next bytes without consuming them. `readline` uses this to find a line's end."""
+        return bytes(self._unread()[: max(size, io.DEFAULT_BUFFER_SIZE)])
+
+    def _unread(self) -> memoryview:
+        """Return the rest of the current chunk, or else the next chunk. It is empty at the page's end."""
         if not self._rest:
             self._rest = memoryview(complete(self._reader.next()))
-        count = min(len(buffer), len(self._rest))
-        buffer[:count] = self._rest[:count]
-        self._rest = self._rest[count:]
-        return count
+        return self._rest
 
     def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
         if not self.closed and not is_ending():

@@ -13,7 +13,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
-from inspect import iscoroutinefunction
 from math import ceil
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -64,7 +63,16 @@ from dws.nodes.arguments import (
 from dws.nodes.content_types import content_type
 from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
-from dws.nodes.transfers import BatchWriter, Extra, PageReader, Source, give_extra, items_of, put_deadline
+from dws.nodes.transfers import (
+    BatchWriter,
+    Extra,
+    PageReader,
+    Source,
+    give_extra,
+    items_of,
+    put_deadline,
+    write_all,
+)
 from dws.nodes.trees import scan_tree
 
 #: As many copies as the cluster is set to.
@@ -189,12 +197,9 @@ class ClientCalls(ClientState):
         check_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
             return await self._download_file(name, target, on_progress)
-        write: Callable[[Any], Any] = target.write
-        if not iscoroutinefunction(write):
-            write = partial(self._runner.offload, write)
         with closing(PageReader(self._runner, self.timeout_s, name, None, on_progress)) as reader:
             while chunk := await reader.next():
-                await write(chunk)
+                await write_all(self._runner, target, chunk)
         return reader.page
 
     async def _download_file(self, name: str, path: Path, on_progress: OnProgress) -> Page:

@@ -110,10 +110,14 @@ def fetch_from(chunks: AsyncIterable[bytes], name: str) -> Fetch:
                 chunk = await anext(iterator)
             except StopAsyncIteration:
                 return b""
-            if not isinstance(chunk, bytes | bytearray | memoryview):
-                raise TypeError(f"pages[{name!r}]: expected chunks of bytes, not {type(chunk).__name__}")
-            if chunk:
-                # A copy of a buffer, which may be filled again.
-                return bytes(chunk)
+            if part := checked_chunk(chunk, name):
+                return part
 
     return fetch
+
+
+def checked_chunk(chunk: object, name: str) -> bytes:
+    """Return a source's chunk as bytes. A buffer is copied, because the source may fill it again."""
+    if not isinstance(chunk, bytes | bytearray | memoryview):
+        raise TypeError(f"pages[{name!r}]: expected chunks of bytes, not {type(chunk).__name__}")
+    return bytes(chunk)

@@ -5,11 +5,14 @@ and progress is told, in its own thread or task and outside the dispatcher's loc
 there are (client_calls.py), and how it is waited (the runners).
 """
 
+import errno
+import io
 import os
 import time
 from collections import deque
-from collections.abc import AsyncIterable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -27,7 +30,7 @@ from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
 from dws.messages import Span
 from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress
-from dws.nodes.sources import BytesSource, FedSource, Fetch, SizedStream, fetch_from
+from dws.nodes.sources import BytesSource, FedSource, Fetch, SizedStream, checked_chunk, fetch_from
 from patterns.pieces import Chunk
 
 Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
@@ -110,6 +113,29 @@ class PageReader:
     def _has_progress(self) -> bool:
         is_watched = self._on_progress is not None and self._stream.page is not None
         return is_watched and self._stream.arrived_bytes != self._told_bytes
+
+
+async def write_all(runner: Dispatcher, target: BinaryIO, chunk: Chunk) -> None:
+    """Write the whole chunk to `target`, continuing after short writes.
+
+    Raises OSError if `target` accepts no bytes. A `write` that returns no count has written everything,
+    except on a raw stream, where None means that the write would block.
+    """
+    write = _awaitable(runner, target.write)
+    while chunk:
+        count = await write(chunk)
+        if count is None and isinstance(target, io.RawIOBase):
+            raise BlockingIOError(errno.EAGAIN, "the download target would block; use a blocking stream")
+        if type(count) is not int:
+            return
+        if count <= 0:
+            raise OSError(f"the download target's write() returned {count} for {len(chunk):,} bytes")
+        chunk = memoryview(chunk)[count:]
+
+
+def _awaitable(runner: Dispatcher, method: Callable[..., Any]) -> Callable[..., Awaitable[object]]:
+    """Return a form of a stream's `read` or `write` method that can be awaited without blocking the loop."""
+    return method if iscoroutinefunction(method) else partial(runner.offload, method)
 
 
 class BatchWriter:
@@ -237,9 +263,15 @@ def _fetch_of(runner: Dispatcher, name: str, stream: Any) -> Fetch:
     read = getattr(stream, "read", None)
     if read is None:
         return fetch_from(stream, name)
-    if iscoroutinefunction(read):
-        return lambda offset, length: read(length)
-    return lambda offset, length: runner.offload(read, length)
+    read = _awaitable(runner, read)
+
+    async def fetch(offset: int, length: int) -> bytes:
+        part = await read(length)
+        if part is None:
+            raise BlockingIOError(errno.EAGAIN, f"the stream for {name} would block; use a blocking stream")
+        return checked_chunk(part, name)
+
+    return fetch
 
 
 def _read_whole(pages: Mapping[str, Any]) -> list[PutItem]:
@@ -260,11 +292,16 @@ def _read_whole(pages: Mapping[str, Any]) -> list[PutItem]:
 
 
 def _read_file(name: str, path: Path) -> bytes:
-    with path.open("rb", buffering=0) as file:
+    # A buffered file continues after a short read.
+    with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size > BATCH_MAX_BYTES:
             raise OverBound(f"{name} has {size:,} bytes: a page of over 64 MiB is a batch alone")
-        return os.pread(file.fileno(), size, 0)
+        # Pipes and the files of /proc have content, but report a size of 0.
+        data = file.read(size or BATCH_MAX_BYTES + 1)
+    if len(data) > BATCH_MAX_BYTES:
+        raise OverBound(f"{name}: {path} yields more than {BATCH_MAX_BYTES:,} bytes; pass it as a stream")
+    return data
 
 
 async def _digest_of(fetch: Fetch, size_bytes: int) -> bytes:
