@@ -127,8 +127,8 @@ def check_per_page(names: Container[str], **arguments: object) -> None:
         for name in values:
             if name not in names:
                 raise ConfigError(
-                    f"{argument}: {name!r} is not a page that this call stores or removes; "
-                    "add the page to the call, or leave out the entry"
+                    f"{argument}: {name!r} is no page of this call; "
+                    "each key must be the name of a page that the call stores or removes"
                 )
 
 
