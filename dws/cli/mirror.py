@@ -8,7 +8,7 @@ Only what was below the prefix when it was compared is removed, and only in the 
 that it had then: what others store meanwhile stays.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -55,17 +55,21 @@ class Difference(NamedTuple):
         output.say("nothing was stored or removed")
         return False
 
-    def remove(self, session: Session) -> int:
-        """Remove what is surplus, and say how much that was."""
-        if not self.surplus:
+    def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
+        """Remove the surplus pages that are among `names`, and return their number.
+
+        Args:
+            warning_start: the first words of the warning after a failure, which say what was stored.
+        """
+        versions = {record.name: record.version for record in self.surplus if record.name in names}
+        if not versions:
             return 0
-        versions = {record.name: record.version for record in self.surplus}
         try:
             with session.client() as client:
                 return client.remove(list(versions), conditions=versions, **session.patience()).removed
         except DwsError:
             output.warn(
-                f"all files were stored, but not all of {output.pages_text(len(versions))} removed; "
+                f"{warning_start} not all of {output.pages_text(len(versions))} removed; "
                 "the same command again goes on"
             )
             raise

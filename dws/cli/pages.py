@@ -207,8 +207,9 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
         raise click.UsageError("rm -r asks first, and there is no terminal to ask on: say --yes")
     with session.client() as client:
         if recursive:
-            # States first: no release is shown while its files go.
-            found = sorted(_all_within(client, names, with_releases), key=released.is_state, reverse=True)
+            # Ordinary pages go while a release still hides them, and a release's state before its files.
+            found = _all_within(client, names, with_releases)
+            found.sort(key=lambda name: (is_in_releases(name), not released.is_state(name)))
             count = output.pages_text(len(found))
             if not yes and not click.confirm(f"remove {count} within {', '.join(names)}?", err=True):
                 output.say("nothing was removed")

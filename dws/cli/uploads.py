@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.cli import exits, exposure, mirror, output, released, site_checks, times
+from dws.cli import exits, exposure, mirror, output, password_changes, released, site_checks, times
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError
 from dws.messages import ABSENT
@@ -98,6 +98,9 @@ def put(
     --delete removes pages once all files are stored, up to 1,000 in one decision. Pages that --exclude or
     --no-hidden matches stay, and so does the page PREFIX itself. With --dry-run it lists what would be
     stored, left and removed.
+
+    _headers files are stored first and removed last. Pages that lose their password by a changed _headers
+    are replaced or removed before it.
     """
     if "/" in paths[1:]:
         raise click.UsageError("/ would be all files of this machine; to say where pages go, write --to /")
@@ -133,25 +136,41 @@ def put(
         return exits.OK
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
-    told = _store(session, plan, condition, options, if_absent)
-    if change is not None:
-        told["removed"] = change.remove(session)
-    _report(session, told, keep_s)
+    _report(session, _apply(session, plan, change, condition, options), keep_s)
     return exits.OK
+
+
+def _apply(
+    session: Session,
+    plan: Sequence[PlannedFile],
+    change: mirror.Difference | None,
+    condition: int | None,
+    options: dict[str, Any],
+) -> dict[str, Any]:
+    """Store the files and remove the surplus pages, starting with the pages that lose their password."""
+    surplus = {record.name for record in change.surplus} if change else set()
+    # With --if-absent, nothing is replaced or removed.
+    first = set() if condition == ABSENT else password_changes.losing_protection(session, plan, surplus)
+    if change is None:
+        return _store(session, plan, first, condition, options)
+    removed = change.remove(session, first, "no file was stored, and")
+    told = _store(session, plan, first, condition, options)
+    removed += change.remove(session, surplus - first, "all files were stored, but")
+    return told | {"removed": removed}
 
 
 def _store(
     session: Session,
     plan: Sequence[PlannedFile],
+    first: set[str],
     condition: int | None,
     options: dict[str, Any],
-    if_absent: bool,
 ) -> dict[str, Any]:
     if len(plan) == 1:
         [page] = plan
         options["modified"] = {page.name: page.path.stat().st_mtime}
         return _put_one(session, page.name, page.path, condition, options)
-    return _put_many(session, plan, options | {"if_absent": if_absent})
+    return _put_many(session, plan, first, options | {"if_absent": condition == ABSENT})
 
 
 def _put_one(
@@ -167,18 +186,30 @@ def _put_one(
     return _told(1, result.bytes, len(result.skipped), result.copies) | version
 
 
-def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, Any]) -> dict[str, Any]:
-    """Many files, several batches at a time. Each batch is atomic, all are not: a failure says how far."""
-    stored = 0
+def _put_many(
+    session: Session, plan: Sequence[PlannedFile], first: set[str], options: dict[str, Any]
+) -> dict[str, Any]:
+    """Many files, several batches at a time. Each batch is atomic, all are not: a failure says how far.
+
+    Args:
+        first: the names of the files to store before all others.
+    """
+    stages = [page for page in plan if page.name in first], [page for page in plan if page.name not in first]
+    stored = skipped = 0
 
     def progress(told: "Progress") -> None:
         nonlocal stored
-        stored = told.pages_done
+        stored = bar.shift_pages + told.pages_done
         bar(told)
 
-    with session.client() as client, output.ProgressBar("put") as bar:
+    bar = output.ProgressBar("put", pages=len(plan), total_bytes=sum(page.size for page in plan))
+    with session.client() as client, bar:
         try:
-            result = client.upload_files(plan, on_progress=progress, **options)
+            for files in stages:
+                result = client.upload_files(files, on_progress=progress, **options)
+                bar.shift_pages += result.pages
+                bar.shift_bytes += result.bytes
+                skipped += result.skipped
         except DwsError:
             if stored:
                 output.warn(
@@ -187,7 +218,7 @@ def _put_many(session: Session, plan: Sequence[PlannedFile], options: dict[str, 
                 )
             raise
         released.warn_if_unseen(client, (page.name for page in plan))
-    return _told(result.pages, result.bytes, result.skipped, result.copies)
+    return _told(bar.shift_pages, bar.shift_bytes, skipped, result.copies)
 
 
 def _put_stdin(

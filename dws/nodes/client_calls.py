@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from math import ceil
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -28,6 +29,7 @@ from dws.limits import (
     BATCH_MAX_PAGES,
     CHUNK_BYTES,
     GET_MAX_BYTES,
+    KEEP_MAX_S,
     LIST_MAX_ENTRIES,
     LOCATE_MAX_NAMES,
     MIB,
@@ -74,11 +76,14 @@ from dws.nodes.transfers import (
     write_all,
 )
 from dws.nodes.trees import scan_tree
+from dws.nodes.write_order import removal_order, storing_stages
 
 #: As many copies as the cluster is set to.
 _DEFAULT_COPIES: Final = 0
 _UPLOAD_WINDOW: Final = 4
 _UPLOAD_BATCH_BYTES: Final = 8 * MIB
+#: Expiry times are whole seconds, and pages with the same time are removed in the order of their names.
+_HEADERS_EXTRA_KEEP_S: Final = 1.0
 
 IsWanted = Callable[[], bool] | None
 
@@ -299,6 +304,7 @@ class ClientCalls(ClientState):
         Cut into batches: atomic a batch, not a tree. Files whose page has the same
         bytes already are skipped. Symbolic links, unless they are followed, and file
         names that are not UTF-8 are listed in the error, before anything is sent.
+        `_headers` files are stored before the other files, and expire after them.
 
         exclude: what is left out, each as a line of a .gitignore file in `directory`.
         """
@@ -327,6 +333,49 @@ class ClientCalls(ClientState):
         size_bytes = sum(size for _, _, size in files)
         total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")
         result = UploadResult(0, 0, 0, 0, total.copies)
+        conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
+        store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
+
+        def on_stored(items: list[PutItem], stored: Stored) -> None:
+            _add_batch(result, items, stored)
+            total.text = items[-1].name
+            if if_absent:
+                # The expiry of a `_headers` file is set by a second put, which must replace only this one.
+                conditions.update((item.name, stored.version) for item in items)
+
+        def on_sent(pending_bytes: int) -> None:
+            done = result.bytes + pending_bytes
+            if on_progress is not None and (result.pages, done) != (total.pages_done, total.bytes_done):
+                total.pages_done, total.bytes_done = result.pages, done
+                on_progress(total)
+
+        # A single batch is atomic, so it needs no order.
+        stages = ([], files) if len(list(_cut(files))) == 1 else storing_stages(lambda: files, itemgetter(0))
+        headers, others = map(list, stages)
+        # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
+        await store(headers, keep_s=0.0, on_stored=on_stored, on_sent=on_sent)
+        await store(others, keep_s=keep_s or 0.0, on_stored=on_stored, on_sent=on_sent)
+        if keep_s:
+            await store(headers, keep_s=min(keep_s + _HEADERS_EXTRA_KEEP_S, KEEP_MAX_S))
+        return result
+
+    async def _store_files(
+        self,
+        files: Sequence[tuple[str, Path, int]],
+        *,
+        conditions: Mapping[str, int],
+        copies: int,
+        keep_s: float,
+        timeout_s: float,
+        on_stored: Callable[[list[PutItem], Stored], None] = lambda items, stored: None,
+        on_sent: Callable[[int], None] = lambda pending_bytes: None,
+    ) -> None:
+        """Store the files in concurrent batches, which become visible in any order.
+
+        Args:
+            on_stored: called for each batch once it is visible.
+            on_sent: called with the number of bytes sent for the batches that are not visible yet.
+        """
         waiting = deque(_cut(files))
         runner = self._runner
         running: dict[BatchWriter, ExitStack] = {}
@@ -334,8 +383,8 @@ class ClientCalls(ClientState):
             while waiting or running:
                 while waiting and len(running) < _UPLOAD_WINDOW:
                     with ExitStack() as held:
-                        items = await self._file_items(waiting.popleft(), held, if_absent, bool(keep_s))
-                        writer = BatchWriter(runner, items, total.copies, keep_s or 0.0, timeout_s)
+                        items = await self._file_items(waiting.popleft(), held, conditions, bool(keep_s))
+                        writer = BatchWriter(runner, items, copies, keep_s, timeout_s)
                         held.callback(runner.forget, writer.operation)
                         runner.begin(writer.operation)
                         running[writer] = held.pop_all()
@@ -344,28 +393,24 @@ class ClientCalls(ClientState):
                 for writer in list(running):
                     if await writer.attend():
                         running.pop(writer).close()
-                        _add_batch(result, writer.items, writer.operation.result)
-                        total.text = writer.items[-1].name
+                        on_stored(writer.items, writer.operation.result)
                 # Of batches that are under way, too: one may be a page of many GiB.
-                done = result.bytes + sum(writer.progress.bytes_done for writer in running)
-                if on_progress is not None and (result.pages, done) != (total.pages_done, total.bytes_done):
-                    total.pages_done, total.bytes_done = result.pages, done
-                    on_progress(total)
+                on_sent(sum(writer.progress.bytes_done for writer in running))
         finally:
             for held in running.values():
                 held.close()
-        return result
 
     async def _file_items(
-        self, files: list[tuple[str, Path, int]], held: ExitStack, if_absent: bool, has_end: bool
-    ) -> list[PutItem]:
+        self, files: list[tuple[str, Path, int]], held: ExitStack, conditions: Mapping[str, int],
+        has_end: bool,
+    ) -> list[PutItem]:  # fmt: skip
         paths = {name: path for name, path, _ in files}
         if len(paths) < len(files):
             [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
             raise BadRequest(f"a batch names a page twice: {twice}")
         items = await items_of(self._runner, paths, held, has_end=has_end)
         for item in items:
-            item.condition = messages.ABSENT if if_absent else ANY
+            item.condition = conditions.get(item.name, ANY)
             item.content_type = content_type(item.name)
             item.modified = paths[item.name].stat().st_mtime
         return items
@@ -379,12 +424,12 @@ class ClientCalls(ClientState):
         is_wanted: IsWanted = None,
     ) -> RemoveResult:
         """Take pages out of the catalog; up to 1,000 names are one decision. Missing ones are no error.
-        is_wanted: as of `put`.
+        `_headers` files are removed last. is_wanted: as of `put`.
 
         Raises ConfigError if `conditions` has a name that is not in `names`.
         """
         removed = 0
-        unique = list(dict.fromkeys(checked_names(names)))
+        unique = removal_order(dict.fromkeys(checked_names(names)))
         check_per_page(set(unique), conditions=conditions)
         for start in range(0, len(unique), BATCH_MAX_PAGES):
             some = {

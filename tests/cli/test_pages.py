@@ -1,11 +1,13 @@
 """`dws ls`, `stat`, `rm` and `why`."""
 
 import json
+from unittest.mock import patch
 
 import pytest
 from blake3 import blake3
 
 from dws.names import format_version
+from dws.releases import blob_name, state_name
 from tests.cli.fake_client import FakeClient, Run
 
 
@@ -82,3 +84,12 @@ def test_why_names_the_page_of_a_clean_url(run: Run, client: FakeClient, page: s
     result = run("why", "/about")
     assert result.exit_code == 3
     assert f"but there is {page}" in result.stderr
+
+
+def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(run: Run, client: FakeClient) -> None:
+    in_order = ["/blog/secret.html", state_name("/blog"), blob_name("/blog", bytes(32))]
+    for name in in_order:
+        client.add(name)
+    with patch.object(client, "remove", wraps=client.remove) as remove:
+        assert run("rm", "-r", "--releases", "--yes", "/blog").exit_code == 0
+    assert remove.call_args.args[0] == in_order

@@ -1,0 +1,37 @@
+"""The order in which the pages of a tree are stored and removed.
+
+A `_headers` file can protect the pages below its folder with a password, and a large tree takes several
+batches. So `_headers` files are stored before all other pages, and removed after them. If a command fails
+half-way, the pages that exist still have their `_headers`.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
+
+_Page = TypeVar("_Page")
+
+
+def is_headers_file(name: str) -> bool:
+    """Return True if gateways read passwords from a page with this name."""
+    return name.endswith("/_headers")
+
+
+def storing_stages(
+    list_pages: Callable[[], Iterable[_Page]], name_of: Callable[[_Page], str]
+) -> tuple[Iterator[_Page], Iterator[_Page]]:
+    """Return the `_headers` files and the other pages. No page of the second stage may become visible
+    before the first stage is stored.
+
+    Args:
+        list_pages: called once for each stage, so the pages need not fit in memory.
+        name_of: returns the name of a page.
+    """
+    return (
+        (page for page in list_pages() if is_headers_file(name_of(page))),
+        (page for page in list_pages() if not is_headers_file(name_of(page))),
+    )
+
+
+def removal_order(names: Iterable[str]) -> list[str]:
+    """Return the names with the `_headers` files last, and otherwise in the given order."""
+    return sorted(names, key=is_headers_file)

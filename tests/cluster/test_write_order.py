@@ -1,0 +1,170 @@
+"""Protected content is never public between the batches of a command, with a real cluster.
+
+Batches hold two pages here, and the cluster's content is checked after each of them. That is also what a
+failure after that batch would leave behind.
+"""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+from blake3 import blake3
+from click.testing import CliRunner
+
+import dws
+from dws.cli.program import program
+from dws.http.passwords import lock_of
+from dws.http.rules import Rules
+from dws.limits import CHUNK_BYTES
+from dws.nodes import client_calls
+from dws.nodes.runner import Runner
+from tests.cluster.conftest import ClusterUnderTest, running_cluster
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
+NO_PASSWORD = b"/*\n  X-Frame-Options: DENY\n"
+SECRET = b"salaries"
+LARGE_SECRET = SECRET * (CHUNK_BYTES // 4)
+SECRET_DIGESTS = {blake3(SECRET).digest(), blake3(LARGE_SECRET).digest()}
+#: Names that sort before and after `_headers`.
+FILES = ["A", "B", "C", "a", "b", "c"]
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
+    with running_cluster(tmp_path_factory.mktemp("order")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(running: ClusterUnderTest) -> Iterator[dws.Client]:
+    with running.client() as client:
+        client.remove([record.name for record in client.list()])
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def exposed(client: dws.Client, monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Collect the names of secret pages that were public before any step of another client."""
+    found: set[str] = set()
+    begin, result = Runner.begin, Runner.result
+
+    def check(runner: Runner) -> None:
+        if runner is not client._runner:
+            found.update(public_secrets(client))
+
+    def checked_begin(runner: Runner, operation: Any) -> None:
+        check(runner)
+        begin(runner, operation)
+
+    async def checked_result(runner: Runner, operation: Any) -> Any:
+        check(runner)
+        return await result(runner, operation)
+
+    monkeypatch.setattr(Runner, "begin", checked_begin)
+    monkeypatch.setattr(Runner, "result", checked_result)
+    monkeypatch.setattr(client_calls, "BATCH_MAX_PAGES", 2)
+    monkeypatch.setattr(client_calls, "_UPLOAD_WINDOW", 1)
+    return found
+
+
+def public_secrets(client: dws.Client) -> set[str]:
+    records = list(client.list())
+    files = client.get_many([record.name for record in records if record.name.endswith("/_headers")])
+    passwords = {name: Rules.parse(headers=data).passwords for name, data in files.items()}
+    secrets = (record.name for record in records if record.digest in SECRET_DIGESTS)
+    return {name for name in secrets if lock_of(name, passwords) is None}
+
+
+def folder(path: str, content: bytes, headers: bytes | None = None) -> dict[str, bytes]:
+    return {f"{path}/{name}": content for name in FILES} | ({f"{path}/_headers": headers} if headers else {})
+
+
+def write_tree(directory: Path, pages: Mapping[str, bytes]) -> Path:
+    for name, data in pages.items():
+        path = directory / name.lstrip("/")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+    return directory
+
+
+def run(running: ClusterUnderTest, *arguments: str | Path) -> str:
+    done = CliRunner().invoke(program, ["-b", running.endpoint, *map(str, arguments)], env={"DWS_CONFIG": ""})
+    assert done.exit_code == 0, done.output
+    return done.stdout
+
+
+def contents(client: dws.Client) -> dict[str, bytes]:
+    return client.get_many([record.name for record in client.list()])
+
+
+def rule(path: str) -> dict[str, bytes]:
+    return {"/_headers": path.encode() + PASSWORD}
+
+
+CHANGES = {
+    "large file": ({}, {"/_headers": PASSWORD, "/video": LARGE_SECRET}),
+    "nested folders": ({}, folder("/x", SECRET, PASSWORD) | folder("/y/z", SECRET, PASSWORD)),
+    "folder removed": (folder("/x", SECRET, PASSWORD), {"/index": b"public"}),
+    "rule and folder removed": (folder("/x", SECRET) | rule("/x"), {"/_headers": NO_PASSWORD}),
+    "folder published": (folder("/x", SECRET, PASSWORD), folder("/x", b"public", NO_PASSWORD)),
+    "folder published without _headers": (folder("/x", SECRET, PASSWORD), folder("/x", b"public")),
+    "folder renamed": (folder("/x", SECRET) | rule("/x"), folder("/A", SECRET) | rule("/A")),
+    "rule moved down": (folder("/x", SECRET) | rule("/x"), folder("/x", SECRET, PASSWORD) | rule("/y")),
+    "rule moved up": (folder("/A", SECRET, PASSWORD), folder("/A", SECRET, NO_PASSWORD) | rule("/A")),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_put_never_exposes_a_secret(
+    running: ClusterUnderTest, client: dws.Client, exposed: set[str], tmp_path: Path, change: str
+) -> None:
+    before, after = CHANGES[change]
+    if before:
+        client.put(before)
+    report = run(running, "put", write_tree(tmp_path, after), "--to", "/", "--delete", "--yes")
+    assert exposed == set()
+    assert contents(client) == after
+    assert f"stored {len(after)} page" in report
+    assert f"removed {len(before.keys() - after.keys())} page" in report
+
+
+def test_rm_never_exposes_a_secret(running: ClusterUnderTest, client: dws.Client, exposed: set[str]) -> None:
+    client.put(folder("/x", SECRET, PASSWORD) | folder("/y/z", SECRET, PASSWORD))
+    run(running, "rm", "-r", "--yes", "/")
+    assert exposed == set()
+    assert contents(client) == {}
+
+
+def test_no_other_batch_starts_before_the_headers_file_is_visible(
+    running: ClusterUnderTest, client: dws.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started_early: list[str] = []
+    begin = Runner.begin
+
+    def recorded_begin(runner: Runner, operation: Any) -> None:
+        if runner is not client._runner and client.stat(["/x/_headers"]) == [None]:
+            started_early.extend(operation.names)
+        begin(runner, operation)
+
+    monkeypatch.setattr(Runner, "begin", recorded_begin)
+    monkeypatch.setattr(client_calls, "_UPLOAD_WINDOW", 4)
+    with running.client() as uploader:
+        uploader.upload(write_tree(tmp_path, folder("/x", SECRET, PASSWORD)))
+    assert started_early == ["/x/_headers"]
+
+
+def test_a_tree_that_fits_one_batch_stays_atomic(client: dws.Client, tmp_path: Path) -> None:
+    assert client.upload(write_tree(tmp_path, {"/_headers": PASSWORD, "/a": SECRET})).batches == 1
+
+
+@pytest.mark.parametrize("if_absent", [False, True])
+def test_headers_files_expire_last(client: dws.Client, tmp_path: Path, if_absent: bool) -> None:
+    pages = folder("", SECRET, PASSWORD)
+    result = client.upload(write_tree(tmp_path, pages), keep_s=3600, if_absent=if_absent)
+    assert (result.pages, result.skipped) == (len(pages), 0)
+    expiry = {record.name: record.expires for record in client.list()}
+    assert expiry.pop("/_headers") > max(expiry.values())
+    assert all(expiry.values())
