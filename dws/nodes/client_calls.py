@@ -250,16 +250,14 @@ class ClientCalls(ClientState):
         is_wanted: for a caller that puts them for visitors, who may leave: asked before they
         can become visible. If it says no, nothing is stored, and NeverStored is raised.
 
-        Raises ConfigError if a per-page argument, such as `conditions`, has a name that is not in `pages`.
+        Raises ConfigError if `conditions`, `expires` or `extras` has a name that is not in `pages`.
         """
         runner = self._runner
         check_pages(pages, can_await=runner.can_await)
         check_batch(pages)
         check_copies(copies)
-        check_per_page(
-            pages, conditions=conditions, content_types=content_types, modified=modified, expires=expires,
-            extras=extras,
-        )  # fmt: skip
+        # `content_types` and `modified` promise nothing about other pages, so puts may share one table.
+        check_per_page(pages, conditions=conditions, expires=expires, extras=extras)
         check_ends(keep_s, expires or {})
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
         with ExitStack() as held, _Wish(is_wanted) as wish:

@@ -55,8 +55,6 @@ def silent() -> Iterator[str]:
     ("method", "argument", "value"),
     [
         ("put", "conditions", 7),
-        ("put", "content_types", "text/plain"),
-        ("put", "modified", 1000.0),
         ("put", "expires", 2_000_000_000),
         ("put", "extras", {"author": "Ada"}),
         ("remove", "conditions", 7),
