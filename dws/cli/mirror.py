@@ -19,6 +19,7 @@ from dws.cli import output, pages, released
 from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.messages import Record
+from dws.names import RESERVATIONS_PREFIX
 from dws.nodes.excluded import Excluded
 from dws.nodes.trees import PlannedFile
 
@@ -111,7 +112,7 @@ def compare(
         for record in released.without_releases(client.list(prefix)):
             if record.name in planned or excluded.covers(record.name.removeprefix(prefix)):
                 there[record.name] = record
-            else:
+            elif not record.name.startswith(RESERVATIONS_PREFIX):
                 surplus.append(record)
     if surplus and not plan:
         raise DwsError(

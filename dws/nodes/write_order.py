@@ -2,11 +2,14 @@
 
 A `_headers` file can protect the pages below its folder with a password, and a large tree takes several
 batches. So `_headers` files are stored before all other pages, and removed after them. If a command fails
-half-way, the pages that exist still have their `_headers`.
+half-way, the pages that exist still have their `_headers`. The same holds for the reservation of an app's
+prefix, which hides the app's data.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
+
+from dws.names import RESERVATIONS_PREFIX
 
 _Page = TypeVar("_Page")
 
@@ -16,10 +19,14 @@ def is_headers_file(name: str) -> bool:
     return name.endswith("/_headers")
 
 
+def _protects_pages(name: str) -> bool:
+    return is_headers_file(name) or name.startswith(RESERVATIONS_PREFIX)
+
+
 def storing_stages(
     list_pages: Callable[[], Iterable[_Page]], name_of: Callable[[_Page], str]
 ) -> tuple[Iterator[_Page], Iterator[_Page]]:
-    """Return the `_headers` files and the other pages. No page of the second stage may become visible
+    """Return the pages that protect others, and the rest. No page of the second stage may become visible
     before the first stage is stored.
 
     Args:
@@ -27,11 +34,11 @@ def storing_stages(
         name_of: returns the name of a page.
     """
     return (
-        (page for page in list_pages() if is_headers_file(name_of(page))),
-        (page for page in list_pages() if not is_headers_file(name_of(page))),
+        (page for page in list_pages() if _protects_pages(name_of(page))),
+        (page for page in list_pages() if not _protects_pages(name_of(page))),
     )
 
 
 def removal_order(names: Iterable[str]) -> list[str]:
-    """Return the names with the `_headers` files last, and otherwise in the given order."""
-    return sorted(names, key=is_headers_file)
+    """Return the names with the pages that protect others last, and otherwise in the given order."""
+    return sorted(names, key=_protects_pages)

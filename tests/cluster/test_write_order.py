@@ -19,6 +19,7 @@ from dws.http.rules import Rules
 from dws.limits import CHUNK_BYTES
 from dws.nodes import client_calls
 from dws.nodes.runner import Runner
+from dws.nodes.write_order import removal_order
 from tests.cluster.conftest import ClusterUnderTest, running_cluster
 
 pytestmark = pytest.mark.slow
@@ -168,3 +169,15 @@ def test_headers_files_expire_last(client: dws.Client, tmp_path: Path, if_absent
     expiry = {record.name: record.expires for record in client.list()}
     assert expiry.pop("/_headers") > max(expiry.values())
     assert all(expiry.values())
+
+
+def test_put_delete_keeps_the_reservation_of_an_app(
+    running: ClusterUnderTest, client: dws.Client, tmp_path: Path
+) -> None:
+    client.put({"/_dws/apps/shop": b"", "/old": b""})
+    run(running, "put", write_tree(tmp_path, {"/new": b""}), "--to", "/", "--delete", "--yes")
+    assert set(contents(client)) == {"/_dws/apps/shop", "/new"}
+
+
+def test_the_reservation_of_an_app_is_removed_after_its_data() -> None:
+    assert removal_order(["/_dws/apps/shop", "/shop/order"]) == ["/shop/order", "/_dws/apps/shop"]
