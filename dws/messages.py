@@ -116,7 +116,8 @@ class _Message(Struct, array_like=True, gc=False):
 class Record(_Message):
     """One version of one page: the catalog's entry and the server's record alike.
 
-    copies: what its put asked for, kept by the catalog alone; 0: as many as the cluster is set to.
+    copies: what its put asked for; 0: as many as the cluster is set to. The catalog's value counts; a
+        server's is read only by a rebuild.
     expires: only the catalog's counts, since a later put may change it within one version.
     """
 
@@ -921,6 +922,7 @@ class Commit(_Message, tag="commit"):
     """Make the staged pages durable, in one transaction, if every digest is right.
 
     with_bytes: nothing is staged before; the data frame is all pages, one after the other.
+    copies: as in the Reserve. The server stores it in its records, so that a rebuild can recover it.
     """
 
     batch: Id
@@ -928,6 +930,7 @@ class Commit(_Message, tag="commit"):
     incarnation: U64
     pages: Annotated[list[CommitPage], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
     with_bytes: bool = False
+    copies: Annotated[int, Meta(ge=0, le=16)] = 0
 
 
 class Committed(_Message, tag="committed"):

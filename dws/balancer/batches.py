@@ -363,7 +363,7 @@ class Batches:
         for name, record in batch.records.items():
             # How many copies to keep, and how long, is the catalog's to remember.
             end = batch.pages[name].expires or expires
-            if batch.copies_asked or end != record.expires:
+            if (record.copies, record.expires) != (batch.copies_asked, end):
                 batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
         self._renewing |= batch.renewed
         puts = [*batch.records.values(), *batch.renewed.values()]

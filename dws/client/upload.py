@@ -461,7 +461,8 @@ class PutBatch(Decided):
             CommitPage(index, item.name, size, digest, item.content_type, item.modified, item.packed_extra)
             for index, item, size, digest in outbox.described()
         ]
-        request = Commit(self._batch, outbox.version, server.incarnation, pages, data is not None)
+        with_bytes = data is not None
+        request = Commit(self._batch, outbox.version, server.incarnation, pages, with_bytes, self._copies)
         tag = (what, self._attempt, self._placement, server.number)
         return Send(server.number, request, tag, _COMMIT_TIMEOUT_S, data)
 

@@ -206,9 +206,9 @@ class Staging:
         upload = self._uploads.get(request.batch)
         if upload is None or upload.version != request.version:
             raise NotHeld("nothing is staged under this batch")
-        return [self._blob(upload, said) for said in request.pages]
+        return [self._blob(upload, said, request.copies) for said in request.pages]
 
-    def _blob(self, upload: Upload, said: CommitPage) -> Blob:
+    def _blob(self, upload: Upload, said: CommitPage, copies: int) -> Blob:
         check_name(said.name)
         if not is_content_type(said.content_type):
             raise BadRequest(f"{said.name}: a content type is printable ASCII")
@@ -227,7 +227,7 @@ class Staging:
         record = Record(
             said.name, upload.version, upload.batch, said.size, page.digest,
             blake3(joined).digest() if joined else b"", said.content_type, said.modified, RECORD_FORMAT,
-            packed_extra=said.packed_extra,
+            copies, packed_extra=said.packed_extra,
         )  # fmt: skip
         return Blob(record, None if page.handle else page.data, page.handle, joined)
 

@@ -316,7 +316,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
         Commit(
             BATCH, VERSION, INCARNATION,
             [CommitPage(0, "/index.html", len(SMALL_BODY), SMALL.digest, "text/html", 1.5e9)],
-            True,
+            True, 3,
         ),
         SMALL_BODY,
     ),
