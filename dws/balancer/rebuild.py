@@ -12,7 +12,7 @@ of nothing.
 
 What it cannot know, and says: pages that were removed may return, and a put that
 failed or was overtaken may stand in place of the visible one where its record
-was not dropped yet.
+was not dropped yet. It also reports that the expiry of pages is lost (dws/temporary_pages.py).
 """
 
 from collections import Counter
@@ -39,6 +39,11 @@ _RETRY_S: Final = 0.5
 PROGRESS_S: Final = 5.0
 #: Decision numbers jump, too, past every number that an absent server may have been told.
 _DECISION_STEP: Final = 1 << 32
+_NOT_RECOVERED: Final = (
+    "a rebuild cannot recover expiry times: pages that were put with --keep are now permanent. Pages stored"
+    " by earlier releases of dws may also have lost their --copies. `dws restore DIR --overwrite` sets both"
+    " from a backup"
+)
 
 
 class _Source(Struct):
@@ -178,7 +183,8 @@ class Rebuild:
     def _take_in(self, source: _Source) -> None:
         for record in source.records:
             best = self._records.get(record.name)
-            if best is None or record.version > best.version:
+            # A server of an earlier release records no `copies`, so prefer a record that has the value.
+            if best is None or (record.version, record.copies) > (best.version, best.copies):
                 self._records[record.name] = record
         source.records = []
 
@@ -252,6 +258,7 @@ class Rebuild:
             Log("info", f"rebuilt from {len(self._read())} servers: {len(self._records)} pages"),
             Log("warning", "pages that were removed may have returned, and a put that failed or was"),
             Log("warning", "overtaken may stand in place of the visible one: mend by rm or put"),
+            Log("warning", _NOT_RECOVERED),
         ]
         if absent:
             text = f"not read, since absent: {', '.join(absent)}; what only they hold is kept and reported"

@@ -32,6 +32,7 @@ from dws.stores.catalog_tables import (
 )
 from dws.stores.interface import KnownServer
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
+from dws.temporary_pages import expiry_after_rebuild
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
 _TRANSACTION: Final = 10_000  # records in one transaction
@@ -71,8 +72,7 @@ def write_rebuilt(
                     txn.put(start_key(*start), b"", db=tables.starts)
                 for server in servers:
                     put_server(txn, tables, server)
-            # A copy has the end that its page had when it was made, if any: it may have been extended since.
-            remaining = (replace(each, expires=0) if each.expires else each for each in records)
+            remaining = (replace(each, expires=expiry_after_rebuild(each)) for each in records)
             while some := list(itertools.islice(remaining, _TRANSACTION)):
                 with environment.begin(write=True) as txn:
                     put_records(txn, tables, some)

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 from blake3 import blake3
+from msgspec.structs import replace
 
 from dws.balancer.effects import Ask, Connect, Rebuilt
 from dws.balancer.events import Answered, ServerAsked, Tick, Unanswered
@@ -109,6 +110,17 @@ def test_the_highest_version_of_each_name_is_visible() -> None:
     site.hello("web-2", record("/a", 3))
     site.wait(CONFIG.rebuild_quiet_s + 0.5)
     assert site.versions() == {"/a": make_version(7, 3), "/b": make_version(7, 2)}
+
+
+@pytest.mark.parametrize("copies", [(3, 0), (0, 3)])
+def test_copies_is_taken_from_any_server_that_recorded_it(copies: tuple[int, int]) -> None:
+    site = Site()
+    for name, recorded in zip(("web-1", "web-2"), copies, strict=True):
+        site.hello(name, replace(record("/a", 2), copies=recorded), replace(record("/a", 1), copies=4))
+    site.wait(CONFIG.rebuild_quiet_s + 0.5)
+    assert site.result is not None
+    assert [each.copies for each in site.result.records] == [3]
+    assert site.told("warning", "cannot recover expiry times", "dws restore DIR --overwrite")
 
 
 def test_a_server_that_was_being_drained_still_is() -> None:

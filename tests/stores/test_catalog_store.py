@@ -402,10 +402,22 @@ def test_a_rebuild_killed_on_its_last_steps_leaves_the_old_catalog(opener: Opene
     assert left == set()
 
 
-def test_a_rebuilt_catalog_takes_no_end_from_a_copy(tmp_path: Path) -> None:
-    copy = Record("/a", 1, b"b" * 16, 10, b"d" * 32, b"", "", 1.5, RECORD_FORMAT, expires=99)
+@pytest.mark.parametrize(
+    ("name", "expires"),
+    [
+        ("/a", 0),
+        ("/blog/_dws-releases/state", 0),
+        ("/_dws/s3/buckets/site", 0),
+        ("/blog/_dws-releases/turn", 1),
+        ("/_dws-releases/next", 1),
+        ("/_dws/s3/uploads/site/id", 2 + 7 * 86_400),
+        ("/_dws/s3/parts/site/id/00001", 2 + 7 * 86_400),
+    ],
+)
+def test_after_a_rebuild_only_temporary_pages_expire(tmp_path: Path, name: str, expires: int) -> None:
+    copy = Record(name, 1, b"b" * 16, 10, b"d" * 32, b"", "", 1.5, RECORD_FORMAT, expires=99)
     write_rebuilt(tmp_path, b"c" * 16, 9, [], [copy])
     rebuilt = LmdbCatalogStore(tmp_path)
     ends = [each.expires for each in rebuilt.load()]
     rebuilt.close()
-    assert ends == [0]
+    assert ends == [expires]
