@@ -6,7 +6,8 @@ What must not: what is visible (catalog.py), how a job travels (jobs.py).
 A stray is spared while its batch is open; while it is younger than garbage_s;
 on a catalog made by --rebuild, if it is older than the rebuild and the catalog
 names no higher version of its page: it may be the only trace of a page whose
-holder was absent; and if it claims an epoch that is still to come.
+holder was absent; and if it claims an epoch that is still to come. A rebuild is no
+reason to spare a deploy lock or a part of a multipart upload.
 """
 
 from collections.abc import Callable
@@ -19,6 +20,7 @@ from dws.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.messages import Dropped
 from dws.names import epoch_of
 from dws.stores.interface import CatalogHead
+from dws.temporary_pages import is_temporary
 
 #: Strays looked at for one server in one sweep: a bound on the time that a sweep takes.
 _SWEEP_MAX = 20_000
@@ -92,7 +94,7 @@ class Garbage:
         return visible is not None and visible[0] == version
 
     def _from_before_rebuild(self, name: str, version: int) -> bool:
-        if not self._head.rebuilt:
+        if not self._head.rebuilt or is_temporary(name):
             return False
         visible = self._catalog.visible(name)
         superseded = visible is not None and visible[0] > version

@@ -172,6 +172,14 @@ def test_after_a_rebuild_a_record_that_is_named_nowhere_is_kept_and_reported() -
     assert "2 records that no catalog" in status.note
 
 
+def test_after_a_rebuild_expired_locks_and_parts_are_dropped() -> None:
+    desk, before = rebuilt([])
+    held = [(name, make_version(before, 1)) for name in ("/_dws-releases/turn", "/_dws/s3/parts/b/id/00001")]
+    desk.join("web-1", [record(*each) for each in held], told=(desk.store.cluster, before, 1, 0))
+    desk.wait(MINUTE + 1)
+    assert set(drops(desk)["web-1"]) == set(held)
+
+
 def test_after_a_rebuild_what_is_superseded_goes_and_so_does_garbage_made_since() -> None:
     desk, before = rebuilt([record("/a", make_version(7, 5))])
     held = [record("/a", make_version(before, 5)), record("/a", make_version(before, 4))]
