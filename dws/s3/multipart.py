@@ -28,8 +28,9 @@ from dws.s3.names import PARTS, UPLOADS, name_of
 from dws.s3.request import Request
 from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
+from dws.temporary_pages import MULTIPART_KEEP_S
 
-KEEP_S: Final = 7 * 86_400
+KEEP_S: Final = MULTIPART_KEEP_S
 PARTS_MAX: Final = 10_000
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")

@@ -11,10 +11,11 @@ from typing import Final
 from dws.limits import NAME_MAX_BYTES
 from dws.names import HIDDEN_PREFIX, site_name_fault
 from dws.s3.errors import S3Error
+from dws.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
 
 BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
-UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
-PARTS: Final = f"{HIDDEN_PREFIX}parts/"
+UPLOADS: Final = MULTIPART_UPLOADS
+PARTS: Final = MULTIPART_PARTS
 
 _BUCKET_MAX_BYTES: Final = 255
 _NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
