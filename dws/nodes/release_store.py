@@ -145,7 +145,7 @@ class ReleaseStore:
 
     async def _take_turn(self, step: TakeTurn) -> str:
         held = await self._record(self._turn)
-        other = held.extra.get("by", "somebody") if held and not _is_of(held, step.secret) else ""
+        other = _other_deployer(held, step.secret)
         name = self._next if other else self._turn
         conditions = {} if other else {name: held.version if held else ABSENT}
         extras = {name: {"by": step.by}}
@@ -158,7 +158,7 @@ class ReleaseStore:
         held, waiting = await self._record(self._turn), await self._record(self._next)
         if held is not None and _is_of(held, step.secret):
             await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
-        return waiting.extra.get("by", "") if waiting and not _is_of(waiting, step.secret) else ""
+        return _other_deployer(waiting, step.secret)
 
     # -- adding, showing and removing ------------------------------------------------------------
 
@@ -246,6 +246,16 @@ class ReleaseStore:
 
     def _busy(self) -> TryAgain:
         return TryAgain(f"others are changing the releases of {self._site}/ just now")
+
+
+def _other_deployer(lock: Record | None, secret: str) -> str:
+    """Return who holds this lock, or an empty string if it is free or belongs to the deploy with `secret`.
+
+    Every lock is stored with an expiry. One without it was left by a rebuild, and nobody would release it.
+    """
+    if lock is None or not lock.expires or _is_of(lock, secret):
+        return ""
+    return lock.extra.get("by", "somebody")
 
 
 def _is_of(record: Record, secret: str) -> bool:

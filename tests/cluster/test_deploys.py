@@ -224,6 +224,14 @@ def test_a_deploy_waits_for_its_turn_and_each_is_told(
     assert told == ["waiting for the deploy of bob", "ann"]
 
 
+def test_a_lock_without_an_expiry_does_not_block_deploys(client: Client) -> None:
+    locks = [f"/stuck{name}" for name in releases.LOCKS]
+    client.put(dict.fromkeys(locks, b"secret"), extras={name: {"by": "bob"} for name in locks})
+    link = ClientLink(client, "/stuck")
+    assert link.take(TakeTurn("0" * 32, "ann")).other == ""
+    assert link.take(EndTurn("0" * 32)).other == ""
+
+
 @pytest.mark.parametrize("stalls", ["sweep", "publish"])
 def test_a_step_that_stalls_before_it_acts_breaks_no_release(
     cluster: RealCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalls: str
