@@ -6,9 +6,12 @@ not: how a backup lies on disk (dws/nodes/archive.py), and bringing it back (res
 A page that changes meanwhile is taken as it is when it is fetched, so each page is whole and of
 one version. All of them are of one moment if the balancer decided nothing from the first line
 of the list to the last; the list is made again, which costs little, until that is so.
+
+A deployed site is complete even if no such moment is found: its state is saved together with every blob that
+the state refers to, whether or not the listing showed that blob.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,20 +19,24 @@ from typing import TYPE_CHECKING
 import click
 from msgspec import structs
 
-from dws.cli import exits, output
+from dws.cli import exits, output, released
 from dws.cli.groups import get_together, grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.errors import IntegrityError, NotFound
+from dws.errors import DwsError, IntegrityError, NotFound, Refused
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import Record
 from dws.names import format_version
 from dws.nodes.archive import End, Entry, WritableArchive, writable
-from dws.releases import LOCKS
+from dws.nodes.backup_baseline import baseline_for, describe_loss
+from dws.nodes.release_check import SiteBlobs, check_backup
+from dws.releases import LOCKS, blob_name, read_state
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
 _ROUNDS_MAX = 5
+#: How often a site's state is read again because a deploy removed blobs that the previous state needs.
+_STATE_RETRIES_MAX = 10
 
 
 @click.command(
@@ -42,27 +49,45 @@ Examples:
 )
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @click.option("--keep", metavar="N", type=click.IntRange(min=1), help="Delete all but the newest N backups.")
+@click.option(
+    "--force-prune",
+    is_flag=True,
+    help="With --keep: delete old backups even if the new one has lost most pages or has an incomplete site.",
+)
 @click.option("--verify", is_flag=True, help="Check every byte that is there before.")
 @json_option
 @client_options
 @pass_session
-def backup(session: Session, /, directory: Path, keep: int | None, verify: bool) -> int:
+def backup(session: Session, /, directory: Path, keep: int | None, force_prune: bool, verify: bool) -> int:
     """Back up every page of a running cluster.
 
     Bytes that DIR has from an earlier backup are not fetched again. `dws restore` brings pages back, with
     their times and types. A backup that is interrupted leaves the earlier ones as they are, and the same
     command goes on where it ended.
+
+    If a deployed site is incomplete, or if --keep finds that more than half of the pages are gone, no old
+    backup is deleted and the exit code is 5.
     """
+    if force_prune and not keep:
+        raise click.UsageError("--force-prune requires --keep")
     with writable(directory) as archive, session.client() as client:
         damaged = _set_damaged_aside(archive) if verify else []
         name, end = _take(client, archive)
         lost = [digest for digest in damaged if not archive.has(digest)]
-        deleted = archive.keep(keep) if keep else 0
+        incomplete = list(check_backup(archive, name, lambda state: True))
+        loss = _loss_since_baseline(archive, name)
+        is_accepted = force_prune or not (incomplete or loss)
+        if is_accepted:
+            archive.set_baseline(name)
+        deleted = archive.keep(keep) if keep and is_accepted else 0
+        is_prune_refused = keep is not None and len(archive.backups()) > keep
     if session.json:
         output.emit_json(
             {
                 "backup": name, "pages": end.pages, "bytes": end.bytes, "one_moment": end.one_moment,
                 "new_bytes": archive.new_bytes, "damaged": len(damaged), "deleted": deleted,
+                "incomplete_sites": [f"{each.site}/" for each in incomplete],
+                "prune_refused": is_prune_refused,
             }
         )  # fmt: skip
     else:
@@ -76,8 +101,25 @@ def backup(session: Session, /, directory: Path, keep: int | None, verify: bool)
         output.warn("pages changed all the while: of one put, some may be from before it and some from after")
     if lost:
         output.warn(f"of the damaged bytes no page has {len(lost):,} any more: older backups lack them")
-        return exits.CONFLICT
-    return exits.OK
+    for site, reason in incomplete:
+        output.warn(f"site {released.site_text(site)} is incomplete in backup {name}: {reason}")
+    if keep and loss:
+        output.warn(loss)
+    if is_prune_refused:
+        output.say("dws: error: no old backup was deleted; run once with --force-prune to delete them")
+    return exits.CONFLICT if lost or incomplete or is_prune_refused else exits.OK
+
+
+def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
+    """Return a message if the new backup has lost most pages or cannot be compared, else an empty string."""
+    try:
+        baseline = baseline_for(archive, name)
+        if baseline is None:
+            return ""
+        archive.set_baseline(baseline)  # or the next run might choose the new backup
+        return describe_loss(archive, baseline, name)
+    except DwsError as error:
+        return f"backup {name} cannot be compared with the earlier backups: {error}"
 
 
 def _set_damaged_aside(archive: WritableArchive) -> list[str]:
@@ -112,6 +154,61 @@ def _take(client: "Client", archive: WritableArchive) -> tuple[str, End]:
 def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[Entry]:
     """Every page, once the archive has its bytes."""
     records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
+    blobs = SiteBlobs()
+    for entry in _saved(client, archive, records, bar):
+        if blobs.add(entry):
+            yield from _rest_of_site(client, archive, blobs, entry, bar)
+        else:
+            yield entry
+
+
+def _rest_of_site(
+    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: Entry, bar: output.ProgressBar
+) -> Iterator[Entry]:
+    """Yield the blobs that a site's state needs and the listing missed, and then the state.
+
+    If the cluster lacks some of them, a deploy may have removed them, so the newer state is tried.
+    """
+    for _ in range(_STATE_RETRIES_MAX):
+        if (yield from _missed_blobs(client, archive, blobs, state, bar)):
+            break
+        [page] = client.stat([state.name])
+        record = _fetched(client, archive, page.record, bar) if page else None
+        if record is None:
+            return  # the site was removed
+        if record.digest.hex() == state.digest:
+            break
+        state = _entry(record)
+    yield state
+
+
+def _missed_blobs(
+    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: Entry, bar: output.ProgressBar
+) -> Generator[Entry, None, bool]:
+    """Save and yield the blobs that `state` needs and `blobs` lacks. Return True if none is left missing."""
+    # Each pass goes one level down: manifests, their parts, the files.
+    while True:
+        try:
+            missing = set().union(*blobs.missing(archive, read_state(archive.read(state.digest))).values())
+        except (IntegrityError, Refused):
+            return False  # check_backup reports the error
+        if not missing:
+            return True
+        wanted, count = sorted(missing), len(blobs.digests)
+        pages = zip(wanted, client.stat(blob_name(blobs.site, digest) for digest in wanted), strict=True)
+        records = (page.record for digest, page in pages if page and page.record.digest == digest)
+        for entry in _saved(client, archive, records, bar):
+            blobs.add(entry)
+            yield entry
+        if len(blobs.digests) == count:
+            return False
+
+
+def _saved(
+    client: "Client", archive: WritableArchive, listed: Iterable[Record], bar: output.ProgressBar
+) -> Iterator[Entry]:
+    """Add the bytes of these pages to the archive, and yield the entry of each page that still exists."""
+    records = iter(listed)
     while some := list(islice(records, BATCH_MAX_PAGES)):
         lacking = {record.digest: record for record in some if not archive.has(record.digest.hex())}
         for group in grouped_by_size(lacking.values()):

@@ -2,6 +2,7 @@
 
     DIR/manifests/20261219T205047Z.jsonl    one page a line, between a head and an end
     DIR/objects/3f/3fa9…                    bytes whose BLAKE3 digest is the name
+    DIR/baseline                            the name of the last accepted backup (backup_baseline.py)
 
 - A file below `objects` has its name only once its bytes are on disk, a manifest only once all
   that it lists is. So each manifest that is there is whole, after a crash or a power loss too.
@@ -77,6 +78,7 @@ class Archive:
         self.directory = directory
         self._manifests = directory / "manifests"
         self._objects = directory / "objects"
+        self._baseline = directory / "baseline"
 
     # -- backups ---------------------------------------------------------------------------
 
@@ -124,6 +126,10 @@ class Archive:
             last = file.read().rstrip(b"\n").rpartition(b"\n")[2]
             return _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, its last line")
 
+    def baseline(self) -> str:
+        """Return the name that `set_baseline` stored, or an empty string."""
+        return self._baseline.read_text("ascii", "replace").strip() if self._baseline.exists() else ""
+
     def _manifest(self, backup: str) -> Path:
         return self._manifests / f"{backup}.jsonl"
 
@@ -146,6 +152,10 @@ class Archive:
             raise IntegrityError(f"{path} is damaged: its bytes are not those of its name")
         return path
 
+    def read(self, digest: str) -> bytes:
+        """Return the bytes of a small object. Raises IntegrityError if it is missing or damaged."""
+        return self.check(digest).read_bytes()
+
 
 class WritableArchive(Archive):
     """Backups to add to, by one process; `writable` makes one."""
@@ -159,6 +169,9 @@ class WritableArchive(Archive):
 
     def has(self, digest: str) -> bool:
         return digest in self._waiting or super().has(digest)
+
+    def read(self, digest: str) -> bytes:
+        return self._waiting[digest].read_bytes() if digest in self._waiting else super().read(digest)
 
     def add(self, data: bytes) -> None:
         """Keep these bytes."""
@@ -215,12 +228,21 @@ class WritableArchive(Archive):
             file.write(msgspec.json.encode(end) + b"\n")
         self._settle()
         _sync([manifest])
-        now = datetime.now(UTC)
-        while self._manifest(backup := now.strftime(_NAME)).exists():
-            now += timedelta(seconds=1)
+        backup = datetime.now(UTC).strftime(_NAME)
+        # The new backup must sort last even if the clock went back, or `keep` would delete it.
+        if backup <= (newest := max(self.backups(), default="")):
+            backup = (datetime.fromisoformat(newest) + timedelta(seconds=1)).strftime(_NAME)
         manifest.replace(self._manifest(backup))
         _sync([self._manifests])
         return backup
+
+    def set_baseline(self, backup: str) -> None:
+        """Durably store the name of the backup that later backups are compared with."""
+        path = self.new_path()
+        path.write_text(f"{backup}\n", "ascii")
+        _sync([path])
+        path.replace(self._baseline)
+        _sync([self.directory])
 
     def keep(self, count: int) -> int:
         """Delete all backups but the newest, then the objects that none needs; returns how many backups."""

@@ -47,6 +47,14 @@ def test_only_what_the_kept_backups_need_stays(archive: WritableArchive) -> None
     assert sorted(archive.digests()) == sorted(blake3(data).hexdigest() for data in (b"new", b"both"))
 
 
+def test_a_new_backup_is_the_newest_even_if_the_clock_went_back(archive: WritableArchive) -> None:
+    manifests = archive.directory / "manifests"
+    (manifests / f"{back_up(archive)}.jsonl").rename(manifests / "29990101T000000Z.jsonl")
+    new = back_up(archive, ("/a", b"new"))
+    archive.keep(1)
+    assert archive.backups() == [new]
+
+
 def test_a_backup_without_an_end_is_none(archive: WritableArchive) -> None:
     archive.add(b"bytes")
     archive.write_manifest("00", iter([entry("/a", b"bytes")]))
