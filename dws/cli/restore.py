@@ -4,12 +4,13 @@ What lives here: which pages are stored, which are left, and the report. What mu
 backup lies on disk (dws/nodes/archive.py).
 
 A page is stored only if it still is what it was when it was compared, so nobody's newer page is
-lost meanwhile.
+lost meanwhile. A site is never switched from its current release to an incomplete one.
 """
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property, partial
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -20,12 +21,14 @@ from msgspec import Struct, structs
 from dws.cli import exits, output, released, trees
 from dws.cli.groups import grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.errors import Conflict, IntegrityError
+from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.extras import pack_extra
-from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES
-from dws.messages import ABSENT, Record
-from dws.names import is_below
+from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
+from dws.messages import ABSENT, Record, Span
+from dws.names import RELEASES_FOLDER, epoch_of, is_below
 from dws.nodes.archive import Archive, Entry
+from dws.nodes.backup_baseline import describe_loss
+from dws.nodes.release_check import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.releases import State, pack_state, read_state
 
 if TYPE_CHECKING:
@@ -35,16 +38,20 @@ if TYPE_CHECKING:
 _TRIES_MAX: Final = 5
 
 STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"
+#: The page gets back an expiry that a rebuild lost and that has passed, so the balancer removes the page.
+EXPIRE = "expire"
 
 
 class Planned(Struct):
     """A page of the backup, and what becomes of it. version: what it must have now to be replaced. state: of
-    a site's releases, stored in place of the backup's."""
+    a site's releases, stored in place of the backup's. has_other_settings: the cluster has the same bytes
+    with another expiry, number of copies or content type."""
 
     entry: Entry
     action: str
     version: int = ABSENT
     state: State | None = None
+    has_other_settings: bool = False
 
 
 @click.command(
@@ -59,7 +66,7 @@ Examples:
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
 @click.option("--at", metavar="TIME", help="The newest backup of that day or time, or before; in UTC.")
-@click.option("--overwrite", is_flag=True, help="Replace pages that have other bytes now.")
+@click.option("--overwrite", is_flag=True, help="Replace pages whose bytes, expiry, copies or type differ.")
 @click.option("--permanent", is_flag=True, help="Store pages without their end, expired ones too.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done; send nothing.")
 @click.option("--list", "lists", is_flag=True, help="List the backups.")
@@ -78,7 +85,10 @@ def restore(
 
     Pages that were put with --keep get the end that they had; those whose end has passed are left out.
 
-    With --overwrite a site shows the release that it showed then, and keeps its later ones.
+    With --overwrite a site shows the release that it showed then, and keeps its later ones. Pages with the
+    same bytes get back their expiry, number of copies and type, which a rebuild of the catalog can lose.
+
+    The exit code is also 5 if a deployed site is incomplete, in the backup or after the restore.
     """
     archive = Archive(directory)
     if lists:
@@ -86,7 +96,11 @@ def restore(
     for prefix in prefixes:
         trees.check_name_or_prefix(prefix, True)
     backup = archive.chosen(at or "")
-    entries = _within(archive.entries(backup), prefixes)
+    if not at:
+        _warn_of_loss(archive, backup)
+    is_wanted = partial(_is_within, prefixes)
+    incomplete = _warn_of_sites(check_backup(archive, backup, is_wanted), f"backup {backup}")
+    entries = (entry for entry in archive.entries(backup) if is_wanted(entry.name))
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:
@@ -96,18 +110,53 @@ def restore(
             counts = _show(session, done)
         else:
             counts = Counter(page.action for page in done)
+            incomplete |= _warn_of_sites(_check_sites(client, restoring.sites), "the cluster")
     if not counts and prefixes:
         output.say(f"dws: error: backup {backup} has no page within {', '.join(prefixes)}")
         return exits.NOT_FOUND
     if not dry_run:
-        _report(session, backup, counts)
-    return exits.CONFLICT if counts[DIFFERS] or counts[DAMAGED] else exits.OK
+        _report(session, backup, counts, sorted(incomplete))
+    if restoring.other_settings:
+        output.say(
+            f"the expiry, number of copies or type of {output.pages_text(restoring.other_settings)} differs"
+            " from the backup; --overwrite restores it"
+        )
+    return exits.CONFLICT if counts[DIFFERS] or counts[DAMAGED] or incomplete else exits.OK
 
 
-def _within(entries: Iterator[Entry], prefixes: Sequence[str]) -> Iterator[Entry]:
-    """Those of the names, and those below them; all if there are no prefixes."""
-    wanted = [prefix.rstrip("/") + "/" for prefix in prefixes]
-    return (entry for entry in entries if not wanted or any(is_below(entry.name, each) for each in wanted))
+def _is_within(prefixes: Sequence[str], name: str) -> bool:
+    """Return True if `name` is one of the prefixes or lies below one, or if there are no prefixes."""
+    return not prefixes or any(is_below(name, prefix.rstrip("/") + "/") for prefix in prefixes)
+
+
+def _warn_of_loss(archive: Archive, backup: str) -> None:
+    """Point to the last accepted backup if `backup` has lost most of its pages."""
+    baseline = archive.baseline()
+    try:
+        if baseline != backup and baseline in archive.backups():
+            if loss := describe_loss(archive, baseline, backup):
+                output.warn(f"{loss}; `--at {baseline}` restores that one")
+    except DwsError as error:
+        output.warn(f"backup {backup} cannot be compared with backup {baseline}: {error}")
+
+
+def _check_sites(client: "Client", sites: Iterable[str]) -> Iterator[IncompleteSite]:
+    """Yield the sites that are incomplete in the cluster, and warn of those that cannot be read now."""
+    for site in sites:
+        try:
+            if found := check_site(client, site):
+                yield found
+        except DwsError as error:
+            output.warn(f"site {released.site_text(site)} could not be checked for missing files: {error}")
+
+
+def _warn_of_sites(sites: Iterable[IncompleteSite], where: str) -> set[str]:
+    """Print a warning for each incomplete site, and return their prefixes."""
+    prefixes = set()
+    for site, reason in sites:
+        output.warn(f"site {released.site_text(site)} is incomplete in {where}: {reason}")
+        prefixes.add(f"{site}/")
+    return prefixes
 
 
 class _Restoring:
@@ -121,13 +170,20 @@ class _Restoring:
         self._archive = archive
         self._overwrite = overwrite
         self._dry_run = dry_run
+        self.sites: list[str] = []
+        """The deployed sites among the entries so far."""
+        self.other_settings = 0
+        """How many pages were left with another expiry, number of copies or type than the backup's."""
 
     def run(self, entries: Iterator[Entry], pages: int, bar: output.ProgressBar) -> Iterator[Planned]:
         """What became of each page. `pages`: how many there are at most."""
-        # A put has one number of copies.
-        for copies, alike in groupby(entries, lambda entry: entry.copies):
+        # A put has one number of copies. A site's state is checked against its blobs, so they are put first.
+        for (copies, is_state), alike in groupby(entries, lambda it: (it.copies, released.is_state(it.name))):
             for group in _batches(alike):
-                yield from self._plan(group) if self._dry_run else self._store(group, copies)
+                plan = self._plan(group) if self._dry_run else self._store(group, copies)
+                self.sites += (_site_of(entry) for entry in group if is_state)
+                self.other_settings += sum(page.has_other_settings and page.action == SAME for page in plan)
+                yield from plan
                 bar.shift_pages += len(group)
                 bar.shift_bytes += sum(entry.size for entry in group)
                 bar.show(bar.shift_pages, bar.shift_bytes, pages=pages)
@@ -138,7 +194,7 @@ class _Restoring:
         for entry, page in zip(group, found, strict=True):
             is_same = page is not None and _is_same(page.record, entry)
             if page is not None and is_same and page.live_copies:
-                plan.append(Planned(entry, SAME))
+                plan.append(self._plan_settings(entry, page.record))
             elif 0 < entry.expires <= time.time():
                 plan.append(Planned(entry, EXPIRED))
             elif page is not None and page.live_copies and released.is_state(entry.name):
@@ -151,10 +207,27 @@ class _Restoring:
                 plan.append(Planned(entry, STORE, ABSENT if page is None else page.record.version))
         return plan
 
+    def _plan_settings(self, entry: Entry, record: Record) -> Planned:
+        """Plan a page that has the backup's bytes, but perhaps another expiry, number of copies or type."""
+        settings = (record.expires, record.copies, record.content_type)
+        if settings == (entry.expires, entry.copies, entry.content_type):
+            return Planned(entry, SAME)
+        # An expiry in the past deletes the page. That is right only if a rebuild made the page permanent.
+        is_expired = 0 < entry.expires <= time.time()
+        if is_expired and (record.expires or epoch_of(record.version) >= self._rebuild_epoch):
+            return Planned(entry, SAME)
+        action = SAME if not self._overwrite else EXPIRE if is_expired else STORE
+        return Planned(entry, action, record.version, has_other_settings=True)
+
+    @cached_property
+    def _rebuild_epoch(self) -> int:
+        """A bound on epochs: pages of lower ones were stored before the catalog was last rebuilt."""
+        return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
+
     def _plan_state(self, entry: Entry, version: int) -> Planned:
         """Of a site whose releases have changed since."""
         try:
-            saved = read_state(self._archive.check(entry.digest).read_bytes())
+            saved = read_state(self._archive.read(entry.digest))
             state = read_state(self._client.get(entry.name))
         except IntegrityError:
             # Then it is a page like any other; `_sources` tells if the backup's is damaged.
@@ -171,7 +244,7 @@ class _Restoring:
         while True:
             plan = self._plan(group)
             sources = dict(self._sources(plan))
-            pages = [page for page in plan if page.action == STORE]
+            pages = [page for page in plan if page.action in (STORE, EXPIRE)]
             try:
                 if pages:
                     self._client.put(
@@ -185,7 +258,7 @@ class _Restoring:
                         **self._patience,
                     )
                 break
-            except Conflict:
+            except (Conflict, SourceChanged):
                 tries += 1
                 if tries == _TRIES_MAX:
                     raise
@@ -197,18 +270,32 @@ class _Restoring:
     def _sources(self, plan: Sequence[Planned]) -> Iterator[tuple[str, Any]]:
         """Bytes of the pages to store; those whose bytes are not right are marked, and told."""
         for page in plan:
-            if page.action != STORE:
-                continue
-            if page.state:
-                yield page.entry.name, pack_state(page.state)
+            if page.action not in (STORE, EXPIRE):
                 continue
             try:
-                path = self._archive.check(page.entry.digest)
+                yield page.entry.name, self._source(page)
             except IntegrityError as error:
                 page.action = DAMAGED
                 output.warn(f"{output.printable(page.entry.name)}: {error}")
-            else:
-                yield page.entry.name, path if page.entry.size > CHUNK_BYTES else path.read_bytes()
+
+    def _source(self, page: Planned) -> bytes | Path | Span:
+        """Return what to put for a page. Raises IntegrityError if the backup cannot supply it."""
+        entry, state = page.entry, page.state
+        if state:
+            if state.shown in missing_in_cluster(self._client, _site_of(entry), state):
+                raise IntegrityError("the backup's release is incomplete, so the site keeps its current one")
+            return pack_state(state)
+        if page.action == EXPIRE:
+            self._archive.check(entry.digest)  # the backup will have the only copy
+        if page.has_other_settings:
+            # A put of the same bytes would be skipped, and could not lower the number of copies.
+            return Span(entry.name, page.version, 0, entry.size)
+        path = self._archive.check(entry.digest)
+        return path if entry.size > CHUNK_BYTES else path.read_bytes()
+
+
+def _site_of(entry: Entry) -> str:
+    return entry.name.partition(RELEASES_FOLDER)[0]
 
 
 def _is_same(record: Record, entry: Entry) -> bool:
@@ -264,10 +351,10 @@ def _show(session: Session, plan: Iterator[Planned]) -> Counter[str]:
     return counts
 
 
-def _report(session: Session, backup: str, counts: Counter[str]) -> None:
+def _report(session: Session, backup: str, counts: Counter[str], incomplete: list[str]) -> None:
     if session.json:
-        told = {action: counts[action] for action in (SAME, DIFFERS, DAMAGED, EXPIRED)}
-        output.emit_json({"backup": backup, "stored": counts[STORE]} | told)
+        told = {action: counts[action] for action in (SAME, DIFFERS, DAMAGED, EXPIRED, EXPIRE)}
+        output.emit_json({"backup": backup, "stored": counts[STORE], **told, "incomplete_sites": incomplete})
     else:
         output.data(f"restored {output.pages_text(counts[STORE])} from {backup}{_rest(counts)}")
         if counts[DIFFERS]:
@@ -280,5 +367,6 @@ def _rest(counts: Counter[str]) -> str:
         DIFFERS: "left, with other bytes now",
         DAMAGED: "damaged in the backup",
         EXPIRED: "expired, which --permanent brings back",
+        EXPIRE: "past their expiry and so removed, which --permanent undoes",
     }
     return "".join(f"; {counts[action]:,} {text}" for action, text in texts.items() if counts[action])

@@ -108,6 +108,51 @@ def test_damaged_bytes_are_left_out_and_fetched_again(running: ClusterUnderTest,
         assert archive.check(blake3(b"bbb").hexdigest())
 
 
+def test_a_backup_that_lost_most_pages_deletes_none_until_forced(
+    running: ClusterUnderTest, tmp_path: Path
+) -> None:
+    def prune(*flags: str) -> tuple[int, int]:
+        code, report = dws(running, "backup", tmp_path, "--keep", *flags)
+        return code, report["deleted"]
+
+    with running.client() as client:
+        client.put({"/a": b"a", "/b": b"b", "/c": b"c"})
+        assert prune("1") == (0, 0)
+        client.remove(["/a", "/b", "/c"])
+        assert prune("1") == (5, 0)
+        assert prune("1") == (5, 0), "the previous backup is now the empty one"
+        (tmp_path / "baseline").unlink()  # as in a directory that an earlier release wrote
+        client.put({f"/other/{number}": b"" for number in range(4)})
+        assert [prune("1"), prune("1")] == [(5, 0), (5, 0)]
+    good = Archive(tmp_path).backups()[0]
+    assert f"--at {good}" in CliRunner().invoke(
+        program, ["-b", running.endpoint, "restore", str(tmp_path), "--dry-run"], env={"DWS_CONFIG": ""}
+    ).stderr
+    assert dws(running, "backup", tmp_path, "--force-prune")[0] == 2
+    assert prune("6", "--force-prune") == (0, 0)
+    assert prune("1") == (0, 6), "the loss was accepted once"
+
+
+def test_overwrite_restores_expiry_copies_and_type(running: ClusterUnderTest, tmp_path: Path) -> None:
+    pages = {"/empty": b"", "/large": bytes(2_000_000), "/small": b"small"}
+    with running.client() as client:
+
+        def settings() -> list[tuple[bytes, int, int, str]]:
+            return [(each.digest, each.expires, each.copies, each.content_type) for each in client.list()]
+
+        client.put(pages, copies=1, keep_s=3600, content_types={"/small": "text/x-mine"})
+        client.put({"/removed": b"removed"}, copies=1)
+        saved = settings()
+        assert dws(running, "backup", tmp_path)[0] == 0
+        client.put(pages)
+        code, report = dws(running, "restore", tmp_path)
+        assert (code, report["same"]) == (0, 4) and settings() != saved
+        client.remove(["/removed"])
+        code, report = dws(running, "restore", tmp_path, "--overwrite")
+        assert (code, report["stored"], settings()) == (0, 4, saved)
+        assert dws(running, "restore", tmp_path, "--overwrite")[1]["stored"] == 0
+
+
 def test_each_page_is_whole_while_others_write(running: ClusterUnderTest, tmp_path: Path) -> None:
     """Every version of a page tells its number in each of its bytes."""
     stop = threading.Event()
