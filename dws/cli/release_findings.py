@@ -1,0 +1,48 @@
+"""The `dws doctor` check for deployed sites whose releases lack files."""
+
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from dws.cli import released
+from dws.client.findings import Finding, notice, problem
+from dws.errors import DwsError
+from dws.names import RELEASES_FOLDER
+from dws.nodes.release_check import check_site
+
+if TYPE_CHECKING:
+    from dws.nodes.client import Client
+
+#: The check starts on no further site after this time.
+_CHECK_MAX_S: Final = 30.0
+_REPAIR: Final = (
+    "restore the site from a backup, or deploy it again; `dws deploy --keep 1 --grace 0` also drops"
+    " older releases that are incomplete"
+)
+
+
+def check_releases(client: "Client") -> Iterator[Finding]:
+    """Yield a problem for each incomplete site, and a notice if some sites could not be checked."""
+    deadline = time.monotonic() + _CHECK_MAX_S
+    try:
+        for record in client.list():
+            if time.monotonic() > deadline:
+                yield _unchecked("cluster", f"the check stopped at {record.name} after {_CHECK_MAX_S:.0f} s")
+                return
+            if released.is_state(record.name):
+                yield from _check(client, record.name.partition(RELEASES_FOLDER)[0])
+    except DwsError as error:
+        yield _unchecked("cluster", str(error))
+
+
+def _check(client: "Client", site: str) -> Iterator[Finding]:
+    try:
+        if found := check_site(client, site):
+            yield problem("site-incomplete", f"{site}/", f"the site is incomplete: {found.reason}", _REPAIR)
+    except DwsError as error:
+        yield _unchecked(f"{site}/", str(error))
+
+
+def _unchecked(where: str, reason: str) -> Finding:
+    text = f"not all releases were checked for missing files: {reason}"
+    return notice("releases-unchecked", where, text, "`dws backup` checks every site")
