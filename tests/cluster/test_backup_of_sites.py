@@ -1,0 +1,170 @@
+"""Deployed sites in backups: deploys during a backup, incomplete sites, and recovery after a rebuild."""
+
+import json
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from blake3 import blake3
+from click.testing import CliRunner, Result
+from msgspec.structs import replace
+
+from dws import Client, releases
+from dws.cli.program import program
+from dws.messages import Record
+from dws.nodes import release_check
+from dws.nodes.archive import Archive
+from dws.nodes.deploying import ClientLink, Deploy
+from dws.nodes.release_store import TakeTurn
+from tests.cluster.conftest import ClusterUnderTest, until
+from tests.cluster.test_deploys import prepared, shown
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+Dws = Callable[..., Result]
+STATE = releases.state_name("/blog")
+
+
+@pytest.fixture
+def running(cluster: Callable[..., ClusterUnderTest]) -> ClusterUnderTest:
+    return cluster(rebuild_quiet_s=4.0)
+
+
+@pytest.fixture
+def client(running: ClusterUnderTest) -> Iterator[Client]:
+    with running.client(timeout_s=60) as connected:
+        yield connected
+
+
+@pytest.fixture
+def dws(running: ClusterUnderTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Dws:
+    monkeypatch.chdir(tmp_path)
+    settings = {"DWS_CONFIG": "", "DWS_BALANCER": running.endpoint, "DWS_TIMEOUT_S": "60"}
+
+    def run(line: str, code: int = 0) -> Result:
+        result = CliRunner().invoke(program, line.split(), env=settings)
+        assert result.exit_code == code, result.output
+        return result
+
+    return run
+
+
+def remove_all(client: Client) -> None:
+    client.remove([record.name for record in client.list()])
+
+
+def deploy(client: Client, data: bytes, **settings: Any) -> None:
+    """Deploy a site with the one file `a`."""
+    contents, publish = prepared(Path("site"), "/blog", data)
+    deployer = Deploy(ClientLink(client, "/blog"), contents, print, lambda progress: None)
+    deployer.run(replace(publish, **settings))
+
+
+@pytest.mark.parametrize("settings", [{}, {"keep": 1, "grace_s": 0}], ids=["kept", "swept"])
+@pytest.mark.parametrize("moment", ["before the state is listed", "after the state is listed"])
+def test_a_backup_during_deploys_restores_a_complete_site(
+    dws: Dws, client: Client, monkeypatch: pytest.MonkeyPatch, settings: dict[str, int], moment: str
+) -> None:
+    deploy(client, b"0", **settings)
+    listing, numbers = Client.list, count(1)
+
+    def list_during_deploys(self: Client, prefix: str = "/") -> Iterator[Record]:
+        records = list(listing(self, prefix))
+        for _ in range(2):
+            deploy(client, b"%d" % next(numbers), **settings)
+        if moment == "before the state is listed":
+            records = [each for each in records if each.name < STATE] + list(listing(self, STATE))
+        return iter(records)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Client, "list", list_during_deploys)
+        assert not json.loads(dws("backup saved --json").stdout)["one_moment"]
+    archive = Archive(Path("saved"))
+    names = [entry.name for entry in archive.entries(archive.chosen())]
+    assert len(names) == len(set(names)) and names[-1] == STATE
+    remove_all(client)
+    dws("restore saved")
+    assert int(shown(client, "/blog")["a"]) >= 8
+    for release in releases.read_state(client.get(STATE)).kept:
+        dws(f"release /blog {release.number}")
+        assert shown(client, "/blog") == {"a": b"%d" % (release.number - 1)}
+
+
+@pytest.mark.parametrize("lost", ["file", "part", "manifest"])
+def test_backup_restore_and_doctor_report_an_incomplete_site(dws: Dws, client: Client, lost: str) -> None:
+    deploy(client, b"1", keep=1, grace_s=0)
+    dws("backup saved")
+    [manifest] = releases.read_state(client.get(STATE)).manifests
+    [part] = releases.read_manifest(client.get(releases.blob_name("/blog", manifest))).parts
+    digest = {"file": blake3(b"1").digest(), "part": part, "manifest": manifest}[lost]
+    client.remove([releases.blob_name("/blog", digest)])
+
+    report = json.loads(dws("backup saved --keep 1 --json", 5).stdout)
+    assert (report["incomplete_sites"], report["deleted"]) == (["/blog/"], 0)
+    problems = {each["code"]: each for each in json.loads(dws("doctor --json", 1).stdout)["problems"]}
+    assert "1 stored file is missing from release 1 (shown)" in problems["site-incomplete"]["text"]
+    assert "/blog/ is incomplete in backup" in dws("restore saved --dry-run", 5).stderr
+
+    deploy(client, b"2")
+    assert "keeps its current one" in dws("restore saved --overwrite", 5).stderr
+    assert shown(client, "/blog") == {"a": b"2"}
+    remove_all(client)
+    assert "/blog/ is incomplete in the cluster" in dws("restore saved", 5).stderr
+    dws(f"restore saved --at {Archive(Path('saved')).backups()[0]}")
+    assert shown(client, "/blog") == {"a": b"1"}
+
+
+def test_a_release_that_is_swept_during_the_check_is_no_problem(
+    dws: Dws, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploy(client, b"1", keep=1, grace_s=0)
+    listing = Client.list
+
+    def list_before_a_deploy(self: Client, prefix: str) -> Iterator[Record]:
+        records = list(listing(self, prefix))
+        deploy(client, b"2")
+        return iter(records)
+
+    monkeypatch.setattr(Client, "list", list_before_a_deploy)
+    assert release_check.check_site(client, "/blog") is None
+
+
+def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(
+    running: ClusterUnderTest, dws: Dws, client: Client
+) -> None:
+    def settings(*names: str) -> list[tuple[int, int] | None]:
+        return [page and (page.record.copies, page.record.expires) for page in client.stat(names)]
+
+    end, part = int(time.time()) + 3600, "/_dws/s3/parts/site/id/00001"
+    deploy(client, b"1")
+    ClientLink(client, "/blog").take(TakeTurn("0" * 32, "bob"))
+    client.put({"/small": b"small"}, copies=1, expires={"/small": end})
+    client.put({"/large": bytes(2_000_000)}, copies=2)
+    client.put({"/past": b"past", part: b"part"}, expires={"/past": end + 1, part: end})
+    dws("backup saved")
+    [manifest] = Path("saved/manifests").iterdir()
+    manifest.write_text(manifest.read_text().replace(f'"expires":{end + 1}', '"expires":1'))
+    client.put({"/past": b"past"})
+    dws("restore saved --overwrite")
+    assert settings("/past") == [(0, 0)], "without a rebuild, a restore removes no page"
+
+    running.stop("balancer")
+    shutil.rmtree(running.data("balancer"))
+    running.nodes["balancer"].arguments.append("--rebuild")
+    running.start("balancer")
+    running.wait_alive()
+    assert settings("/small", "/large", "/past") == [(1, 0), (2, 0), (0, 0)]
+    assert settings(part) == [(0, pytest.approx(time.time() + 7 * 86_400, abs=600))]
+    until(lambda: settings("/blog/_dws-releases/turn") == [None], "the deploy lock has expired")
+    deploy(client, b"2")
+
+    assert "--overwrite restores it" in dws("restore saved /small").stderr
+    report = json.loads(dws("restore saved /small /past --overwrite --json").stdout)
+    assert (report["stored"], report["expire"]) == (1, 1)
+    until(lambda: settings("/small", "/past") == [(1, end), None], "the expiry is back")
+    dws("restore saved /past --permanent")
+    assert client.get("/past") == b"past"
