@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from itertools import groupby
+from itertools import chain, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +29,7 @@ from dws.names import RELEASES_FOLDER, epoch_of, is_below
 from dws.nodes.archive import Archive, Entry
 from dws.nodes.backup_baseline import describe_loss
 from dws.nodes.release_check import IncompleteSite, check_backup, check_site, missing_in_cluster
+from dws.nodes.write_order import storing_stages
 from dws.releases import State, pack_state, read_state
 
 if TYPE_CHECKING:
@@ -100,7 +101,8 @@ def restore(
         _warn_of_loss(archive, backup)
     is_wanted = partial(_is_within, prefixes)
     incomplete = _warn_of_sites(check_backup(archive, backup, is_wanted), f"backup {backup}")
-    entries = (entry for entry in archive.entries(backup) if is_wanted(entry.name))
+    stages = storing_stages(lambda: archive.entries(backup), lambda entry: entry.name)
+    entries = (entry for entry in chain(*stages) if is_wanted(entry.name))
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:

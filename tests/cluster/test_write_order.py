@@ -139,6 +139,18 @@ def test_rm_never_exposes_a_secret(running: ClusterUnderTest, client: dws.Client
     assert contents(client) == {}
 
 
+def test_restore_never_exposes_a_secret(
+    running: ClusterUnderTest, client: dws.Client, exposed: set[str], tmp_path: Path
+) -> None:
+    pages = {"/A": LARGE_SECRET, "/_headers": PASSWORD}
+    client.put(pages)
+    run(running, "backup", tmp_path / "backup")
+    client.remove(list(pages))
+    run(running, "restore", tmp_path / "backup")
+    assert exposed == set()
+    assert contents(client) == pages
+
+
 def test_no_other_batch_starts_before_the_headers_file_is_visible(
     running: ClusterUnderTest, client: dws.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
