@@ -14,7 +14,7 @@ from msgspec import Struct
 from dws.errors import BadName, BadRequest, OverBound
 from dws.extras import is_extra
 from dws.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
-from dws.messages import Error, PutPage, Record, Reserve
+from dws.messages import ANY, Error, PutPage, Record, Remove, Reserve
 from dws.names import format_version, is_content_type, name_fault
 from patterns.errors import LocalError
 
@@ -120,6 +120,15 @@ def fault_of_names(names: list[str]) -> Error | None:
         if fault:
             return Error(BadName.code, f"page name {name[:80]!r}: {fault}")
     return None
+
+
+def fault_of_removal(request: Remove) -> Error | None:
+    """Return an error if a name is invalid, or has two conditions, of which only one could be checked."""
+    conditions: dict[str, int] = {}
+    for page in request.pages:
+        if page.condition != ANY and conditions.setdefault(page.name, page.condition) != page.condition:
+            return Error(BadRequest.code, f"page {page.name[:80]!r} is listed with two different conditions")
+    return fault_of_names([page.name for page in request.pages])
 
 
 def fault_of_pages(request: Reserve) -> Error | None:

@@ -36,8 +36,8 @@ from dws.balancer.batch import (
     VISIBLE,
     Batch,
     conflict_text,
-    fault_of_names,
     fault_of_pages,
+    fault_of_removal,
 )
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
@@ -183,7 +183,7 @@ class Batches:
         refusal: Outcome | Error | None = self._ended(request.batch)
         if refusal is None and request.epoch != self._head.epoch:
             refusal = self._stale()
-        refusal = refusal or fault_of_names([page.name for page in request.pages]) or self._members.doubt()
+        refusal = refusal or fault_of_removal(request) or self._members.doubt()
         if refusal is not None:
             return self._collect(Answer(token, refusal))
         names = list(dict.fromkeys(page.name for page in request.pages))

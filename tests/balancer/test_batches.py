@@ -1017,6 +1017,13 @@ def test_rm_is_refused_on_its_condition_and_outside_its_epoch(desk: Desk) -> Non
     assert desk.version("/a") == version
 
 
+def test_rm_with_two_conditions_for_one_page_is_refused(desk: Desk) -> None:
+    version = desk.put(1, "/a", on=("web-1", "web-2"))
+    pages = [RemovePage("/a", version + 1), RemovePage("/a", version)]
+    assert desk.get(Remove(batch_id(2), desk.epoch, pages, 30.0)).code == "bad-request"
+    assert desk.version("/a") == version
+
+
 # -- bounds ----------------------------------------------------------------------------
 
 
