@@ -41,7 +41,9 @@ class Deploys:
     async def handle(self, scope: Any, proto: Any, path: str) -> None:
         reader = BodyReader(proto, -1, BodyBounds())
         try:
-            store = ReleaseStore(self._client, checked_site(path.removeprefix(DEPLOY)))
+            site = checked_site(path.removeprefix(DEPLOY))
+            # A step whose sender has left must not undo a release that was made since.
+            store = ReleaseStore(self._client, site, is_wanted=proto.is_awaited)
             with Claim(self._requests, 1):
                 answer = await self._answer(store, scope, reader)
         except BodyFailed as error:

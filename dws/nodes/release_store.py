@@ -22,7 +22,7 @@ from dws.errors import Conflict, Refused, TryAgain
 from dws.limits import BATCH_MAX_PAGES, MIB
 from dws.messages import ABSENT, Record
 from dws.names import RELEASES_FOLDER, site_name_fault
-from dws.nodes.client_calls import ClientCalls
+from dws.nodes.client_calls import ClientCalls, IsWanted
 from dws.nodes.release_blobs import ReleaseBlobs, records
 from dws.nodes.sources import SizedStream
 from dws.releases import Digest, Release, State, state_name
@@ -103,9 +103,13 @@ class Answer(Struct, frozen=True):
 
 
 class ReleaseStore:
-    """known: as of ReleaseBlobs."""
+    """known: as of ReleaseBlobs. is_wanted: called before the site's state changes, as in `put`."""
 
-    def __init__(self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
+    def __init__(
+        self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None,
+        is_wanted: IsWanted = None,
+    ) -> None:  # fmt: skip
+        self._is_wanted = is_wanted
         self._client = client
         self._site = site
         self._blobs = ReleaseBlobs(client, site, known)
@@ -237,7 +241,7 @@ class ReleaseStore:
         if state.hides_pages and not before.hides_pages:
             state = replace(state, replaced_version=(fence or await self._new_fence())[self._fence])
         pages = dict.fromkeys(fence, b"") | {name: releases.pack_state(state)}
-        await self._client.put(pages, conditions=fence | {name: version})
+        await self._client.put(pages, conditions=fence | {name: version}, is_wanted=self._is_wanted)
         return state
 
     async def _record(self, name: str) -> Record | None:

@@ -3,10 +3,17 @@
 import json
 import secrets
 import shutil
+import socket
+import ssl
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
+import msgspec
+import psutil
 import pytest
 from click.testing import CliRunner, Result
 
@@ -16,7 +23,7 @@ from dws.config import Config
 from dws.errors import Conflict, TryAgain
 from dws.nodes.client import calls_of
 from dws.nodes.deploying import ClientLink, Contents, Deploy
-from dws.nodes.release_store import EndTurn, Publish, Store, Sweep, TakeTurn
+from dws.nodes.release_store import EndTurn, Publish, Show, Store, Sweep, TakeTurn
 from dws.nodes.trees import scan_tree
 from loadgen.drill.cluster import DrillCluster
 from tests.http.certificates import made
@@ -230,6 +237,26 @@ def test_a_lock_without_an_expiry_does_not_block_deploys(client: Client) -> None
     link = ClientLink(client, "/stuck")
     assert link.take(TakeTurn("0" * 32, "ann")).other == ""
     assert link.take(EndTurn("0" * 32)).other == ""
+
+
+def test_a_step_whose_sender_has_left_changes_no_site(cluster: RealCluster, dws: Dws, client: Client) -> None:
+    for data in (b"1", b"2"):
+        write(Path("site"), a=data)
+        dws("deploy site --to /left")
+    step, token = msgspec.msgpack.encode(Show(1)), dws("token --deploy /left --for 1h").stdout.strip()
+    gateway = psutil.Process(cluster.node("gateway")["pid"])
+    sender = HTTPSConnection(urlsplit(cluster.gateway).netloc, context=ssl._create_unverified_context())
+    with closing(sender):
+        sender.connect()
+        gateway.suspend()
+        try:
+            sender.request("POST", f"{releases.DEPLOY}/left/", step, {"Authorization": f"Bearer {token}"})
+            # Unlike a close, this lets the test wait for the response. SSLSocket.shutdown would drop TLS.
+            socket.socket.shutdown(sender.sock, socket.SHUT_WR)
+        finally:
+            gateway.resume()
+        assert sender.getresponse().status == 503
+    assert shown(client, "/left") == {"a": b"2"}
 
 
 @pytest.mark.parametrize("stalls", ["sweep", "publish"])
