@@ -259,7 +259,7 @@ class Balancer:
         if message.job:
             failed = self.repair.copy_failed(server.number, message, now)
         else:
-            failed = self.batches.copy_failed(server.number, message.version, message.source, text, now)
+            failed = self.batches.copy_failed(server.number, message, text, now)
         if silence:
             failed += silence + self.batches.servers_changed(now)
         if not failed:

@@ -38,6 +38,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (OPEN, "abort"): NEVER,
     (OPEN, "client gone"): NEVER,
     (OPEN, "copies differ"): NEVER,
+    (OPEN, "disks full"): NEVER,
     (DECIDING, "persisted"): VISIBLE,
     (DOOMED, "persisted"): CONFLICT,
 }
@@ -63,6 +64,8 @@ class Batch(Struct):
     found: dict[int, set[str]] = {}  # server → names of this batch that it reported
     ordered: dict[int, int] = {}  # backup → the source it was told to copy from
     failed: dict[int, float] = {}  # backup that could not copy → when it may be asked again
+    failures: dict[int, int] = {}  # backup → number of its failed copies
+    full: set[int] = set()  # backups whose last copy failed for lack of disk space
     direct_until: float = 0.0  # until then the client is expected to bring it to all targets itself
     waiters: list[tuple[int, int, float]] = []  # token, seen, until
     after: int = 0  # decision whose fsync ends DECIDING or DOOMED

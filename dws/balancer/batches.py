@@ -48,7 +48,19 @@ from dws.config import Config
 from dws.effects import Answer, Effect, Effects, Log
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
 from dws.limits import COUNTER_BITS, LEVEL
-from dws.messages import ANY, Abort, Await, Dropped, Error, Outcome, Record, Remove, Reserve, Reserved
+from dws.messages import (
+    ANY,
+    Abort,
+    Await,
+    CopyFailed,
+    Dropped,
+    Error,
+    Outcome,
+    Record,
+    Remove,
+    Reserve,
+    Reserved,
+)
 from dws.names import make_version
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
 
@@ -157,7 +169,7 @@ class Batches:
             if answered > batch.alive:
                 batch.alive = answered
                 batch.answers += 1
-        if batch.asked or batch.renewed:
+        if batch.asked or batch.renewed or batch.full:
             self._review(batch, now)
         self._tell(batch)
         return self._collect()
@@ -221,9 +233,9 @@ class Batches:
         """Records that a server holds no longer: a damaged one of an open batch is not stored there."""
         self._placement.lost(self._by_version, number, records)
 
-    def copy_failed(self, number: int, version: int, source: int, text: str, now: float) -> Effects:
-        batch = self._by_version.get(version)
-        if batch is not None and self._placement.copy_failed(batch, number, source, now):
+    def copy_failed(self, number: int, report: CopyFailed, text: str, now: float) -> Effects:
+        batch = self._by_version.get(report.version)
+        if batch is not None and self._placement.copy_failed(batch, number, report.source, report.code, now):
             self._effects.append(Log("warning", f"copy of batch {batch.id.hex()[:8]} failed: {text}"))
             self._review(batch, now)
         return self._collect()
@@ -314,7 +326,12 @@ class Batches:
         if batch.state != OPEN:
             return
         holders = self._placement.holders(batch)
-        if len(holders) < batch.copies and batch.pages:
+        if batch.waiters and (error := self._placement.space_error(batch, holders)):
+            # An Outcome has no error code, so the batch ends only while an Await can be given the error.
+            self._effects += [Answer(token, error) for token, _, _ in batch.waiters]
+            batch.waiters, batch.text = [], error.text
+            self._end(batch, "disks full")
+        elif len(holders) < batch.copies and batch.pages:
             self._placement.order_copies(batch, holders, self._decisions.durable, now)
             self._tell(batch)
         else:

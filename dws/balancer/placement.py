@@ -28,6 +28,8 @@ from dws.places import nearness
 _RETRY_S: Final = 0.1
 #: How long a backup that could not copy a batch is not asked again: its trouble may pass.
 _FAILED_REST_S: Final = 1.0
+#: After this many failed copies on one backup, its retries no longer count as progress of the batch.
+_FAILURES_MAX: Final = 3
 #: How long after its Reserve a client is expected to bring a small batch to all its targets; then those that
 #: lack it copy it. Longer than that takes on a slow disk, or it would be stored twice.
 _DIRECT_S: Final = 1.0
@@ -169,14 +171,42 @@ class Placement:
             backups += islice((*suspects, *unreached), missing - slow - len(backups))
         return backups
 
-    def copy_failed(self, batch: Batch, number: int, source: int, now: float) -> bool:
+    def copy_failed(self, batch: Batch, number: int, source: int, code: str, now: float) -> bool:
         """A backup could not copy it from this source (0: it did not say): for a while others are asked.
         False if that was not ordered, or is not any more."""
         if number not in batch.ordered or source not in (0, batch.ordered[number]):
             return False
         self.cancel(batch, number)
         batch.failed[number] = now + _FAILED_REST_S
+        batch.failures[number] = batch.failures.get(number, 0) + 1
+        if code == Full.code:
+            batch.full.add(number)
+        else:
+            batch.full.discard(number)
         return True
+
+    def space_error(self, batch: Batch, holders: list[int]) -> Error | None:
+        """Return a `full` error if backups ran out of disk space and no other server can replace them."""
+        if not batch.full:
+            return None
+        by_number, loads = self._members.by_number, self._loads
+        # The space of a target is already reserved for this batch.
+        usable = {
+            number
+            for number, server in by_number.items()
+            if server.heard != DEAD
+            and not server.draining
+            and (
+                number in batch.targets
+                or loads.servers[number].beat is None
+                or loads.bytes_free(number) >= batch.size_bytes
+            )
+        }
+        if len(usable.union(batch.ordered).difference(batch.full).union(holders)) >= batch.copies:
+            return None
+        names = ", ".join(sorted(by_number[number].name for number in batch.full))
+        text = f"only {len(holders)} of {batch.copies} copies were stored: no disk space left on {names}"
+        return Error(Full.code, f"{text}. Remove pages, or add a server")
 
     def undecided_on(
         self, number: int, batches: Iterable[Batch], counting: Callable[[Iterable[int]], int]
@@ -200,9 +230,15 @@ class Placement:
         self._orders.done(number, ("copy", batch.version))
 
     def is_copying(self, batch: Batch, holders: list[int]) -> bool:
-        """Whether a server that is well has the order to copy it: it does, or reports why it cannot."""
-        ordered = (number for number in batch.ordered if number not in holders)
-        return any(self._members.by_number[number].sure for number in ordered)
+        """Return True if a healthy server is copying the batch and has not failed at it repeatedly.
+
+        Clients treat this as progress and keep waiting, so endless retries must not count.
+        """
+        return any(
+            self._members.by_number[number].sure and batch.failures.get(number, 0) < _FAILURES_MAX
+            for number in batch.ordered
+            if number not in holders
+        )
 
     def is_lost(self, batch: Batch) -> bool:
         """Nobody holds it and its primary will not: the client must stage it again elsewhere."""

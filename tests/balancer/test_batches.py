@@ -484,6 +484,36 @@ def test_if_no_backup_can_copy_nobody_is_asked_before_they_had_a_rest(desk: Desk
     assert tried == {figure.no for figure in desk.figures.values()} - {primary.no}
 
 
+def fail_copy(desk: Desk, job: Job, version: int, code: str) -> None:
+    desk.report(CopyFailed(desk.figure(job.server).incarnation, batch_id(1), version, "failed", code=code))
+
+
+@pytest.mark.parametrize("servers", [2, 3])
+def test_a_batch_fails_once_all_possible_backups_are_full(servers: int) -> None:
+    desk = Desk(*(f"web-{number}" for number in range(servers)))
+    reserved, _, job = staged(desk, 1, "/a")
+    for _ in range(servers - 2):
+        fail_copy(desk, job, reserved.version, "full")
+        assert desk.outcome(1).state == OPEN
+        (job,) = desk.take_jobs(Copy)
+    fail_copy(desk, job, reserved.version, "full")
+    error = desk.get(Await(batch_id(1), 16, 1.0))
+    assert error.code == "full" and desk.figure(job.server).name in error.text
+    assert desk.get(Abort(batch_id(1))).state == NEVER
+
+
+def test_a_copy_that_keeps_failing_is_not_reported_as_progress() -> None:
+    desk = Desk("web-1", "web-2")
+    reserved, _, job = staged(desk, 1, "/a")
+    copying = []
+    for _ in range(4):
+        fail_copy(desk, job, reserved.version, "integrity")
+        desk.wait(1.2)
+        (job,) = desk.take_jobs(Copy)
+        copying.append(desk.outcome(1).copying)
+    assert copying == [True, True, False, False]
+
+
 def test_as_many_copies_are_ordered_as_are_missing_whoever_stored_it(desk: Desk) -> None:
     """Neither of those that were meant to have it: each of them might take the one copy that is missing."""
     reserved = desk.reserve(1, page("/a"))

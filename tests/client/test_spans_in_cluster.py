@@ -9,7 +9,7 @@ from dws.client.operation import Directory
 from dws.client.outbox import PutItem
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
-from dws.errors import BadRequest, Conflict, IntegrityError, Refused, SourceChanged, Unavailable
+from dws.errors import BadRequest, Conflict, Full, IntegrityError, Refused, SourceChanged, Unavailable
 from dws.limits import ASSEMBLE_MAX_PARTS, BATCH_MAX_PAGES, KIB, MIB
 from dws.messages import ABSENT, Span
 from dws.sim.server_node import ServerNode
@@ -177,3 +177,12 @@ def test_a_server_of_an_earlier_release_is_named(monkeypatch: pytest.MonkeyPatch
     cluster = Stocked()
     error = cluster.finish(cluster.begin(cluster.spans(WHOLE), primary=cluster.other))
     assert isinstance(error, Refused) and f"{cluster.other.name} is of an earlier release" in str(error)
+
+
+def test_a_put_fails_if_the_disks_of_its_backups_fill_up() -> None:
+    cluster = Stocked()
+    put = cluster.begin(cluster.spans(MOST), primary=cluster.other)
+    for server in cluster.holding:
+        server.disk.quota_bytes = 0
+    error = cluster.finish(put)
+    assert isinstance(error, Full) and "no disk space left on" in str(error)
