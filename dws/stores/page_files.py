@@ -11,9 +11,10 @@ names.
 """
 
 import os
+import re
 import threading
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from dws.stores.store_directory import make_directory, sync_directory, sync_file
 OPEN_FILES_MAX: Final = 64  # of each class; a file is opened again when it is wanted again
 # A staged file is synced as it grows, so that storing it waits for this much at the most.
 SYNC_EVERY_BYTES: Final = 16 * MIB
+_FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16})")
 
 
 class Gap(Exception):
@@ -222,6 +224,22 @@ class PageFiles:
     def size(self, key: bytes) -> int:
         """Bytes of a page's file. Raises OSError."""
         return os.stat(self.path(key)).st_size
+
+    def links_to(self, key: bytes) -> Iterator[bytes]:
+        """Yield the keys of the other pages whose files are hard links to this page's file.
+
+        Lists all page directories if the file has more than one link. Raises OSError.
+        """
+        path = self.path(key)
+        status = path.stat()
+        if status.st_nlink == 1:
+            return
+        for number, directory in enumerate(self._fanout):
+            with os.scandir(directory) as entries:
+                names = [entry.name for entry in entries if entry.inode() == status.st_ino]
+            for name in names:
+                if name != path.name and (parts := _FILE_NAME.fullmatch(name)):
+                    yield bytes([number]) + bytes.fromhex(parts["version"] + parts["page"])
 
     def forget(self, key: bytes) -> None:
         """Have a page leave memory. Raises OSError."""

@@ -15,6 +15,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -79,6 +80,8 @@ _MOVED_AT_REST_BYTES: Final = MIB
 _MOVED_FOR_ROOM_BYTES: Final = 16 * MIB
 #: A full disk has room again when it has so much: pages that come and go would else let it go to and fro.
 _ROOM_AGAIN_BYTES: Final = 4 * MIB
+#: Hard links to a damaged file that are reported at once. The rest follow when these are quarantined.
+_LINKS_MAX: Final = 500
 
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
 
@@ -156,6 +159,7 @@ class LmdbPageStore(PageReader):
         # Why the index could not be written down lately.
         self._lacks = ""
         self._is_full = False
+        self._reported_links: set[bytes] = set()
         make_directory(path)
         with ExitStack() as undo:
             self._lock = DirectoryLock(path) if lock is None else None
@@ -176,7 +180,9 @@ class LmdbPageStore(PageReader):
             with environment.begin() as txn:
                 has_inline = txn.stat(self._tables.inline)["entries"] > 0
             cleaner = Cleaner(segments, self._live, has_inline=has_inline)
-            self._parts = Parts(segments, cleaner, self._files, self._staged, self.quarantine, self.check)
+            self._parts = Parts(
+                segments, cleaner, self._files, self._staged, self.quarantine, self.check, self._report_links
+            )
             self._settle_files()
             sync_directory(path)
             undo.pop_all()
@@ -393,6 +399,23 @@ class LmdbPageStore(PageReader):
                 # The file system may have no hard links, or the file as many as it can.
                 return OpResult(code="refused", text=f"no link can be made: {error}")
         return OpResult()
+
+    def _report_links(self, key: bytes) -> None:
+        """Report the other pages that share this damaged file, so that they are checked and repaired too."""
+        if key in self._reported_links:
+            # The search that found this page found the others too. Searching is slow in a large store.
+            self._reported_links.remove(key)
+            return
+        try:
+            links = list(islice(self._files.links_to(key), _LINKS_MAX))
+        except OSError as error:
+            if not isinstance(error, FileNotFoundError):
+                _log.warning("%s: cannot search for hard links to a damaged file: %s", self.path, error)
+            return
+        # If the list was cut off, its last page starts the next search.
+        self._reported_links = set(links[: _LINKS_MAX - 1])
+        for record in filter(None, map(self._record, links)):
+            self.note_damage(record)
 
     # -- room ----------------------------------------------------------------------------
 

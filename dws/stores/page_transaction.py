@@ -51,7 +51,8 @@ _RECORD_WRITES: Final = 3
 
 
 class Parts(NamedTuple):
-    """What a page store is made of. check: its pages read back, as they were before the transaction."""
+    """What a page store is made of. check: its pages read back, as they were before the transaction.
+    report_links: called with the record key of a damaged page file, before the file is quarantined."""
 
     segments: Segments
     cleaner: Cleaner
@@ -59,6 +60,7 @@ class Parts(NamedTuple):
     staged: StagedFiles
     quarantine: Quarantine
     check: Callable[[Sequence[Part]], list[int]]
+    report_links: Callable[[bytes], None]
 
 
 class Room(NamedTuple):
@@ -193,6 +195,8 @@ class PageTransaction:
             record = self._edits.record(key)
             if record is None or found not in (WRONG, UNREADABLE):
                 continue
+            if record.size > INLINE_MAX_BYTES:
+                self._parts.report_links(key)
             self._keep(key, record, page)
             self._delete(key)
             gone.append(Dropped(page.name, page.version))

@@ -13,9 +13,10 @@ from pathlib import Path
 import lmdb
 import pytest
 
+from dws import Span
 from dws.errors import Unavailable
 from dws.limits import INLINE_MAX_BYTES, MIB
-from dws.messages import NodeStats, NodeStatsAre, Verified, Verify
+from dws.messages import Doubt, NodeStats, NodeStatsAre, Verified, Verify
 from dws.names import bucket_of, page_key
 from dws.stores.segments import unpack_extent
 from tests.cluster.conftest import MAP_BYTES, ClusterUnderTest, Wire, running_cluster, until
@@ -402,3 +403,18 @@ def test_a_failed_fsync_ends_the_process_and_the_next_one_looks_first(
     assert "the last life here was killed, or failed" in running.log("web-1")
     wait_two_good_copies(running, PAGES | more)
     check_all(running, PAGES | more)
+
+
+def test_a_damaged_file_is_repaired_under_all_its_names(cluster: Make) -> None:
+    running, names = cluster(webservers=2, **UNSCRUBBED), ["/source", "/copy-1", "/copy-2"]
+    with running.client() as client:
+        version = client.put({"/source": LARGE}).version
+        for name in names[1:]:
+            client.put({name: Span("/source", version, 0, len(LARGE))})
+    assert page_file(running, "web-1", "/source").stat().st_nlink == 3
+    spoil(running, "web-1", "/source")
+    with Wire() as wire:
+        wire.ask(running.servers()["web-1"].endpoint, Doubt([("/source", version)]))
+    until(lambda: set(set_aside(running, "web-1")) == set(names), "all names are quarantined")
+    files = [page_file(running, "web-1", name) for name in names]
+    until(lambda: all(file.exists() and file.read_bytes() == LARGE for file in files), "all names are repaired")

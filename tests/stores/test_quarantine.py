@@ -16,7 +16,7 @@ from blake3 import blake3
 from dws import names
 from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.messages import Dropped, Record
-from dws.stores import disk_reads
+from dws.stores import disk_reads, page_store
 from dws.stores.interface import (
     GOOD,
     NOT_THERE,
@@ -232,6 +232,26 @@ def test_the_same_version_can_be_stored_again(store: LmdbPageStore, size: int) -
     spoil(store, "/p")
     assert set_aside(store, "/p").change is not None
     assert usage(store) == (1, size)
+
+
+@pytest.mark.parametrize("links_max", [2, 500])
+def test_pages_that_share_a_damaged_file_are_reported(
+    store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch, links_max: int
+) -> None:
+    monkeypatch.setattr(page_store, "_LINKS_MAX", links_max)
+    linked = [f"/link-{number}" for number in range(5)]
+    for name in ("/p", "/other", *linked):
+        put(store, name, ONE_CHUNK)
+    for name in linked:
+        page_file(store, name).unlink()
+        page_file(store, name).hardlink_to(page_file(store, "/p"))
+    spoil(store, "/p")
+    set_aside(store, "/p")
+    while reported := store.take_damaged():
+        assert Dropped("/other", 1) not in reported
+        for page in reported:
+            set_aside(store, page.name)
+    assert set(kept(store)) == {"/p", *linked}
 
 
 def test_one_commit_may_set_aside_and_store_again(store: LmdbPageStore) -> None:
