@@ -1,6 +1,7 @@
 """The XML of S3: answers in which text stays text, and requests that are read within bounds.
 
 A request has no document type, and so no entities of its own; it is given up at the first element too many.
+The parser is fed in pieces, because it collects all attributes of a tag before it reports the tag.
 """
 
 import re
@@ -10,7 +11,7 @@ from typing import Final
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
-from dws.limits import MIB
+from dws.limits import KIB, MIB
 from dws.s3.errors import S3Error
 
 DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
@@ -18,6 +19,11 @@ DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 XML_MAX_BYTES: Final = 4 * MIB
 ELEMENTS_MAX: Final = 60_000
 _DEPTH_MAX: Final = 8
+#: In the whole document. Clients send only namespace declarations.
+_ATTRIBUTES_MAX: Final = ELEMENTS_MAX
+_ELEMENT_ATTRIBUTES_MAX: Final = 16
+#: Every full piece of this size must start an element, which limits the length of a tag.
+_PIECE_BYTES: Final = 64 * KIB
 _NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
 _SPECIAL: Final = re.compile("[&<>\x00-\x08\x0b-\x1f\ud800-\udfff\ufffe\uffff]")
 _ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
@@ -62,11 +68,15 @@ def malformed(why: str) -> S3Error:
 def parse(body: bytes) -> Element:
     """Without namespaces and attributes. Raises S3Error."""
     builder, parser = TreeBuilder(), expat.ParserCreate()
-    count = depth = 0
+    count = depth = attribute_count = 0
 
-    def start(name: str, attributes: object) -> None:
-        nonlocal count, depth
-        count, depth = count + 1, depth + 1
+    def start(name: str, attributes: dict[str, str]) -> None:
+        nonlocal count, depth, attribute_count
+        count, depth, attribute_count = count + 1, depth + 1, attribute_count + len(attributes)
+        if len(attributes) > _ELEMENT_ATTRIBUTES_MAX or attribute_count > _ATTRIBUTES_MAX:
+            raise malformed(
+                f"has over {_ELEMENT_ATTRIBUTES_MAX} attributes in one element, or {_ATTRIBUTES_MAX:,} in all"
+            )
         if count > ELEMENTS_MAX or depth > _DEPTH_MAX:
             raise malformed(f"has over {ELEMENTS_MAX:,} elements, or over {_DEPTH_MAX} within each other")
         builder.start(name.rpartition(":")[2], {})
@@ -83,7 +93,12 @@ def parse(body: bytes) -> Element:
     parser.StartElementHandler, parser.EndElementHandler = start, end
     parser.CharacterDataHandler, parser.StartDoctypeDeclHandler = builder.data, refuse
     try:
-        parser.Parse(body, True)
+        for offset in range(0, len(body), _PIECE_BYTES):
+            count_before, piece = count, body[offset : offset + _PIECE_BYTES]
+            parser.Parse(piece, False)
+            if count == count_before and len(piece) == _PIECE_BYTES:
+                raise malformed(f"has a tag or text of over {_PIECE_BYTES:,} bytes")
+        parser.Parse(b"", True)
     except (expat.ExpatError, LookupError, ValueError) as error:  # the last two for its encoding
         raise malformed(f"cannot be read: {error}") from None
     return builder.close()

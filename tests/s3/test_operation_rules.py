@@ -1,20 +1,29 @@
 """What the operations decide without a cluster: names, XML, metadata, and answers that take long."""
 
 import asyncio
+import tracemalloc
 from itertools import product
+from types import SimpleNamespace
 from typing import Any, Self
+from unittest.mock import Mock
 from xml.etree.ElementTree import fromstring
 
 import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
 
 from dws.errors import Unreachable
 from dws.http.heads import Fields
+from dws.limits import MIB
+from dws.messages import Record
+from dws.s3 import known
 from dws.s3.answers import answer_when_done
 from dws.s3.errors import S3Error
 from dws.s3.metadata import overrides_of, sent_metadata
 from dws.s3.multipart import named_parts
 from dws.s3.names import is_bucket, key_of, name_of, span_of
 from dws.s3.xml import fields, parse
+from tests.balancer.desk import record
 
 TEXTS = sorted("".join(letters) for count in range(4) for letters in product(" !/a", repeat=count))
 KEYS = [text for text in TEXTS if text and "//" not in f"/{text}"]
@@ -55,6 +64,8 @@ BAD_XML = {
     "document type": b'<!DOCTYPE a [<!ENTITY e "x">]><a>&e;</a>',
     "document type in UTF-16": "<!DOCTYPE a><a/>".encode("utf-16"),
     "a million elements": b"<a>" + b"<b/>" * 1_000_000 + b"</a>",
+    "many attributes": b"<a" + b"".join(b' a%d=""' % number for number in range(17)) + b"/>",
+    "many attributes in all": b"<a>" + b'<b c="" d="" e=""/>' * 30_000 + b"</a>",
     "deep": b"<a>" * 100 + b"</a>" * 100,
     "no UTF-8": b"<a>\xff</a>",
     "unknown encoding": b'<?xml version="1.0" encoding="none"?><a/>',
@@ -65,6 +76,44 @@ BAD_XML = {
 @pytest.mark.parametrize("case", BAD_XML)
 def test_xml_that_is_refused(case: str) -> None:
     assert code_of(parse, BAD_XML[case]) == "MalformedXML"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_huge_tag_is_refused_before_its_attributes_are_collected(encoding: str) -> None:
+    body = ("<a" + "".join(f' a{number}=""' for number in range(100_000)) + "/>").encode(encoding)
+    tracemalloc.start()
+    try:
+        assert code_of(parse, body) == "MalformedXML"
+        assert tracemalloc.get_traced_memory()[1] < 2 * MIB
+    finally:
+        tracemalloc.stop()
+
+
+def test_the_longest_keys_can_be_deleted_in_one_request() -> None:
+    objects = f"<Object>{fields(Key='&' * 700)}</Object>" * 1_000
+    assert len(parse(f'<Delete xmlns="urn:any">{objects}</Delete>'.encode())) == 1_000
+
+
+def test_the_metadata_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(known, "_KNOWN_MAX_BYTES", MIB // 4)
+    extra = msgpack.encode({f"x-amz-meta-{number}": "ab" for number in range(150)})
+
+    async def require_object(bucket: str, key: str) -> Record:
+        return replace(record(f"/{bucket}/{key}", 1), packed_extra=extra)
+
+    async def cached_bytes() -> int:
+        storage: Any = SimpleNamespace(require_object=require_object)
+        cache = known.KnownObjects(storage, Mock(), "")
+        before = tracemalloc.get_traced_memory()[0]
+        for number in range(50):
+            await cache.find("bucket", str(number))
+        return tracemalloc.get_traced_memory()[0] - before
+
+    tracemalloc.start()
+    try:
+        assert asyncio.run(cached_bytes()) < MIB // 2
+    finally:
+        tracemalloc.stop()
 
 
 def test_text_stays_text() -> None:
