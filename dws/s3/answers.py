@@ -10,7 +10,8 @@ from dws.s3.request import Request
 from dws.s3.xml import DECLARATION, element, fields, root
 
 #: Access keys are no accounts, so all is of one owner.
-ACCOUNT: Final = fields(ID="dws", DisplayName="dws")
+OWNER_ID: Final = "dws"
+ACCOUNT: Final = fields(ID=OWNER_ID, DisplayName=OWNER_ID)
 OWNER: Final = element("Owner", ACCOUNT)
 
 _HEADERS: Final = [("content-type", "application/xml")]

@@ -5,7 +5,7 @@ from dws.s3.errors import S3Error
 from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket, is_bucket
 from dws.s3.request import Request
 from dws.s3.storage import Storage
-from dws.s3.xml import XML_MAX_BYTES, element, fields, parse, timestamp
+from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
 
 
 async def list_buckets(storage: Storage, request: Request) -> None:
@@ -24,8 +24,10 @@ async def create_bucket(storage: Storage, request: Request) -> None:
     """One that exists is no error: rclone creates before it writes. Any region will do."""
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
         raise S3Error("NotImplemented", "dws does not lock objects")
-    if body := await request.body.whole(XML_MAX_BYTES):
-        parse(body)
+    body = await request.body.whole(XML_MAX_BYTES)
+    # An upload of an XML file with the bucket in Host must not look successful.
+    if body and parse(body).tag not in ("CreateBucketConfiguration", "CreateBucketConstraint"):
+        raise malformed("is not a CreateBucketConfiguration")
     if not await storage.is_marked(request.bucket):
         if not await storage.has_pages(request.bucket):
             check_new_bucket(request.bucket)

@@ -18,9 +18,9 @@ from dws.s3.chunks import ChunkDecoder
 from dws.s3.errors import S3Error
 from dws.s3.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, Chain
 
-_CHECKSUM: Final = "x-amz-checksum-"
+CHECKSUM_PREFIX: Final = "x-amz-checksum-"
 #: Fields that begin like checksums.
-_OPTIONS: Final = frozenset(_CHECKSUM + name for name in ("algorithm", "mode", "type"))
+_OPTIONS: Final = frozenset(CHECKSUM_PREFIX + name for name in ("algorithm", "mode", "type"))
 _SIGNED_CHUNKS: Final = ("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER")
 _UNSIGNED_CHUNKS: Final = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
 _DECODED_LENGTH: Final = "x-amz-decoded-content-length"
@@ -58,6 +58,25 @@ _ALGORITHMS: Final[dict[str, Callable[[], _Hash]]] = {
 }
 
 
+def checksum_fields(fields: Mapping[str, str]) -> list[str]:
+    """Return the names of the x-amz-checksum-* headers that carry a checksum."""
+    return [name for name in fields if name.startswith(CHECKSUM_PREFIX) and name not in _OPTIONS]
+
+
+def digest_of(field: str, data: bytes) -> bytes:
+    """Return the digest of `data` by the algorithm of a checksum header."""
+    computed = _new_hash(field)
+    computed.update(data)
+    return computed.digest()
+
+
+def _new_hash(field: str) -> _Hash:
+    algorithm = field.rpartition("-")[2]
+    if algorithm not in _ALGORITHMS:
+        raise S3Error("InvalidRequest", f"{field} is none of the checksums {', '.join(_ALGORITHMS)}")
+    return _ALGORITHMS[algorithm]()
+
+
 class BodyCheck:
     """payload, chain: of the request's signature. is_object: whether x-amz-checksum-* is about this body;
     beside a list of parts it is about what they become. Raises S3Error, as early as a fault shows."""
@@ -81,9 +100,7 @@ class BodyCheck:
         """Without framing; -1 if it is not told."""
         if "content-md5" in fields:
             self._promise("content-md5", fields["content-md5"])
-        in_head = [
-            name for name in fields if is_object and name.startswith(_CHECKSUM) and name not in _OPTIONS
-        ]
+        in_head = checksum_fields(fields) if is_object else []
         for name in in_head:
             self._promise(name, fields[name])
         self._in_trailer = fields.get("x-amz-trailer", "").lower().replace(",", " ").split()
@@ -127,9 +144,7 @@ class BodyCheck:
         """Of the algorithm that a field's name ends in."""
         algorithm = field.rpartition("-")[2]
         if algorithm not in self._hashes:
-            if algorithm not in _ALGORITHMS:
-                raise S3Error("InvalidRequest", f"{field} is none of the checksums {', '.join(_ALGORITHMS)}")
-            self._hashes[algorithm] = _ALGORITHMS[algorithm]()
+            self._hashes[algorithm] = _new_hash(field)
         return self._hashes[algorithm]
 
     def _promise(self, field: str, value: str) -> None:

@@ -1,11 +1,40 @@
 """Conditions and ranges of a request, held against an object's ETag and time as RFC 9110 says."""
 
+import re
 from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Final, NamedTuple
 
-from dws.http.serving import Asked, Shown, Verdict, judge
+from dws.http.serving import Asked, Shown, Verdict, judge, parse_http_date
 from dws.messages import ABSENT, Record
+from dws.s3.arguments import whole_number
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of
+
+READ_CONDITIONS: Final = ("if-match", "if-none-match", "if-modified-since", "if-unmodified-since", "if-range")
+WRITE_CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
+#: In the order of the fields of WriteCondition.
+DELETE_CONDITIONS: Final = (*WRITE_CONDITIONS, "x-amz-if-match-size", "x-amz-if-match-last-modified-time")
+SOURCE_CONDITIONS: Final = tuple(
+    f"x-amz-copy-source-if-{name}" for name in ("none-match", "modified-since", "match", "unmodified-since")
+)
+
+#: S3 clients also send ETags without quotes. A quoted `*` was meant as the wildcard, but would match nothing.
+_ETAG: Final = re.compile(r'(W/)?("[^"*]+"|[^\s"*]+)')
+
+
+class WriteCondition(NamedTuple):
+    """The preconditions of a write or delete, as the client sent them. None means absent."""
+
+    if_match: str | None = None
+    if_none_match: str | None = None
+    if_unmodified_since: str | None = None
+    size: str | None = None
+    modified: str | None = None
+
+
+UNCONDITIONAL: Final = WriteCondition()
 
 
 def judge_read(headers: Mapping[str, str], record: Record) -> Verdict:
@@ -28,21 +57,55 @@ def judge_read(headers: Mapping[str, str], record: Record) -> Verdict:
 
 def check_source(headers: Mapping[str, str], record: Record) -> None:
     """Of a copy."""
-    names = ("none-match", "modified-since", "match", "unmodified-since")
-    none_match, modified, match, unmodified = (headers.get(f"x-amz-copy-source-if-{each}") for each in names)
+    none_match, modified, match, unmodified = map(headers.get, SOURCE_CONDITIONS)
+    _check_syntax((match, none_match), (modified, unmodified))
     if _judge(record, Asked(None, none_match, modified, match, unmodified)).status != 200:
         raise _failed()
 
 
-def version_to_replace(record: Record | None, if_match: str | None, if_none_match: str | None) -> int:
+def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
     """The condition of a write, for the balancer: that what was judged here is still so when it decides."""
+    if_match, if_none_match, since, size_text, modified_text = condition
+    _check_syntax((if_match, if_none_match), (since,))
+    size = None if size_text is None else whole_number("the size condition", size_text)
+    modified = None if modified_text is None else _seconds(modified_text)
     if record is None:
         if if_match is not None:
             raise S3Error("NoSuchKey", "there is no object that If-Match could match")
         return ABSENT
-    if _judge(record, Asked(if_match=if_match, if_none_match=if_none_match)).status != 200:
+    asked = Asked(if_match=if_match, if_none_match=if_none_match, if_unmodified_since=since)
+    if _judge(record, asked).status != 200:
+        raise _failed()
+    if size not in (None, record.size) or modified not in (None, int(record.modified)):
         raise _failed()
     return record.version
+
+
+def _check_syntax(etag_lists: tuple[str | None, ...], dates: tuple[str | None, ...]) -> None:
+    """Raise S3Error for a malformed condition. A read may ignore one, but a write would lose its guard."""
+    for text in etag_lists:
+        if text is None or text == "*":
+            continue
+        if not all(_ETAG.fullmatch(tag.strip()) for tag in text.split(",")):
+            raise S3Error("InvalidArgument", f"an ETag condition must be * or a list of ETags: {text[:80]!r}")
+    for text in dates:
+        if text is not None and parse_http_date(text) is None:
+            raise _invalid_date(text)
+
+
+def _seconds(text: str) -> int:
+    """Parse an HTTP date, or an ISO 8601 time as in listings, into whole seconds since 1970."""
+    at = parse_http_date(text)
+    if at is None:
+        with suppress(ValueError):
+            at = datetime.fromisoformat(text.strip())
+    if at is None or at.tzinfo is None:
+        raise _invalid_date(text)
+    return int(at.timestamp())
+
+
+def _invalid_date(text: str) -> S3Error:
+    return S3Error("InvalidArgument", f"a date condition must be an HTTP date: {text[:80]!r}")
 
 
 def _judge(record: Record, asked: Asked) -> Verdict:

@@ -21,6 +21,8 @@ _PASSED_MAX: Final = 1_000
 
 async def list_objects(storage: Storage, request: Request) -> None:
     query, encode = request.query, key_encoder(request.query)
+    if query.get("list-type", "1") not in ("1", "2"):
+        raise S3Error("InvalidArgument", "list-type must be 1 or 2")
     if query.get("list-type") == "2":
         token, start = query.get("continuation-token"), query.get("start-after")
         listing, last = await _page(storage, request, _key_in(token) if token else start or "")

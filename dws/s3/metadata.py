@@ -24,7 +24,7 @@ METADATA_MAX_BYTES: Final = 2_560
 _OWN: Final = "x-amz-meta-"
 _CHECKSUM: Final = "x-amz-checksum-"
 _STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
-_OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
+OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
 #: What clients say when they know nothing.
 _NO_TYPES: Final = ("binary/octet-stream", "application/x-www-form-urlencoded")
 #: To ignore these would let a client believe that its object is encrypted, locked or appended to.
@@ -84,7 +84,7 @@ def etag_of(record: Record) -> str:
 
 def overrides_of(query: Mapping[str, str]) -> dict[str, str]:
     """Fields that an address asks to be answered with, such as the name of a download."""
-    fields = {_OVERRIDES[name]: query[name].encode().decode("latin-1") for name in query.keys() & _OVERRIDES}
+    fields = {OVERRIDES[name]: query[name].encode().decode("latin-1") for name in query.keys() & OVERRIDES}
     for name, value in fields.items():
         _check_field(name, value)
     return fields

@@ -5,14 +5,16 @@ after the upload began. Complete is one put of the parts' bytes where they lie. 
 so a client that missed the answer gets it again, and nothing is put twice.
 """
 
+import asyncio
 import hashlib
 import re
 import secrets
 import time
 from bisect import insort
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote
+from xml.etree.ElementTree import Element
 
 from blake3 import blake3
 
@@ -21,12 +23,14 @@ from dws.messages import Record
 from dws.nodes.content_types import content_type
 from dws.s3.answers import ACCOUNT, OWNER, answer_when_done, answer_xml
 from dws.s3.arguments import key_encoder, limit_of, whole_number
+from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.copies import asked_span, copy, source_of, whole
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata, etag_of, sent_metadata, stored_metadata
 from dws.s3.names import PARTS, UPLOADS, name_of
 from dws.s3.request import Request
 from dws.s3.storage import Storage
+from dws.s3.upload_checks import check_object, stated_values
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
 from dws.temporary_pages import MULTIPART_KEEP_S
 
@@ -37,6 +41,8 @@ _ID: Final = re.compile(r"[0-9a-f]{32}")
 #: In the `extra` of an upload, and of the object that it became.
 _KEY: Final = "key"
 _UPLOAD: Final = "upload"
+#: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
+_VERIFIED: Final = "verified"
 _OF_UPLOAD: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass="STANDARD")
 
 
@@ -78,16 +84,23 @@ async def abort_upload(storage: Storage, request: Request) -> None:
 # -- completing ------------------------------------------------------------------------------------------
 
 
+class NamedPart(NamedTuple):
+    """A part as CompleteMultipartUpload lists it. `checksums` maps header names to values."""
+
+    etag: str
+    checksums: dict[str, str]
+
+
 async def complete_upload(storage: Storage, request: Request) -> None:
     name = name_of(request.bucket, request.key)
     parts = named_parts(await request.body.whole(XML_MAX_BYTES))
     await answer_when_done(request, "CompleteMultipartUploadResult", _complete(storage, request, name, parts))
 
 
-def named_parts(body: bytes) -> dict[int, str]:
-    """Number → ETag, in rising order."""
+def named_parts(body: bytes) -> dict[int, NamedPart]:
+    """Return the listed parts by number, in rising order."""
     parts = [
-        (_part_number(each.findtext("PartNumber", "")), each.findtext("ETag", "").strip().strip('"').lower())
+        (_part_number(each.findtext("PartNumber", "")), _named_part(each))
         for each in parse(body).findall("Part")
     ]
     if not parts:
@@ -95,15 +108,27 @@ def named_parts(body: bytes) -> dict[int, str]:
     for (before, _), (number, _) in pairwise(parts):
         if number <= before:
             raise S3Error("InvalidPartOrder", f"part {number} follows part {before}: numbers have to rise")
-    for number, etag in parts:
-        if not _ID.fullmatch(etag):
+    for number, part in parts:
+        if not _ID.fullmatch(part.etag):
             raise _invalid_part(number)
     return dict(parts)
 
 
-async def _complete(storage: Storage, request: Request, name: str, parts: dict[int, str]) -> str:
-    md5 = hashlib.md5(bytes.fromhex("".join(parts.values())), usedforsecurity=False)
+def _named_part(part: Element) -> NamedPart:
+    # Some clients send an empty element for each algorithm that they do not use.
+    checksums = {
+        CHECKSUM_PREFIX + child.tag.removeprefix("Checksum").lower(): value
+        for child in part
+        if child.tag.startswith("Checksum") and (value := (child.text or "").strip())
+    }
+    return NamedPart(part.findtext("ETag", "").strip().strip('"').lower(), checksums)
+
+
+async def _complete(storage: Storage, request: Request, name: str, parts: dict[int, NamedPart]) -> str:
+    md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts.values())), usedforsecurity=False)
     marks = {ETAG: f"{md5.hexdigest()}-{len(parts)}", _UPLOAD: request.query["uploadId"]}
+    if stated := stated_values(request.headers):
+        marks[_VERIFIED] = blake3(repr(sorted(stated.items())).encode()).hexdigest(16)
 
     async def is_complete() -> bool:
         record = await storage.record(name)
@@ -123,13 +148,18 @@ async def _complete(storage: Storage, request: Request, name: str, parts: dict[i
 
 
 async def _join(
-    storage: Storage, request: Request, name: str, parts: dict[int, str], marks: dict[str, str]
+    storage: Storage, request: Request, name: str, parts: dict[int, NamedPart], marks: dict[str, str]
 ) -> None:
     metadata = stored_metadata(await _upload(storage, request)).plus(marks)
-    stored = {_number_of(record): record async for record in storage.client.list(_parts_prefix(request))}
-    for number, etag in parts.items():
+    listed = storage.client.list(_parts_prefix(request))
+    stored = {number: record async for record in listed if (number := _number_of(record)) in parts}
+    for number, (etag, checksums) in parts.items():
         if number not in stored or etag_of(stored[number]) != etag:
             raise _invalid_part(number)
+        if not checksums.items() <= stored[number].extra.items():
+            raise S3Error("InvalidPart", f"part {number} was not uploaded with the checksum listed for it")
+    # Combining the CRCs of 10,000 parts takes long enough to delay other requests.
+    await asyncio.to_thread(check_object, request.headers, [stored[number] for number in parts])
     spans = [whole(stored[number]) for number in parts]
     try:
         await storage.put(request, name, spans, metadata, condition=await storage.condition(request, name))

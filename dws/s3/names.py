@@ -32,8 +32,13 @@ def check_bucket(bucket: str) -> None:
         raise S3Error("InvalidBucketName", f"no bucket can have the name {bucket[:80]!r}")
 
 
+def is_dns_bucket(bucket: str) -> bool:
+    """Return True if the name follows S3's rules, which is when clients may put it into a host name."""
+    return _NEW_BUCKET.fullmatch(bucket) is not None
+
+
 def check_new_bucket(bucket: str) -> None:
-    if not _NEW_BUCKET.fullmatch(bucket):
+    if not is_dns_bucket(bucket):
         rule = "3 to 63 small letters and digits, with hyphens or single dots between them"
         raise S3Error("InvalidBucketName", f"the name of a new bucket has {rule}")
 

@@ -3,16 +3,27 @@
 Nothing of a body is asked for before its head was found right and its conditions hold.
 """
 
+from typing import Final, NamedTuple
+
 from dws.limits import BATCH_MAX_PAGES
+from dws.messages import ANY
 from dws.s3.answers import answer_xml
 from dws.s3.arguments import check_version
-from dws.s3.conditions import version_to_replace
+from dws.s3.conditions import WriteCondition
 from dws.s3.errors import S3Error
 from dws.s3.metadata import sent_metadata
 from dws.s3.names import name_of
 from dws.s3.request import Request
 from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse
+
+_OBJECT_ELEMENTS: Final = frozenset({"Key", "VersionId", "ETag", "Size", "LastModifiedTime"})
+
+
+class _Deletion(NamedTuple):
+    key: str
+    version: str | None
+    condition: WriteCondition
 
 
 async def put_object(storage: Storage, request: Request) -> None:
@@ -32,23 +43,35 @@ async def delete_object(storage: Storage, request: Request) -> None:
 async def delete_objects(storage: Storage, request: Request) -> None:
     """One decision for all. A key that is refused is told, and does not keep the others."""
     await storage.require_bucket(request.bucket, for_writing=True)
-    document = parse(await request.body.whole(XML_MAX_BYTES))
-    objects = document.findall("Object")
-    if not 0 < len(objects) <= BATCH_MAX_PAGES:
-        raise malformed(f"names {len(objects):,} objects, not 1 to {BATCH_MAX_PAGES:,}")
+    deletions, is_quiet = _parse_deletions(await request.body.whole(XML_MAX_BYTES))
     names, conditions, deleted, errors = [], {}, [], []
-    for each in objects:
-        key, version = each.findtext("Key", ""), each.findtext("VersionId")
+    for key, version, condition in deletions:
         try:
             name = name_of(request.bucket, key)
             check_version(version)
-            if etag := each.findtext("ETag"):
-                conditions[name] = version_to_replace(await storage.record(name), etag, None)
+            if (expected := await storage.version_for(name, condition)) != ANY:
+                conditions[name] = expected
         except S3Error as error:
             errors.append(element("Error", fields(Key=key, Code=error.code, Message=str(error))))
         else:
             names.append(name)
             deleted.append(element("Deleted", fields(Key=key, VersionId=version)))
     await storage.remove(request, names, conditions)
-    is_quiet = document.findtext("Quiet", "").strip().lower() == "true"
     answer_xml(request, "DeleteResult", *([] if is_quiet else deleted), *errors)
+
+
+def _parse_deletions(body: bytes) -> tuple[list[_Deletion], bool]:
+    """Return the objects to delete and the Quiet flag. The much larger XML tree is freed on return."""
+    document = parse(body)
+    objects = document.findall("Object")
+    if not 0 < len(objects) <= BATCH_MAX_PAGES:
+        raise malformed(f"names {len(objects):,} objects, not 1 to {BATCH_MAX_PAGES:,}")
+    deletions = []
+    for each in objects:
+        values = {child.tag: child.text or "" for child in each}
+        if len(values) < len(each) or not values.keys() <= _OBJECT_ELEMENTS:
+            raise malformed("has an Object with a repeated or unknown element")
+        get = values.get
+        condition = WriteCondition(get("ETag"), size=get("Size"), modified=get("LastModifiedTime"))
+        deletions.append(_Deletion(get("Key", ""), get("VersionId"), condition))
+    return deletions, document.findtext("Quiet", "").strip().lower() == "true"

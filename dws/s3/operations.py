@@ -1,53 +1,94 @@
 """Which operation a request is, by its method, its target and the subresource in its query.
 
-A write to a subresource that is not known here is never taken for one to the bucket or object itself. The
+A request for an unknown subresource is never taken for one to the bucket or object itself. The
 caller has checked the signature and the right to the bucket, and answers what is raised.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
 from dws.s3 import buckets, copies, listing, multipart, objects
+from dws.s3.accepted import ANY_WITH_VALUE, check_conditions, unknown_parameter
 from dws.s3.arguments import check_version
+from dws.s3.checksums import CHECKSUM_PREFIX
+from dws.s3.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.s3.errors import S3Error
+from dws.s3.hosts import USE_PATH_STYLE, HostCheck
 from dws.s3.known import KnownObjects
+from dws.s3.metadata import OVERRIDES
 from dws.s3.names import check_bucket
 from dws.s3.reading import Reading
 from dws.s3.request import READS, Request
 from dws.s3.storage import Storage
 from dws.s3.unsupported import UNSUPPORTED, answer_unsupported
+from dws.s3.upload_checks import OBJECT_SIZE
 
-_OPERATIONS: Final[dict[tuple[str, str, str], Callable[[Storage, Request], Awaitable[None]]]] = {
-    ("GET", "service", ""): buckets.list_buckets,
-    ("PUT", "bucket", ""): buckets.create_bucket,
-    ("HEAD", "bucket", ""): buckets.head_bucket,
-    ("DELETE", "bucket", ""): buckets.delete_bucket,
-    ("GET", "bucket", ""): listing.list_objects,
-    ("GET", "bucket", "versions"): listing.list_versions,
-    ("POST", "bucket", "delete"): objects.delete_objects,
-    ("PUT", "object", ""): objects.put_object,
-    ("DELETE", "object", ""): objects.delete_object,
-    ("PUT", "copy", ""): copies.copy_object,
-    ("GET", "bucket", "uploads"): multipart.list_uploads,
-    ("POST", "object", "uploads"): multipart.create_upload,
-    ("PUT", "object", "uploadId"): multipart.upload_part,
-    ("PUT", "copy", "uploadId"): multipart.copy_part,
-    ("GET", "object", "uploadId"): multipart.list_parts,
-    ("POST", "object", "uploadId"): multipart.complete_upload,
-    ("DELETE", "object", "uploadId"): multipart.abort_upload,
+
+class _Operation(NamedTuple):
+    """A handler, the query parameters that it takes besides its subresource, and the headers it enforces."""
+
+    handler: Callable[[Storage, Request], Awaitable[None]]
+    parameters: tuple[str, ...] = ()
+    enforced: tuple[str, ...] = ()
+
+
+#: MinIO's clients add `metadata` to ask for optional elements.
+_LISTING: Final = ("prefix", "delimiter", "encoding-type", "max-keys", "metadata")
+_READ_PARAMETERS: Final = (*OVERRIDES, "partNumber", ANY_WITH_VALUE)
+_OPERATIONS: Final = {
+    ("GET", "service", ""): _Operation(
+        buckets.list_buckets, ("prefix", "max-buckets", "continuation-token", "bucket-region")
+    ),
+    ("PUT", "bucket", ""): _Operation(buckets.create_bucket),
+    ("HEAD", "bucket", ""): _Operation(buckets.head_bucket, (ANY_WITH_VALUE,)),
+    ("DELETE", "bucket", ""): _Operation(buckets.delete_bucket),
+    ("GET", "bucket", ""): _Operation(
+        listing.list_objects,
+        (*_LISTING, "list-type", "marker", "continuation-token", "start-after", "fetch-owner"),
+    ),
+    ("GET", "bucket", "versions"): _Operation(
+        listing.list_versions, (*_LISTING, "key-marker", "version-id-marker")
+    ),
+    ("POST", "bucket", "delete"): _Operation(objects.delete_objects),
+    ("PUT", "object", ""): _Operation(objects.put_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX)),
+    ("DELETE", "object", ""): _Operation(objects.delete_object, (), DELETE_CONDITIONS),
+    ("PUT", "copy", ""): _Operation(copies.copy_object, (), (*WRITE_CONDITIONS, *SOURCE_CONDITIONS)),
+    ("GET", "bucket", "uploads"): _Operation(
+        multipart.list_uploads, (*_LISTING, "max-uploads", "key-marker", "upload-id-marker")
+    ),
+    ("POST", "object", "uploads"): _Operation(multipart.create_upload),
+    ("PUT", "object", "uploadId"): _Operation(multipart.upload_part, ("partNumber",), (CHECKSUM_PREFIX,)),
+    ("PUT", "copy", "uploadId"): _Operation(
+        multipart.copy_part, ("partNumber",), (*SOURCE_CONDITIONS, f"{copies.COPY_SOURCE}-range")
+    ),
+    ("GET", "object", "uploadId"): _Operation(
+        multipart.list_parts, ("max-parts", "part-number-marker", "encoding-type")
+    ),
+    ("POST", "object", "uploadId"): _Operation(
+        multipart.complete_upload, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX, OBJECT_SIZE)
+    ),
+    ("DELETE", "object", "uploadId"): _Operation(multipart.abort_upload),
 }
 _SUPPORTED: Final = frozenset(subresource for _, _, subresource in _OPERATIONS)
 _SUBRESOURCES: Final = (_SUPPORTED | UNSUPPORTED) - {""}
+_NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYLE}"
 
 
 class Operations:
-    """calls: the runner's. balancer: its clients' endpoint. Belongs to the runner's loop."""
+    """calls: the runner's. balancer: its clients' endpoint. Belongs to the runner's loop.
 
-    def __init__(self, runner: LoopRunner, calls: LeaderCalls, balancer: str) -> None:
+    See HostCheck for `s3_hosts` and `advertise`.
+    """
+
+    def __init__(
+        self, runner: LoopRunner, calls: LeaderCalls, balancer: str, s3_hosts: tuple[str, ...] = (),
+        advertise: str = "",
+    ) -> None:  # fmt: skip
         self._storage = Storage(AsyncClient(runner))
+        self._hosts = HostCheck(self._storage, s3_hosts, advertise)
         self._known = KnownObjects(self._storage, calls, balancer)
         self._reading = Reading(self._storage.client, self._known, runner)
 
@@ -57,15 +98,21 @@ class Operations:
 
     async def answer(self, request: Request) -> None:
         """Raises S3Error, DwsError and ClientGone."""
+        await self._hosts.check(request)
         method, target, subresource = request.method, _target(request), _subresource(request)
         if target != "service":
             check_bucket(request.bucket)
         check_version(request.query.get("versionId"))
         if method in READS and target == "object" and not subresource:
+            _check_request(request, _READ_PARAMETERS, READ_CONDITIONS)
             await self._reading.get_object(request)
         elif operation := _OPERATIONS.get((method, target, subresource)):
-            await operation(self._storage, request)
-        elif target != "service" and subresource not in _SUPPORTED:
+            _check_request(request, (subresource, *operation.parameters), operation.enforced)
+            await operation.handler(self._storage, request)
+        elif target == "service":
+            raise S3Error("MethodNotAllowed", _NO_BUCKET)
+        elif subresource not in _SUPPORTED:
+            check_conditions(request, ())
             await answer_unsupported(self._storage, request, subresource)
         else:
             raise S3Error("MethodNotAllowed", f"dws has no operation with {method} at this address")
@@ -78,13 +125,14 @@ def _target(request: Request) -> str:
 
 
 def _subresource(request: Request) -> str:
-    query = request.query
-    if known := _SUBRESOURCES.intersection(query):
-        return min(known)
-    if request.method in READS:
-        return ""
-    if "partNumber" in query:
-        raise S3Error("InvalidArgument", "partNumber goes with an uploadId")
-    # Those that S3 will add are written without a value, as most of today's are.
-    bare = (name for name, value in query.items() if not value and not name.lower().startswith("x-"))
-    return next((name for name in bare if name not in ("", "versionId")), "")
+    return min(_SUBRESOURCES.intersection(request.query), default="")
+
+
+def _check_request(request: Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:
+    if name := unknown_parameter(request, parameters):
+        if not request.bucket:
+            raise S3Error("InvalidRequest", f"with the parameter {name[:40]!r}, {_NO_BUCKET}")
+        if name == "partNumber":
+            raise S3Error("InvalidArgument", "partNumber goes with an uploadId")
+        raise S3Error("NotImplemented", f"the subresource or query parameter {name[:40]!r} is not supported")
+    check_conditions(request, enforced)

@@ -54,6 +54,8 @@ class DoorSettings(Struct, frozen=True, kw_only=True):
     place: str = ""
     access_log: AccessLogSettings = AccessLogSettings()
     workers: int = 1
+    s3_hosts: tuple[str, ...] = ()
+    """All host names by which clients reach this gateway; empty if they are not configured."""
 
 
 class _Application:
@@ -70,8 +72,11 @@ class _Application:
         secure = keyring.secure if keyring else None
         self._calls = LeaderCalls(loop, settings.balancer, secure, place=settings.place)
         self._runner = LoopRunner(self._calls, key=keyring.key if keyring else None)
-        hosts = own_hosts(settings.advertise or settings.bind)
-        self._operations = Operations(self._runner, self._calls, settings.balancer)
+        advertise = settings.advertise or settings.bind
+        hosts = own_hosts(advertise)
+        self._operations = Operations(
+            self._runner, self._calls, settings.balancer, settings.s3_hosts, advertise
+        )
         self._door = Door(self._operations.answer, keyring, self._intake, hosts)
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:

@@ -13,7 +13,7 @@ from blake3 import blake3
 from dws.client.download import LocatePages, Page
 from dws.errors import NotFound, OverBound
 from dws.http.outlet import send_stream
-from dws.http.serving import Headers, Verdict
+from dws.http.serving import Headers, Verdict, http_date
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record
 from dws.nodes.async_client import AsyncClient
@@ -100,9 +100,14 @@ class Reading:
 
 def _headers(request: Request, known: Known, verdict: Verdict) -> Headers:
     status, start, end = verdict
+    fields = dict(known.fields)
+    if known.record.modified > (now := time.time()):
+        # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.
+        fields["last-modified"] = http_date(now // 1)
     if status == 304:
-        return [(name, value) for name, value in known.fields.items() if name in _IN_304]
-    fields = known.fields | (overrides_of(request.query) if request.query else {})
+        return [(name, value) for name, value in fields.items() if name in _IN_304]
+    if request.query:
+        fields |= overrides_of(request.query)
     if status == 206:
         fields["content-length"] = str(end - start)
         fields["content-range"] = f"bytes {start}-{end - 1}/{known.record.size}"

@@ -107,7 +107,7 @@ def _meant_fields(fields: Fields, query: dict[str, str]) -> Fields:
     """With those that presigning has moved to the query, and without the coding that is only framing."""
     fields = joined(fields)
     for name, value in query.items():
-        if name.lower().startswith("x-amz-") and (name, value) != _OF_NO_BODY:
+        if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _OF_NO_BODY:
             if not (name.isascii() and (name + value).isprintable()):
                 raise S3Error("InvalidArgument", f"{name} has a character that no header can have")
             fields.setdefault(name.lower(), value.encode().decode("latin-1"))

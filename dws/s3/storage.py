@@ -11,7 +11,7 @@ from typing import Final
 from dws.messages import ANY, Record
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.transfers import Source
-from dws.s3.conditions import version_to_replace
+from dws.s3.conditions import DELETE_CONDITIONS, UNCONDITIONAL, WriteCondition, version_to_replace
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
@@ -27,6 +27,7 @@ class Storage:
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self._marked_until: dict[str, float] = {}
+        self._missing_until: dict[str, float] = {}
 
     # -- buckets: one exists while it has a marker, or a page ----------------------------------------
 
@@ -34,13 +35,22 @@ class Storage:
         self._marked_until.pop(bucket, None)
         if await self.record(BUCKETS + bucket) is None:
             return False
-        if len(self._marked_until) >= _BELIEVED_MAX:
-            self._marked_until.clear()
-        self._marked_until[bucket] = time.monotonic() + _BELIEVED_S
+        _believe(self._marked_until, bucket)
         return True
 
     async def has_pages(self, bucket: str) -> bool:
         return bool((await self.client.listing(f"/{bucket}/", limit=1)).records)
+
+    async def has_bucket(self, bucket: str) -> bool:
+        """Return True if the bucket exists. Either answer may be a second old."""
+        if time.monotonic() < self._missing_until.get(bucket, 0.0):
+            return False
+        try:
+            await self.require_bucket(bucket)
+        except S3Error:
+            _believe(self._missing_until, bucket)
+            return False
+        return True
 
     async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
         """for_writing: a mere folder gets its marker, so that it outlasts its last object."""
@@ -53,6 +63,7 @@ class Storage:
 
     async def mark(self, bucket: str) -> None:
         await self.client.put({BUCKETS + bucket: b""}, timeout_s=_WRITE_S)
+        self._missing_until.pop(bucket, None)
 
     async def unmark(self, bucket: str) -> None:
         await self.client.remove([BUCKETS + bucket], timeout_s=_WRITE_S)
@@ -82,10 +93,11 @@ class Storage:
 
     async def condition(self, request: Request, name: str) -> int:
         """For a write. Raises S3Error if the request's conditions do not hold now."""
-        if_match, if_none_match = request.headers.get("if-match"), request.headers.get("if-none-match")
-        if if_match is None and if_none_match is None:
-            return ANY
-        return version_to_replace(await self.record(name), if_match, if_none_match)
+        return await self.version_for(name, WriteCondition(*map(request.headers.get, DELETE_CONDITIONS)))
+
+    async def version_for(self, name: str, condition: WriteCondition) -> int:
+        """Return the version that a write must replace. Raises S3Error if the condition does not hold now."""
+        return ANY if condition == UNCONDITIONAL else version_to_replace(await self.record(name), condition)
 
     # -- writing: what a client that has left sent never undoes what came after it ---------------------
 
@@ -132,3 +144,9 @@ class Storage:
             listing = await self.client.listing(prefix, after=after)
             await self.client.remove([record.name for record in listing.records], timeout_s=_WRITE_S)
             after, more = listing.last, listing.more
+
+
+def _believe(cache: dict[str, float], bucket: str) -> None:
+    if len(cache) >= _BELIEVED_MAX:
+        cache.clear()
+    cache[bucket] = time.monotonic() + _BELIEVED_S

@@ -417,4 +417,4 @@ def test_a_damaged_file_is_repaired_under_all_its_names(cluster: Make) -> None:
         wire.ask(running.servers()["web-1"].endpoint, Doubt([("/source", version)]))
     until(lambda: set(set_aside(running, "web-1")) == set(names), "all names are quarantined")
     files = [page_file(running, "web-1", name) for name in names]
-    until(lambda: all(file.exists() and file.read_bytes() == LARGE for file in files), "all names are repaired")
+    until(lambda: all(file.exists() and file.read_bytes() == LARGE for file in files), "all are repaired")

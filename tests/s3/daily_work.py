@@ -208,7 +208,21 @@ def _aws(user: User, *command: str) -> None:
     run("sync", bucket, "back")
     user.compare("back")
     user.compare_at(run("presign", f"{bucket}/{ODD}").strip(), ODD)
+    _aws_with_the_bucket_in_host(user, *command)
     run("rb", bucket, "--force")
+
+
+def _aws_with_the_bucket_in_host(user: User, *command: str) -> None:
+    """A misread listing would look empty, and `sync --delete` would delete the local files."""
+    if not user.url.startswith("http:"):
+        return
+    config = user.home / "virtual.conf"
+    config.write_text("[default]\ns3 =\n  addressing_style = virtual\n", "utf-8")
+    # The gateway is also the proxy, so the host name needs no DNS.
+    run = user.tool(*command, HTTP_PROXY=user.url, AWS_CONFIG_FILE=str(config))
+    with pytest.raises(AssertionError, match="path-style"):
+        run("--endpoint-url", "http://s3.localhost", "s3", "sync", f"s3://{user.bucket}", "back", "--delete")
+    user.compare("back")
 
 
 def s3cmd(user: User) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import tracemalloc
+from base64 import b64encode
 from itertools import product
 from types import SimpleNamespace
 from typing import Any, Self
@@ -18,10 +19,13 @@ from dws.limits import MIB
 from dws.messages import Record
 from dws.s3 import known
 from dws.s3.answers import answer_when_done
+from dws.s3.checksums import digest_of
 from dws.s3.errors import S3Error
+from dws.s3.hosts import suspected_buckets
 from dws.s3.metadata import overrides_of, sent_metadata
 from dws.s3.multipart import named_parts
 from dws.s3.names import is_bucket, key_of, name_of, span_of
+from dws.s3.upload_checks import check_object
 from dws.s3.xml import fields, parse
 from tests.balancer.desk import record
 
@@ -149,6 +153,45 @@ def test_lists_of_parts_that_are_refused(numbers: list[Any], code: str) -> None:
 )
 def test_metadata_that_is_refused(name: str, value: str, code: str) -> None:
     assert code_of(sent_metadata, Fields({name: value})) == code
+
+
+@pytest.mark.parametrize(
+    ("host", "path_bucket", "buckets"),
+    [
+        ("s3.example.org", "a", []),
+        ("s3.eu.example.org", "a", []),
+        ("s3.localhost", "a", []),
+        ("backup.example.org", "a", []),
+        ("backup.example.co.uk", "backup", []),
+        ("mine.localhost", "a", ["mine"]),
+        ("mine.own.lan", "mine", ["mine"]),
+        ("mine.s3.lan", "mine", ["mine"]),
+        ("mine.store.example.org", "a", ["mine"]),
+        ("my.site.s3.lan", "a", ["my.site"]),
+    ],
+)
+def test_buckets_that_a_host_name_may_contain(host: str, path_bucket: str, buckets: list[str]) -> None:
+    assert list(suspected_buckets(host, path_bucket, frozenset({"localhost", "own.lan"}))) == buckets
+
+
+@pytest.mark.parametrize("algorithm", ["crc32", "crc32c", "crc64nvme", "sha256"])
+def test_the_checksum_of_an_object_follows_from_its_parts(algorithm: str) -> None:
+    name, bodies = f"x-amz-checksum-{algorithm}", [b"first" * 1_001, b"", b"x", b"last"]
+
+    def checksum(data: bytes) -> str:
+        return b64encode(digest_of(name, data)).decode()
+
+    parts = [
+        replace(record("/a", 1, body), packed_extra=msgpack.encode({name: checksum(body)})) for body in bodies
+    ]
+    composite = checksum(b"".join(digest_of(name, body) for body in bodies))
+    right = [(composite, ""), (f"{composite}-4", "COMPOSITE")]
+    if algorithm != "sha256":
+        right += [(checksum(b"".join(bodies)), kind) for kind in ("", "FULL_OBJECT")]
+    for value, kind in right:
+        headers = {name: value, "x-amz-checksum-type": kind}
+        check_object(headers, parts)
+        assert code_of(check_object, headers, parts[::-1]) == "BadDigest"
 
 
 def test_an_address_adds_no_line_to_an_answer() -> None:

@@ -4,11 +4,16 @@ import hashlib
 import random
 import secrets
 import time
+import zlib
+from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection
+from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import psutil
 import pytest
@@ -17,6 +22,8 @@ from botocore.exceptions import ClientError
 
 import dws
 from dws.limits import MIB
+from dws.nodes.cluster_options import ClusterOptions
+from dws.nodes.supervisor import Supervisor
 from dws.s3.names import PARTS, UPLOADS
 from tests.http.real_cluster import RealCluster, eventually
 
@@ -38,11 +45,15 @@ def s3(cluster: RealCluster) -> Iterator[Any]:
 
 
 def connect(cluster: RealCluster) -> closing[Any]:
+    return connect_to(cluster.node("s3")["endpoint"])
+
+
+def connect_to(url: str) -> closing[Any]:
     import boto3  # not installed where the fast tests are collected
 
     client = boto3.client(
-        "s3", endpoint_url=cluster.node("s3")["endpoint"], region_name="dws", aws_access_key_id="any",
-        aws_secret_access_key="any", config=Config(proxies={}),
+        "s3", endpoint_url=url, region_name="dws", aws_access_key_id="any",
+        aws_secret_access_key="any", config=Config(proxies={}, signature_version="s3v4"),
     )  # fmt: skip
     return closing(client)
 
@@ -318,3 +329,153 @@ def test_uploads_are_listed_by_key_and_go_with_their_bucket(s3: Any, pages: dws.
     assert listed(Delimiter="/") == ["a/", ids[0]]
     s3.delete_bucket(Bucket=bucket)
     assert not list(pages.list(UPLOADS + bucket))
+
+
+@contextmanager
+def sending(s3: Any, *headers: tuple[str, str], query: str = "", path: str = "") -> Iterator[None]:
+    """Add headers and a query to the client's requests, or replace their path and query."""
+
+    def change(request: Any, **_: Any) -> None:
+        for name, value in headers:
+            request.headers.add_header(name, value)
+        if path:
+            request.url = s3.meta.endpoint_url + path
+        if query:
+            request.url += ("&" if "?" in request.url else "?") + query
+
+    s3.meta.events.register("before-sign.s3", change)
+    try:
+        yield
+    finally:
+        s3.meta.events.unregister("before-sign.s3", change)
+
+
+def test_a_bucket_in_host_is_refused(s3: Any, bucket: str) -> None:
+    s3.create_bucket(Bucket=(other := f"{bucket}-other"))
+    s3.put_object(Bucket=other, Key="x", Body=b"kept")
+    with sending(s3, ("Host", f"{bucket}.s3.example.org")), refused("InvalidRequest"):
+        s3.put_object(Bucket=other, Key="x", Body=b"misread")
+    with sending(s3, ("Host", "any.example.org"), path="/?list-type=2"), refused("InvalidRequest"):
+        s3.list_objects_v2(Bucket=bucket)
+    with sending(s3, path="/feed.xml"), refused("MalformedXML"):
+        s3.put_object(Bucket=bucket, Key="feed.xml", Body=b"<feed/>")
+    for host in ("s3.example.org", "none.s3.example.org", f"{bucket}.example.org", "proxy:9000"):
+        with sending(s3, ("Host", host)):
+            assert s3.get_object(Bucket=other, Key="x")["Body"].read() == b"kept"
+
+
+def test_configured_host_names_are_the_only_ones(tmp_path: Path) -> None:
+    options = ClusterOptions(data=tmp_path, port=0, webservers=2, s3_port=0, s3_hosts=("one.s3.example.org",))
+    with Supervisor(options) as nodes, connect_to(nodes.s3_url) as s3:
+        s3.create_bucket(Bucket="one")
+        with sending(s3, ("Host", "One.s3.example.org:443")):
+            s3.put_object(Bucket="one", Key="x")
+        for host in ("none.one.s3.example.org", "one.example.org"):
+            with sending(s3, ("Host", host)), refused("InvalidRequest"):
+                s3.delete_object(Bucket="one", Key="x")
+
+
+def test_unknown_subresources_are_refused(s3: Any, bucket: str, at: dict[str, str]) -> None:
+    s3.put_object(**at, Body=b"kept")
+    on_bucket = {"Bucket": bucket}
+    for call, where, query in (
+        (s3.get_object, at, "annotation"),
+        (s3.list_objects, on_bucket, "metadataTable"),
+        (s3.list_objects, on_bucket, "events=s3%3AObjectCreated"),
+        (s3.put_object, at, "future=1"),
+        (s3.delete_object, at, "future=1"),
+        (s3.create_multipart_upload, at, "future"),
+    ):
+        with sending(s3, query=query), refused("NotImplemented"):
+            call(**where)
+    with sending(s3, query="x-id=GetObject&v=2"):
+        assert s3.get_object(**at)["Body"].read() == b"kept"
+    with sending(s3, query="x-id=PutObject&Content-Type=text%2Fcss"):
+        s3.put_object(**at)
+    with sending(s3, query="delimiter=&prefix=&fetch-owner=true&metadata=true"):
+        assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 1
+
+
+PAST = "Sun, 06 Nov 1994 08:49:37 GMT"
+METHODS = {"put_object": "PUT", "delete_object": "DELETE", "create_multipart_upload": "POST"}
+
+
+@pytest.mark.parametrize(
+    ("operation", "headers", "code"),
+    [
+        ("put_object", [("If-None-Match", "")], "InvalidArgument"),
+        ("put_object", [("If-Match", "")], "InvalidArgument"),
+        ("put_object", [("If-None-Match", '"a"'), ("If-None-Match", "*")], "InvalidArgument"),
+        ("put_object", [("If-None-Match", '"unclosed')], "InvalidArgument"),
+        ("put_object", [("If-None-Match", '"*"')], "InvalidArgument"),
+        ("put_object", [("If-Unmodified-Since", PAST)], "PreconditionFailed"),
+        ("put_object", [("If-Unmodified-Since", "yesterday")], "InvalidArgument"),
+        ("put_object", [("If-Unmodified-Since", PAST)] * 2, "InvalidArgument"),
+        ("put_object", [("If-Modified-Since", PAST)], "NotImplemented"),
+        ("put_object", [("Content-Range", "bytes 0-0/4")], "NotImplemented"),
+        ("put_object", [("x-amz-if-match-size", "4")], "NotImplemented"),
+        ("put_object", [("x-amz-expected-bucket-owner", "111122223333")], "AccessDenied"),
+        ("delete_object", [("x-amz-if-match-size", "5")], "PreconditionFailed"),
+        ("delete_object", [("x-amz-if-match-size", "")], "InvalidArgument"),
+        ("delete_object", [("x-amz-if-match-last-modified-time", PAST)], "PreconditionFailed"),
+        ("create_multipart_upload", [("If-None-Match", "*")], "NotImplemented"),
+        ("create_multipart_upload", [("x-amz-checksum-crc32", "AAAAAA==")], "NotImplemented"),
+    ],
+)
+def test_a_precondition_is_enforced_or_refused(
+    s3: Any, at: dict[str, str], operation: str, headers: list[tuple[str, str]], code: str
+) -> None:
+    s3.put_object(**at, Body=b"kept")
+    # boto3 cannot send a header twice.
+    url = urlsplit(s3.generate_presigned_url(operation, at))
+    with closing(HTTPConnection(url.netloc, timeout=60)) as connection:
+        connection.putrequest(METHODS[operation], f"{url.path}?{url.query}")
+        for name, value in (*headers, ("Content-Length", "0")):
+            connection.putheader(name, value)
+        connection.endheaders()
+        assert f"<Code>{code}</Code>".encode() in connection.getresponse().read()
+    assert s3.get_object(**at)["Body"].read() == b"kept"
+
+
+def test_deletes_check_size_and_time(s3: Any, bucket: str) -> None:
+    for key in "abcde":
+        s3.put_object(Bucket=bucket, Key=key, Body=b"four")
+    times = {each["Key"]: each["LastModified"] for each in s3.list_objects_v2(Bucket=bucket)["Contents"]}
+    objects = [
+        {"Key": "a", "Size": 4, "LastModifiedTime": times["a"]},
+        {"Key": "b", "Size": 0},
+        {"Key": "c", "LastModifiedTime": PAST},
+        {"Key": "d", "ETag": ""},
+    ]
+    errors = s3.delete_objects(Bucket=bucket, Delete={"Objects": objects})["Errors"]
+    assert [each["Code"] for each in errors] == ["PreconditionFailed"] * 2 + ["InvalidArgument"]
+    s3.delete_object(Bucket=bucket, Key="e", IfMatchSize=4, IfMatchLastModifiedTime=times["e"])
+    assert [each["Key"] for each in s3.list_objects_v2(Bucket=bucket)["Contents"]] == ["b", "c", "d"]
+
+
+def test_completing_an_upload_checks_size_and_checksums(s3: Any, at: dict[str, str]) -> None:
+    upload = at | {"UploadId": s3.create_multipart_upload(**at)["UploadId"]}
+    parts = []
+    for number, body in enumerate((DATA[:MIB], DATA[MIB:]), 1):
+        answer = s3.upload_part(**upload, PartNumber=number, Body=body, ChecksumAlgorithm="CRC32")
+        parts.append({"PartNumber": number, "ETag": answer["ETag"], "ChecksumCRC32": answer["ChecksumCRC32"]})
+    complete = partial(s3.complete_multipart_upload, **upload, MultipartUpload={"Parts": parts})
+    for wrong, code in (
+        ({"MpuObjectSize": len(DATA) + 1}, "InvalidRequest"),
+        ({"ChecksumCRC32": "AAAAAA=="}, "BadDigest"),
+        ({"ChecksumCRC32C": "AAAAAA=="}, "InvalidRequest"),
+        ({"MultipartUpload": {"Parts": [parts[0] | {"ChecksumCRC32": "AAAAAA=="}]}}, "InvalidPart"),
+    ):
+        with refused(code):
+            complete(**wrong)
+    crc = b64encode(zlib.crc32(DATA).to_bytes(4)).decode()
+    for _ in range(2):
+        complete(MpuObjectSize=len(DATA), ChecksumCRC32=crc, ChecksumType="FULL_OBJECT")
+    with refused("NoSuchUpload"):
+        complete(ChecksumCRC32="AAAAAA==")
+    assert s3.get_object(**at)["Body"].read() == DATA
+
+
+def test_last_modified_is_not_in_the_future(s3: Any, pages: dws.Client, bucket: str) -> None:
+    pages.put({f"/{bucket}/a": b"a"}, modified={f"/{bucket}/a": time.time() + 3_600})
+    assert s3.head_object(Bucket=bucket, Key="a")["LastModified"].timestamp() <= time.time()
