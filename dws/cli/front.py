@@ -81,6 +81,11 @@ def parse_public_urls(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(parse_origin(url) for url in text.split(",") if url.strip()))
 
 
+def parse_hosts(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of host names. Ports are dropped."""
+    return tuple(_host(name) for name in text.split(",") if name.strip())
+
+
 def parse_origin(url: str) -> str:
     url = url.strip()
     try:

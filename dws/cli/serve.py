@@ -502,6 +502,13 @@ Examples:
 @tls_options
 @access_log_options
 @click.option("--name", metavar="NAME", help="What it is called in its log.  [env DWS_NAME; default s3]")
+@click.option(
+    "--s3-hostname",
+    metavar="NAME",
+    multiple=True,
+    help="A host name by which clients reach this gateway; repeatable. Requests for other names are then"
+    " refused, since they may contain a bucket.  [env DWS_S3_HOSTNAME]",
+)
 @node_options
 @place_option
 @balancer_option
@@ -531,6 +538,7 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...], **flag
         place=session.place,
         access_log=access_log_settings(settings, flags),
         workers=settings.get("serve.http_workers", flags["workers"]),
+        s3_hosts=settings.get("serve.s3_hostname", flags["s3_hostname"] or None),
         **tls_of(settings, flags),
     )
     _begin(settings, lifeline, flags)

@@ -35,6 +35,7 @@ from msgspec import Struct
 
 from dws.addresses import EXAMPLE, endpoints_fault, listed
 from dws.cli.front import (
+    parse_hosts,
     parse_mode,
     parse_origin,
     parse_proxies,
@@ -206,6 +207,7 @@ _PLAIN: Final = (
     Setting("serve.access_log", "DWS_ACCESS_LOG", os.path.expanduser, ""),
     Setting("serve.trust_proxy", "DWS_TRUST_PROXY", parse_proxies, ()),
     Setting("serve.public_url", "DWS_PUBLIC_URL", parse_public_urls, ()),
+    Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", parse_hosts, ()),
     Setting("sites", "DWS_SITES", parse_sites, {}, "--site"),
 )
 CONFIG_FIELDS: Final = tuple(field.name for field in msgspec.structs.fields(Config))

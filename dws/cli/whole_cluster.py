@@ -168,6 +168,7 @@ def run(
             port=_port("--port", port),
             http_port=None if no_http else _port("--http-port", http_port),
             s3_port=None if door_port is None else _port("--s3-port", str(door_port)),
+            s3_hosts=settings.of("s3").get("serve.s3_hostname"),
             http_mode=front["mode"],
             listings=front["listings"],
             public_urls=front["public_urls"],

@@ -39,6 +39,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     record: a directory in which the balancer and the web servers record all that happens to them.
     http_port: the gateway's; 0 takes a free one; None: no gateway, and web servers without HTTP endpoints.
     s3_port: that of a door for S3, with the gateway's certificate, log and place; None: there is none.
+    s3_hosts: the host names by which clients reach the S3 gateway.
     http_mode, listings, public_urls, sites, max_stale_s: as in the gateway's settings.
     tls_cert, tls_key: for HTTPS, at the gateway and the web servers.
     access_log: one for the gateway and the web servers.
@@ -70,6 +71,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     restart: bool = True
     restart_first_s: float = 3.0
     restart_most_s: float = 60.0
+    s3_hosts: tuple[str, ...] = ()
     start_timeout_s: float = 120.0
     log_level: str = "info"
 

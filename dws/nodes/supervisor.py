@@ -280,6 +280,7 @@ class Supervisor:
             self.url = self._start_front(GATEWAY, options.http_port, front_flags(options))
         if options.s3_port is not None:
             flags = tls_flags(options.tls_cert, options.tls_key) + options.access_log.flags()
+            flags += [f"--s3-hostname={name}" for name in options.s3_hosts]
             self.s3_url = self._start_front(S3, options.s3_port, flags)
 
     def _start_front(self, role: str, port: int, flags: list[str]) -> str:
