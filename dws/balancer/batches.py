@@ -331,7 +331,8 @@ class Batches:
             self._effects += [Answer(token, error) for token, _, _ in batch.waiters]
             batch.waiters, batch.text = [], error.text
             self._end(batch, "disks full")
-        elif len(holders) < batch.copies and batch.pages:
+            return
+        if len(holders) < batch.copies and batch.pages:
             self._placement.order_copies(batch, holders, self._decisions.durable, now)
             self._tell(batch)
         else:
