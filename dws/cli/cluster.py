@@ -8,7 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -18,7 +18,7 @@ from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.client.apps import App, apps_of
 from dws.client.balancer_findings import relay_text
 from dws.client.diagnosis import is_emptied
-from dws.errors import DwsError, NotFound
+from dws.errors import ConfigError, DwsError, NotFound
 from dws.http.urls import candidates
 from dws.messages import (
     AWAY,
@@ -334,25 +334,32 @@ class Watch:
 
     def run(self) -> int:
         """Until Ctrl-C."""
-        # The watch says itself when it has lost touch.
-        options: dict[str, Any] = {"timeout_s": self._session.timeout_s or _WATCH_TIMEOUT_S}
-        options["on_silence"] = None
         # On a terminal, one screen that changes; otherwise one report after the other.
         if sys.stdout.isatty() and not self._session.json:
             from rich.console import Console
             from rich.live import Live
             from rich.text import Text
 
-            live = Live(console=Console(), auto_refresh=False, screen=False, vertical_overflow="crop")
-            with live, self._session.client(**options) as client:
-                return self._loop(client, lambda text: live.update(Text(text, no_wrap=True), refresh=True))
-        with nullcontext(), self._session.client(**options) as client:
-            return self._loop(client, output.data)
+            with Live(console=Console(), auto_refresh=False, screen=False, vertical_overflow="crop") as live:
+                return self._loop(lambda text: live.update(Text(text, no_wrap=True), refresh=True))
+        return self._loop(output.data)
 
-    def _loop(self, client: "Client", show: Callable[[str], None]) -> int:
+    def _loop(self, show: Callable[[str], None]) -> int:
+        timeout_s = self._session.timeout_s or _WATCH_TIMEOUT_S
         while True:
-            asked_at = self._clock()
+            # The watch says itself when it has lost touch.
+            with self._session.client(timeout_s=timeout_s, on_silence=None) as client:
+                self._show_until_key_changes(client, show)
+
+    def _show_until_key_changes(self, client: "Client", show: Callable[[str], None]) -> None:
+        """Show reports until one fails and the key's file has a new key, as after `dws keys rotate`."""
+        while True:
+            asked_at, answered_at = self._clock(), self._answered_at
             show(self.report(client))
+            # A file that is being replaced may be unreadable for a moment: the next round reads it again.
+            with suppress(ConfigError):
+                if self._answered_at == answered_at and self._session.reload_key():
+                    return
             time.sleep(max(0.0, asked_at + _EVERY_S - self._clock()))
 
     def report(self, client: "Client") -> str:

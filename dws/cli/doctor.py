@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 _BETWEEN_S: Final = 1.5
 _SERVER_S: Final = 2.0
 _HTTP_S: Final = 2.0
+_HANDSHAKE_S: Final = 1.0
 #: Servers that are asked though they count as dead: most take all of _SERVER_S.
 _DEAD_MAX: Final = 5
 #: Of apps, that are looked at for pages: each takes a request.
@@ -104,16 +105,20 @@ def _ask_servers(session: Session, told: ClusterStatus) -> dict[int, Answer]:
     dead = [server for server in known if server.endpoint not in taken]
     dead.sort(key=lambda server: server.last_beat_age_s)
     with session.client(timeout_s=_SERVER_S) as client:
-        return {server.number: _ask(client, server) for server in others + dead[:_DEAD_MAX]}
+        return {server.number: _ask(session, client, server) for server in others + dead[:_DEAD_MAX]}
 
 
-def _ask(client: "Client", server: ServerStatus) -> Answer:
+def _ask(session: Session, client: "Client", server: ServerStatus) -> Answer:
+    from dws.nodes.key_mismatch import refusal
+
     answer, asked_at = Answer(), time.time()
     try:
         counters = client.node_stats(server.name, 0, number=server.number).counters
     except DwsError as error:
         answer.fault = str(error)
+        answer.rejects_key = refusal(server.endpoint, session.key, _HANDSHAKE_S) is not None
     else:
+        answer.counters = counters
         answer.files = int(counters.get("process open files", 0))
         answer.files_max = int(counters.get("process open files at most", 0))
         answer.clock_s = _clock_s(counters, asked_at)

@@ -83,6 +83,9 @@ class Session:
     @cached_property
     def key(self) -> "ClientKey | None":
         """A client's own; on a host that has the nodes' file and no other key, an admin's."""
+        return self._read_key()
+
+    def _read_key(self) -> "ClientKey | None":
         if file := self.flags.get("key"):
             from dws.nodes.keys import ClientKey
 
@@ -93,6 +96,11 @@ class Session:
         from dws.nodes.keys import admin_key
 
         return admin_key(self.keys)
+
+    def reload_key(self) -> bool:
+        """Read the key again from where it came, and return True if it has changed."""
+        previous, self.key = self.key, self._read_key()
+        return self.key != previous
 
     def patience(self) -> dict[str, Any]:
         """`timeout_s` as keyword arguments of a client's call."""

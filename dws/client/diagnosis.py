@@ -2,7 +2,7 @@
 
 What lives here: from what was seen of a cluster to a list of findings. What must
 not: looking (cli/doctor.py), printing, and any figure that is not in what was seen.
-The rules about balancers are in balancer_findings.py.
+The rules about balancers are in balancer_findings.py, and those about refused keys in key_findings.py.
 """
 
 import shlex
@@ -13,6 +13,7 @@ from dws.addresses import is_loopback, listed, parts_of
 from dws.client.apps import App, apps_of
 from dws.client.balancer_findings import STRANGERS, of_balancers
 from dws.client.findings import Answer, Finding, Seen, notice, problem
+from dws.client.key_findings import COPY_KEYS, key_findings, may_be_locked_out
 from dws.limits import BATCH_MAX_BYTES
 from dws.messages import (
     ALIVE,
@@ -55,12 +56,14 @@ CLOCK_PROBLEM_S: Final = 300.0
 CERTIFICATE_DAYS: Final = 21
 _DAY_S: Final = 86_400
 
+_KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: solve that problem first"
+
 
 def examine(seen: Seen) -> list[Finding]:
     """All findings, problems first."""
     found = [
-        *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen), *of_balancers(seen),
-        *_hosts(seen), *seen.of_sites, *_places(seen.later), *_openness(seen),
+        *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen),
+        *of_balancers(seen), *_hosts(seen), *seen.of_sites, *_places(seen.later), *_openness(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
 
@@ -77,7 +80,7 @@ def _openness(seen: Seen) -> Iterator[Finding]:
 
 def _servers(seen: Seen) -> Iterator[Finding]:
     told = seen.later
-    if not told.servers and (told.refused or told.counters.get(STRANGERS)):
+    if not told.servers and (told.refused or told.counters.get(STRANGERS) or may_be_locked_out(seen)):
         return  # why nobody may come is a finding of its own
     if not told.servers:
         yield problem(
@@ -89,20 +92,29 @@ def _servers(seen: Seen) -> Iterator[Finding]:
     before = {server.number: server for server in seen.status.servers}
     for server in told.servers:
         namesake = names.count(server.name) > 1
-        yield from _state(server, namesake, seen)
+        answer = seen.answers.get(server.number)
+        if answer and answer.rejects_key:
+            text = "runs, but rejects a key that the balancer accepts: its keys file is missing or different"
+            yield problem("keys-differ", server.name, text, COPY_KEYS)
+        # The keys explain why such a server is absent; its state would suggest another cause.
+        if not (answer and answer.rejects_key and server.state in (DEAD, JOINING)):
+            yield from _state(server, namesake, seen)
         yield from _figures(server)
         # Where no balancer leads nobody finds the way there.
-        if (answer := seen.answers.get(server.number)) and not (seen.status.log or told.log):
+        if answer and not answer.rejects_key and not (seen.status.log or told.log):
             yield from _endpoints(server, answer, before.get(server.number), seen.balancer)
     live = [server for server in told.servers if server.state in (ALIVE, SUSPECT)]
     if len(live) < told.copies:
-        yield problem(
-            "too-few-servers", "cluster",
-            f"live web servers: {len(live)}, and each page is to be on {told.copies}: puts fail",
-            "start the dead ones again, or more of them"
-            if any(server.incarnation for server in told.servers)
-            else "none has come since the balancer's start: if they run, they look for it at another address",
-        )  # fmt: skip
+        if may_be_locked_out(seen):
+            step = _KEYS_FIRST
+        elif any(server.incarnation for server in told.servers):
+            step = "start the dead ones again, or more of them"
+        else:
+            step = (
+                "none has come since the balancer's start: if they run, they look for it at another address"
+            )
+        text = f"live web servers: {len(live)}, and each page is to be on {told.copies}: puts fail"
+        yield problem("too-few-servers", "cluster", text, step)
     elif sum(_has_room(server) for server in live) < told.copies:
         room = sorted((server.bytes_free for server in live), reverse=True)[told.copies - 1]
         full = [server for server in live if not _has_room(server)]
@@ -169,6 +181,8 @@ def _dead(server: ServerStatus, forget: str, seen: Seen) -> Finding:
     """All that a balancer knows is silence, of a broken line as of a process that has ended."""
     text = f"counts as dead: {_judge(seen)} last heard it {server.last_beat_age_s:,.0f} s ago"
     answer = seen.answers.get(server.number)
+    if answer is not None and not answer.fault and may_be_locked_out(seen):
+        return problem("dead", server.name, text, _KEYS_FIRST)
     # One that was asked before it fell silent has shown nothing by its answer.
     if answer is not None and not answer.fault and _is_silent(server.number, seen):
         return problem(
@@ -206,6 +220,8 @@ def _absent(server: ServerStatus, forget: str, seen: Seen) -> Finding:
     text = f"has not come since the balancer's start, {seen.later.uptime_s:,.0f} s ago"
     if server.state == JOINING:
         return problem("not-synced", server.name, text, "wait: the balancer has just started")
+    if may_be_locked_out(seen):
+        return problem("dead", server.name, text, _KEYS_FIRST)
     here = "" if _is_loopback(seen.balancer) else f", {seen.balancer}"
     step = f"see whether it runs, and whether its --balancer is the address of this one{here}"
     return problem("dead", server.name, text, f"{step}; if it will not come back: {forget}")

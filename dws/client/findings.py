@@ -26,7 +26,8 @@ class Answer(Struct):
     """What one server's endpoints said when they were asked from here. fault, http_fault: why there was no
     answer; empty if there was. files, files_max: its open file descriptors; 0: not told. clock_s: its clock
     ahead of ours; None: not told. certificate_s: until its certificate ends, if it shows one that is valid;
-    certificate_fault: why it is not."""
+    certificate_fault: why it is not. counters: the server's counters. rejects_key: it gave no answer because
+    it does not accept the key that the balancer accepts."""
 
     fault: str = ""
     http_fault: str = ""
@@ -35,6 +36,8 @@ class Answer(Struct):
     clock_s: float | None = None
     certificate_s: float | None = None
     certificate_fault: str = ""
+    counters: dict[str, float] = {}
+    rejects_key: bool = False
 
 
 class Seen(Struct):

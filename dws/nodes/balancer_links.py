@@ -15,11 +15,13 @@ import zmq
 from dws.nodes.endpoints import BEATS_OFFSET, SERVERS_OFFSET, with_offset
 from dws.nodes.host_names import Addresses
 from dws.nodes.key_mismatch import RefusalLog
-from dws.nodes.keys import ClientKey
+from dws.nodes.keys import ClientKey, RotatingKey
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.zeromq.calls import Calls
+from patterns.zeromq.curve import Secure
 from patterns.zeromq.reactor import Reactor
-from patterns.zeromq.sockets import Monitor, is_readable
+from patterns.zeromq.rotation import RekeyingMonitor
+from patterns.zeromq.sockets import is_readable
 
 _log = logging.getLogger("dws.balancers")
 
@@ -46,7 +48,8 @@ class BalancerLinks:
         happened: Callable[[BalancerAdded | BalancerUp], None],
     ) -> None:
         self._calls = calls
-        self._beats = beats
+        self._secure = RotatingKey(key).secure if key is not None else None
+        self._beats = _Beats(beats, reactor, self._secure)
         self._reactor = reactor
         self._key = key
         self._happened = happened
@@ -86,12 +89,46 @@ class BalancerLinks:
         """Before the calls are closed."""
         for link in self._links:
             link.unwatch()
+        self._beats.unwatch()
 
     def _connect(self, number: int, balancer: str) -> "_Link":
         return _Link(
-            balancer, self._calls, self._beats, self._reactor, RefusalLog(self._key),
+            balancer, self._calls, self._beats, self._reactor, self._secure, RefusalLog(self._key),
             lambda: self._happened(BalancerUp(number)),
         )  # fmt: skip
+
+
+class _Beats:
+    """The connections of the PUB socket that sends heartbeats to all balancers."""
+
+    def __init__(self, socket: "zmq.Socket[bytes]", reactor: Reactor, secure: Secure | None) -> None:
+        self._socket = socket
+        self._reactor = reactor
+        self._endpoints: set[str] = set()
+        self._monitor = RekeyingMonitor(socket, secure)
+        reactor.add(self._monitor.socket, self._drain, 1, is_told=True)
+
+    def connect(self, endpoint: str) -> None:
+        self._socket.connect(endpoint)
+        self._endpoints.add(endpoint)
+
+    def disconnect(self, endpoint: str) -> None:
+        self._endpoints.discard(endpoint)
+        with suppress(zmq.ZMQError):
+            # Where libzmq has given up there is no such connection.
+            self._socket.disconnect(endpoint)
+
+    def unwatch(self) -> None:
+        self._reactor.remove(self._monitor.socket)
+        self._monitor.close()
+
+    def _drain(self, limit: int) -> None:
+        self._monitor.drain()
+        if self._monitor.rekey():
+            # The monitor does not say which connection is down. The others lose one heartbeat at most.
+            for endpoint in list(self._endpoints):
+                self.disconnect(endpoint)
+                self.connect(endpoint)
 
 
 class _Link:
@@ -101,8 +138,9 @@ class _Link:
         self,
         balancer: str,
         calls: Calls[Any],
-        beats: "zmq.Socket[bytes]",
+        beats: _Beats,
         reactor: Reactor,
+        secure: Secure | None,
         refusals: RefusalLog,
         came_up: Callable[[], None],
     ) -> None:
@@ -112,6 +150,7 @@ class _Link:
         self._calls = calls
         self._beats = beats
         self._reactor = reactor
+        self._secure = secure
         self._refusals = refusals
         self._came_up = came_up
         self._is_up = self._is_lost = False
@@ -124,14 +163,12 @@ class _Link:
     def disconnect(self) -> None:
         self.unwatch()
         self._calls.drop(self.endpoint)
-        with suppress(zmq.ZMQError):
-            # Where libzmq has given up there is no such connection.
-            self._beats.disconnect(self._beats_endpoint)
+        self._beats.disconnect(self._beats_endpoint)
 
     def _prepare(self, socket: "zmq.Socket[bytes]") -> None:
         # Or one that comes back after an hour would find a thousand hellos of each server.
         socket.setsockopt(zmq.IMMEDIATE, 1)
-        self._monitor = Monitor(socket)
+        self._monitor = RekeyingMonitor(socket, self._secure)
         self._reactor.add(self._monitor.socket, self._drain, 1, is_told=True)
 
     def unwatch(self) -> None:
@@ -160,3 +197,6 @@ class _Link:
                 # A send may overlook for a moment that there is a connection now; this does not.
                 is_readable(self._socket)
                 self._came_up()
+        if self._monitor.rekey():
+            self.disconnect()
+            self._connect()

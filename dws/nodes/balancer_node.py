@@ -31,7 +31,7 @@ from dws.balancer.front import CLIENTS, SERVERS, Front, Machine, PassOn, Reply
 from dws.balancer.standby import Standby, Warm
 from dws.config import Config
 from dws.effects import Answer, Log
-from dws.limits import FRAME_MAX_BYTES, SERVERS_MAX
+from dws.limits import FRAME_MAX_BYTES
 from dws.messages import (
     encode,
 )
@@ -51,8 +51,9 @@ from patterns.request_reply import Replier, Requester
 from patterns.zeromq import interrupts
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
+from patterns.zeromq.rotation import RekeyingMonitor
 from patterns.zeromq.service import Service
-from patterns.zeromq.sockets import Monitor, make_socket
+from patterns.zeromq.sockets import make_context, make_socket
 
 if TYPE_CHECKING:
     from dws.nodes.recording import RecordSettings
@@ -61,9 +62,6 @@ if TYPE_CHECKING:
 _log = logging.getLogger("dws.balancer")
 
 _ROUND_ANSWERS = 64
-#: A PUSH, both ends of its monitor, a DEALER.
-_SOCKETS_A_SERVER = 4
-_SOCKETS_MORE = 64
 
 #: Makes the node's log, from what it needs of the node, and the endpoint for clients.
 MakeLog = Callable[["zmq.Context[zmq.Socket[bytes]]", Handle, Used, str], DecisionLog]
@@ -101,10 +99,11 @@ def make_machine(
 class _Link:
     """The sockets to one server: PUSH for jobs, watched; its DEALER is one of the calls' links."""
 
-    def __init__(self, push: "zmq.Socket[bytes]", monitor: Monitor, pages_endpoint: str) -> None:
+    def __init__(self, push: "zmq.Socket[bytes]", monitor: RekeyingMonitor, connect: Connect) -> None:
         self.push = push
         self.monitor = monitor
-        self.pages_endpoint = pages_endpoint
+        self.connect = connect
+        self.pages_endpoint = connect.pages_endpoint
 
 
 class BalancerNode:
@@ -130,8 +129,7 @@ class BalancerNode:
         self.rebuilt: Rebuilt | None = None
         self._settings = settings
         self.cluster = cluster
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._context.set(zmq.MAX_SOCKETS, _SOCKETS_A_SERVER * SERVERS_MAX + _SOCKETS_MORE)
+        self._context = make_context()
         try:
             self._guard = guard = Guard(self._context, settings.keys)
             for_all, for_nodes = guard.listening(ALL), guard.listening(NODES)
@@ -152,6 +150,8 @@ class BalancerNode:
         self.endpoint = f"tcp://{host}:{port}"
         self._reactor = Reactor(self._wake_at, self._on_round)
         guard.attend(self._reactor)
+        for socket in (clients, servers):
+            guard.count_foreign_keys(self._reactor, socket)
         used = self._reactor.used
         self._services = (
             Service(
@@ -171,6 +171,7 @@ class BalancerNode:
             "calls": self._calls.counters,
             "replies": requester.counters,
             "process": OwnProcess(),
+            **guard.counters,
         }
         """What the sockets counted, for reports."""
         self._links: dict[int, _Link] = {}
@@ -238,10 +239,10 @@ class BalancerNode:
             for number in list(self._links):
                 self._unlink(number)
             self._calls.close()
+            self._guard.close()
             for service in self._services:
                 service.socket.close(0)
             self._beats.close(0)
-            self._guard.close()
             self._reactor.close()
             self._context.term()
         if self._recorder is not None:
@@ -292,6 +293,8 @@ class BalancerNode:
         link = self._links.get(number)
         for came_up in link.monitor.drain() if link else []:
             self.handle(LinkUp(number) if came_up else LinkDown(number))
+        if link is not None and link is self._links.get(number) and link.monitor.rekey():
+            self._do_connect(link.connect)
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by
@@ -370,14 +373,14 @@ class BalancerNode:
         )
         monitor = None
         try:
-            monitor = Monitor(push)
+            monitor = RekeyingMonitor(push, self._guard.connecting)
             push.connect(effect.jobs_endpoint)
         except zmq.ZMQError:
             if monitor is not None:
                 monitor.close()
             push.close(0)
             raise
-        self._links[effect.server] = _Link(push, monitor, effect.pages_endpoint)
+        self._links[effect.server] = _Link(push, monitor, effect)
         self._reactor.add(monitor.socket, lambda _: self._drain_monitor(effect.server), 1, is_told=True)
 
     def _unlink(self, number: int) -> None:

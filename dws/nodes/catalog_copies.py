@@ -113,7 +113,7 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
     poller = zmq.Poller()
     requester: Requester[None] = Requester(random.getrandbits(63), learn_realm=True)
     calls: Calls[None] = Calls(
-        context, requester, lambda socket, added: poller.register(socket, zmq.POLLIN) if added else None,
+        context, requester, lambda socket, added: poller.register(socket, zmq.POLLIN if added else 0),
         frame_max_bytes=FRAME_MAX_BYTES, secure=secure,
     )  # fmt: skip
     try:

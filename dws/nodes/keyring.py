@@ -14,12 +14,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-import zmq
-
 from dws.errors import ConfigError, NotAllowed
+from dws.key_refusals import KeyRefusals, Reason
 from dws.messages import Error
-from dws.nodes.keys import ClientKey, ClusterKeys, Secret
-from dws.roles import ALLOWED, NODE, TAKES
+from dws.nodes.keys import ClientKey, ClusterKeys, RotatingKey, Secret
+from dws.roles import ALLOWED, NODE, ROLES, TAKES
 from patterns.zeromq.curve import Secure, listen
 
 _log = logging.getLogger("dws.keys")
@@ -45,9 +44,15 @@ class Keyring:
         self._look_at = 0.0
         self._valid: list[Secret] = []
         self._roles: dict[bytes, str] = {}
+        self._expired_roles: dict[bytes, str] = {}
         self._allowed: dict[str, frozenset[type[Any]]] = {}
         self._told: dict[str, float] = {}
+        self.refusals = KeyRefusals(time.monotonic)
+        self.key = RotatingKey(self._node_key)
+        """The key with which this node connects to other nodes."""
         self._judge()
+        self.secure = self.key.secure
+        """Gives the node's current key to a socket, before the socket connects."""
 
     # -- towards others --------------------------------------------------------------------------
 
@@ -67,7 +72,14 @@ class Keyring:
             self._tell(f"refused {address} at a port for nodes: its key is a client's, for {role}")
         else:
             self._tell(f"refused {address}: its key is not known here, or has ended")
+            self.refusals.add(self._why_invalid(public), address)
         return ""
+
+    def _why_invalid(self, public: bytes) -> Reason:
+        role = self._expired_roles.get(public)
+        if role is None:
+            return Reason.UNKNOWN
+        return Reason.EXPIRED_NODE if role == NODE else Reason.EXPIRED_CLIENT
 
     def refusal(self, user: str, message: Any) -> Error | None:
         """Why this user may not send this message; None if he may."""
@@ -88,14 +100,10 @@ class Keyring:
 
     # -- towards nodes ---------------------------------------------------------------------------
 
-    def key(self) -> ClientKey:
+    def _node_key(self) -> ClientKey:
         """By which this node is known to the others now."""
         self.refresh()
         return self._keys.node(self._now())
-
-    def secure(self, socket: "zmq.Socket[bytes]") -> None:
-        """Before it connects to another node."""
-        self.key().secure(socket)
 
     # -- the file --------------------------------------------------------------------------------
 
@@ -129,6 +137,8 @@ class Keyring:
             self._roles = roles = self._keys.roles(self._now())
             allowed = {public.decode(): ALLOWED[role] for public, role in roles.items() if role != NODE}
             self._allowed = {NODE: ALLOWED[NODE]} | allowed
+            expired = [secret for secret in self._keys.secrets if secret not in valid]
+            self._expired_roles = {secret.pair(role).public: role for secret in expired for role in ROLES}
             self._valid = valid
 
     def _tell(self, text: str) -> None:

@@ -14,7 +14,7 @@ A client's line has the identity and the secret key of its role; no other role's
 import binascii
 import stat
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -29,6 +29,7 @@ from dws.errors import ConfigError
 from dws.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
 from dws.stores.whole_files import write_whole
 from patterns.zeromq.curve import KeyPair, dial
+from patterns.zeromq.rotation import Rotating
 
 _SECRET_BYTES: Final = 32
 _CHECK_BYTES: Final = 4
@@ -78,6 +79,21 @@ class ClientKey:
     def line(self) -> str:
         body = z85.decode(self.server) + z85.decode(self.pair.secret)
         return f"{self.role}-{urlsafe_b64encode(body + _check(self.role, body)).decode()}"
+
+
+@dataclass(frozen=True)
+class RotatingKey:
+    """A key that changes when the cluster's keys are rotated. Calling it returns the current key."""
+
+    current: Callable[[], ClientKey]
+
+    def __call__(self) -> ClientKey:
+        return self.current()
+
+    @property
+    def secure(self) -> Rotating:
+        """The function that gives a socket the current key."""
+        return Rotating(self.current().server, lambda: self.current().pair)
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from dws.nodes.observed import PENDING_MAX, Observer, make_calls
 from patterns.errors import LocalError
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
-from patterns.zeromq.sockets import is_readable
+from patterns.zeromq.sockets import is_readable, make_context
 
 #: Called once: with the reply, or with what became of the request instead.
 Answered = Callable[[Any], None]
@@ -51,7 +51,7 @@ class LoopCalls:
     ) -> None:
         self.loop = loop
         self._owns_context = context is None
-        self._context = context or zmq.Context()
+        self._context = context or make_context()
         first_id = (rng or random).getrandbits(63)
         self._calls: Calls[Replied] = make_calls(
             self._context, first_id, self._socket_changed, observer, secure, pending_max=pending_max

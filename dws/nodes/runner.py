@@ -3,6 +3,7 @@
 It has no thread of its own, and keeps nothing for a thread between calls. Of the threads that wait, one
 serves the sockets for all; the others sleep until their calls are done, or it leaves (leader and followers).
 So a lone caller hands nothing over. Sockets are touched under the lock alone, which is free during waits.
+The exception is a client with a `RotatingKey`: a daemon thread keeps its sockets' keys current between calls.
 
 What lives here: sockets and waiting. What must not: what becomes of replies and silence (dispatcher.py).
 """
@@ -27,11 +28,13 @@ from dws.client.operation import Directory, Operation
 from dws.errors import NotAllowed
 from dws.messages import encode
 from dws.nodes.dispatcher import Asked, Dispatcher, Key, OnSilence, Result, Work
+from dws.nodes.keys import RotatingKey
 from dws.nodes.leader_search import LeaderSearch
 from dws.nodes.observed import Observer, make_calls
 from patterns.zeromq.calls import Calls
+from patterns.zeromq.curve import Secure
 from patterns.zeromq.readiness import Readiness
-from patterns.zeromq.sockets import is_readable
+from patterns.zeromq.sockets import is_readable, make_context
 
 __all__ = ["Key", "Runner", "complete"]
 
@@ -80,15 +83,18 @@ class Runner(Dispatcher):
         directory = Directory(max_stale_s, place)
         balancers = LeaderSearch(balancer, directory)
         self._owns_context = context is None
-        self._context = context or zmq.Context()
+        self._context = context or make_context()
         self._readiness = readiness = Readiness()
         self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         """Wakes the thread that waits on the sockets."""
         readiness.add(self._bell)
+        secure: Secure | None = None if key is None else lambda socket: key().secure(socket)
+        if isinstance(key, RotatingKey):
+            secure = key.secure
         # Nothing in there knows this object: it would live until the garbage collector comes.
         self._calls: Calls[Asked] = make_calls(
             self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
-            None if key is None else lambda socket: key().secure(socket), readiness.used,
+            secure, readiness.used,
         )  # fmt: skip
         self._owed: Counter[str] = Counter()
         """Endpoint → replies that are awaited of it."""
@@ -99,7 +105,11 @@ class Runner(Dispatcher):
         self._followers: dict[SimpleQueue[None], None] = {}
         """What each of the others sleeps on, the latest last."""
         _held.add((self._context, readiness))
+        self._closing = threading.Event()
         super().__init__(balancers, directory, rng, on_silence, key)
+        if isinstance(key, RotatingKey):
+            arguments = (self._calls, self.lock, self._closing)
+            threading.Thread(target=_drain_monitors, args=arguments, name="dws-rekey", daemon=True).start()
 
     def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
         # With the process all is freed, and this module's names may be gone by then.
@@ -120,6 +130,7 @@ class Runner(Dispatcher):
                 return
             self.closed = True
             if not is_forked:
+                self._closing.set()
                 self._end_calls()
                 self._ring()
             self._calls.close()
@@ -287,6 +298,13 @@ class Runner(Dispatcher):
     def _look_for_refusal(self, look: Callable[[], NotAllowed | None]) -> None:
         # Under the lock: nothing has come for any thread for seconds.
         self._refused(look())
+
+
+def _drain_monitors(calls: Calls[Asked], lock: "threading.RLock", closing: threading.Event) -> None:
+    """Serve the monitors of an idle client, whose sockets would otherwise reconnect with an expired key."""
+    while not closing.wait(_LONGEST_WAIT_S):
+        with lock:
+            calls.drain_monitors()
 
 
 def _socket_changed(readiness: Readiness, socket: Any, added: bool) -> None:

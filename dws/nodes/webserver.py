@@ -81,7 +81,7 @@ from patterns.zeromq import interrupts
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.service import Service
-from patterns.zeromq.sockets import make_socket
+from patterns.zeromq.sockets import make_context, make_socket
 from patterns.zeromq.writer import Writer
 
 if TYPE_CHECKING:
@@ -385,7 +385,7 @@ class WebServerNode:
         balancers = endpoints_of(settings.balancer)
         for balancer in balancers:
             with_offset(balancer, BEATS_OFFSET)  # or this is no balancer's address
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context = make_context()
         try:
             self._guard = guard = Guard(self._context, settings.keys)
             self._sockets = _Sockets(self._context, settings, host, guard)
@@ -423,6 +423,7 @@ class WebServerNode:
             "process": OwnProcess(),
             "quarantine": store.quarantine.counters,
             "certificate": self._http.certificate if self._http is not None else {},
+            **guard.counters,
         }
         self._listen()
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {

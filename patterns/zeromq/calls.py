@@ -16,6 +16,7 @@ from patterns.errors import RemoteError
 from patterns.request_reply import Requester
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.readiness import nobody_to_tell
+from patterns.zeromq.rotation import RekeyingMonitor, Rotating
 from patterns.zeromq.sockets import COPIED_MAX_BYTES, make_socket
 
 #: Replies that nobody awaits, taken off a socket in a row: a flood of them must not hold the loop.
@@ -33,7 +34,9 @@ class Calls(Generic[Tag]):
     links_max: connections kept; over it the one least recently used is closed,
         and what it owes expires.
     used: told of each socket that a call was sent on (Readiness.used); not of receives.
-    secure: gives each new DEALER its keys.
+    secure: gives each new DEALER its keys. If it is `Rotating`, a DEALER that loses its connection after a
+        key change is closed, and the next call makes a new one. For this each DEALER has a monitor, whose
+        socket is passed to `on_socket` as well and is served by `receive`.
     """
 
     def __init__(
@@ -56,6 +59,9 @@ class Calls(Generic[Tag]):
         self._used = used
         self._secure = secure
         self._links: dict[str, zmq.Socket[bytes]] = {}
+        self._monitors: dict[str, RekeyingMonitor] = {}
+        self._monitored: dict[zmq.Socket[bytes], str] = {}
+        """The endpoint that belongs to each monitor's socket."""
 
     def call(
         self, endpoint: str, body: bytes, tag: Tag, deadline: float, data: "bytes | memoryview | None" = None
@@ -81,6 +87,7 @@ class Calls(Generic[Tag]):
         """The DEALER to an endpoint, connected on first use; ZMQError if it is no endpoint.
 
         prepare: called with a new one before it is connected, for instance to watch it from the beginning.
+            A socket can have only one monitor, so a prepared DEALER gets no `RekeyingMonitor` here.
         """
         socket = self._links.pop(endpoint, None)
         if socket is None:
@@ -92,8 +99,11 @@ class Calls(Generic[Tag]):
             try:
                 if prepare is not None:
                     prepare(socket)
+                elif isinstance(self._secure, Rotating):
+                    self._add_monitor(endpoint, socket)
                 socket.connect(endpoint)
             except zmq.ZMQError:
+                self._remove_monitor(endpoint)
                 socket.close(0)
                 raise
             self._on_socket(socket, True)
@@ -104,12 +114,45 @@ class Calls(Generic[Tag]):
         """Close the connection; calls on it expire."""
         socket = self._links.pop(endpoint, None)
         if socket is not None:
+            self._remove_monitor(endpoint)
             self._on_socket(socket, False)
             socket.close(0)
+
+    def drain_monitors(self) -> None:
+        """Serve all monitors. An owner with `Rotating` keys calls this regularly while it is not polling."""
+        for endpoint in list(self._monitors):
+            self._drain_monitor(endpoint)
+
+    def _drain_monitor(self, endpoint: str) -> None:
+        monitor = self._monitors[endpoint]
+        monitor.drain()
+        if monitor.rekey():
+            self.drop(endpoint)
+
+    def _add_monitor(self, endpoint: str, socket: "zmq.Socket[bytes]") -> None:
+        monitor = RekeyingMonitor(socket, self._secure)
+        # A socket's file descriptor signals new messages only after the socket was once found empty.
+        monitor.drain()
+        self._monitors[endpoint] = monitor
+        self._monitored[monitor.socket] = endpoint
+        self._on_socket(monitor.socket, True)
+
+    def _remove_monitor(self, endpoint: str) -> None:
+        monitor = self._monitors.pop(endpoint, None)
+        if monitor is not None:
+            del self._monitored[monitor.socket]
+            self._on_socket(monitor.socket, False)
+            monitor.close()
 
     def receive(self, socket: "zmq.Socket[bytes]") -> "tuple[Tag, memoryview, zmq.Frame | None] | None":
         """The next awaited reply on this socket; None when there is none left, or only after many
         that nobody awaits: then the socket stays readable."""
+        if socket in self._monitored:
+            self._drain_monitor(self._monitored[socket])
+            return None
+        if socket.closed:
+            # It was dropped after the caller had found it readable.
+            return None
         for _ in range(UNAWAITED_MAX):
             try:
                 first = last = socket.recv(zmq.NOBLOCK, copy=False)

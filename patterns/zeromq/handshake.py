@@ -10,6 +10,7 @@ one that is not there.
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Final
@@ -17,6 +18,7 @@ from typing import Final
 import zmq
 
 from patterns.zeromq.curve import Secure, dial
+from patterns.zeromq.sockets import DEFAULT_HWM, is_readable
 from patterns.zeromq.zap import NOBODY
 
 
@@ -73,6 +75,34 @@ def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: 
     if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return Handshake.UNKNOWN_KEY
     return Handshake.OTHER_SERVER if event else Handshake.SILENT
+
+
+class ForeignKeyMonitor:
+    """Counts the peers of a listening socket that were given another server's public key.
+
+    Such a handshake fails before the ZAP handler is asked, and libzmq does not report the peer's address.
+    Call `drain` whenever `socket` is readable, and `close` before the watched socket is closed.
+    """
+
+    def __init__(self, watched: "zmq.Socket[bytes]", on_failure: Callable[[], None]) -> None:
+        self._watched = watched
+        self._on_failure = on_failure
+        self.socket: zmq.Socket[bytes] = watched.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+
+    def drain(self, limit: int) -> int:
+        for handled in range(limit):
+            if not is_readable(self.socket):
+                return handled
+            event, _endpoint = self.socket.recv_multipart()
+            if int.from_bytes(event[2:], sys.byteorder) == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
+                self._on_failure()
+        return limit
+
+    def close(self) -> None:
+        # libzmq's I/O thread blocks while the monitor's queue is full, and disable_monitor would wait for it.
+        self.drain(2 * DEFAULT_HWM)
+        self._watched.disable_monitor()
+        self.socket.close(0)
 
 
 def _greeting(host: str, port: int, until: float) -> bytes:

@@ -27,8 +27,18 @@ RECONNECT_MAX_MS: Final = 500
 #: go of what was not copied, and it is woken for each.
 COPIED_MAX_BYTES: Final = 256 * 1024
 
+#: Sockets in one context. libzmq's default is 1,023, and a monitored socket counts as three.
+SOCKETS_MAX: Final = 8192
+
 #: As a plain int: an enum costs as much again as the question.
 _READABLE: Final = int(zmq.POLLIN)
+
+
+def make_context() -> "zmq.Context[zmq.Socket[bytes]]":
+    """Return a context with room for SOCKETS_MAX sockets."""
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+    return context
 
 
 def make_socket(

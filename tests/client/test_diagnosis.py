@@ -460,3 +460,34 @@ def test_no_quota_helps_a_full_disk(disk_full: bool) -> None:
 def test_a_balancer_is_forgotten_by_its_address_if_a_web_server_has_its_name(name: str, called: str) -> None:
     told = status(balancers=balancers("away", name=name))
     assert examine(Seen(told, told))[0].next.endswith(f"dws node forget {called}")
+
+
+@pytest.mark.parametrize(
+    ("counter", "count", "level"),
+    [
+        ("expired node key from 192.0.2.1", 3, "problem"),
+        ("unknown key from 192.0.2.1", 3, "problem"),
+        ("key of another cluster", 3, "problem"),
+        ("expired client key from 192.0.2.1", 3, "notice"),
+        ("expired node key from 192.0.2.1", 2, ""),
+    ],
+)
+def test_repeatedly_refused_keys_are_reported(counter: str, count: int, level: str) -> None:
+    counters = {f"refused key: {counter}": count}
+    expected = [(level, "key-refused", "cluster")] if level else []
+    assert found(status(counters=counters)) == expected
+    assert found(status(), s2=Answer(counters=counters)) == expected
+
+
+def test_the_address_is_not_blamed_while_node_keys_are_refused() -> None:
+    absent = [server(number, "dead", incarnation=0) for number in (1, 2)]
+    told = status(*absent, counters={"refused key: expired node key from 192.0.2.1": 9})
+    first, *others = examine(Seen(told, told))
+    assert first.code == "key-refused" and "192.0.2.1" in first.text
+    assert others and all("refusing keys" in each.next for each in others)
+
+
+@pytest.mark.parametrize("state", ["alive", "dead"])
+def test_a_server_that_rejects_the_key_is_not_called_unreachable(state: str) -> None:
+    told = status(server(1), server(2), server(3, state))
+    assert found(told, s3=Answer("no answer", rejects_key=True)) == [("problem", "keys-differ", "web-3")]

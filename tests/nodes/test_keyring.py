@@ -122,3 +122,17 @@ def test_a_file_that_went_bad_changes_nothing(
 def test_without_keys_there_is_no_keyring(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
         Keyring(tmp_path / "keys")
+
+
+def test_refusals_are_counted_by_reason_and_address(
+    tmp_path: Path, keyring: Keyring, keys: ClusterKeys, clock: Clock
+) -> None:
+    keys.rotated(NOW, DAY).save(tmp_path / "keys")
+    clock.now = NOW + DAY
+    for owner, role in ((keys, NODE), (keys, NODE), (keys, "read"), (ClusterKeys.new(NOW), NODE)):
+        assert not user(keyring, owner, role)
+    assert dict(keyring.refusals) == {
+        f"expired node key from {HERE}": 2,
+        f"expired client key from {HERE}": 1,
+        f"unknown key from {HERE}": 1,
+    }

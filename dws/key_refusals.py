@@ -1,0 +1,66 @@
+"""Counts of the connections that a node has recently refused because of their keys.
+
+A node reports these counts among its counters, and `dws doctor` reads them back. A refused peer cannot talk
+to the cluster, so this is the only trace that it leaves.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from enum import StrEnum
+from typing import Final
+
+#: The name under which a node adds these counts to its counters.
+GROUP: Final = "refused key:"
+#: A count is dropped this long after its last refusal. A refused peer retries several times a second.
+RECENT_S: Final = 5.0
+#: Counts that are kept. A new one replaces the one with the oldest refusal.
+COUNTS_MAX: Final = 32
+
+_FROM: Final = " from "
+
+
+class Reason(StrEnum):
+    EXPIRED_NODE = "expired node key"
+    EXPIRED_CLIENT = "expired client key"
+    UNKNOWN = "unknown key"
+    FOREIGN = "key of another cluster"
+
+
+class KeyRefusals(Mapping[str, int]):
+    """A mapping from "REASON from ADDRESS" to the number of refusals in a row.
+
+    Args:
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._counts: dict[str, tuple[int, float]] = {}
+        """The count and the time of the last refusal, oldest first."""
+
+    def add(self, reason: Reason, address: str = "") -> None:
+        """Count one refusal. `address` is empty if the peer's address is not known."""
+        name, now = f"{reason}{_FROM}{address}" if address else str(reason), self._clock()
+        count, last_at = self._counts.pop(name, (0, now))
+        if len(self._counts) >= COUNTS_MAX:
+            del self._counts[next(iter(self._counts))]
+        self._counts[name] = (count + 1 if now - last_at < RECENT_S else 1, now)
+
+    def __getitem__(self, name: str) -> int:
+        return self._counts[name][0]
+
+    def __iter__(self) -> Iterator[str]:
+        now = self._clock()
+        self._counts = {name: entry for name, entry in self._counts.items() if now - entry[1] < RECENT_S}
+        return iter(self._counts)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def refusals_in(counters: Mapping[str, float]) -> Iterator[tuple[Reason, str, int]]:
+    """Yield the reason, the address and the count of each refusal entry in a node's counters."""
+    for name, count in counters.items():
+        text, _, address = name.partition(_FROM)
+        for reason in Reason:
+            if text == f"{GROUP} {reason}":
+                yield reason, address, int(count)

@@ -1,0 +1,162 @@
+"""Running nodes and clients after `dws keys rotate`, and what `dws doctor` says about refused keys."""
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from dws.errors import NotAllowed
+from dws.nodes.key_mismatch import refusal
+from dws.nodes.keys import ClusterKeys
+from dws.nodes.processes import Backoff, NodeProcess
+from tests.cluster.conftest import WITHIN_S, ClusterUnderTest, running_cluster
+from tests.cluster.test_doctor import doctor
+from tests.cluster.test_keys import new_keys
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+APP = """
+from dws.apps import client
+
+def app(environ, start_response):
+    body = client().get("/page")
+    start_response("200 OK", [])
+    return [body]
+"""
+
+
+@pytest.fixture
+def running(tmp_path: Path) -> Iterator[ClusterUnderTest]:
+    with running_cluster(tmp_path, 2, keys=new_keys(tmp_path / "keys")) as cluster:
+        with cluster.client() as client:
+            client.put({"/page": b"page"})
+        yield cluster
+
+
+def serve(running: ClusterUnderTest, role: str, *arguments: str) -> None:
+    """Start a gateway, an S3 gateway or an app, named after its role."""
+    data = running.directory / role
+    flags = ["--balancer", running.endpoint, "--keys", str(running.keys), "--data", str(data), "--port", "0"]
+    log = running.directory / f"{role}.log"
+    running.nodes[role] = NodeProcess(role, role, [role, *flags, *arguments], data, log, Backoff())
+    running.nodes[role].start()
+
+
+def get(running: ClusterUnderTest, name: str, path: str) -> tuple[int, bytes]:
+    until(running.nodes[name].announced, f"{name} listens")
+    with closing(HTTPConnection(urlsplit(running.nodes[name].endpoint).netloc, timeout=WITHIN_S)) as http:
+        http.request("GET", path)
+        response = http.getresponse()
+        return response.status, response.read()
+
+
+def rotate(running: ClusterUnderTest) -> None:
+    """Rotate the keys without an overlap, and wait until the balancer and web servers refuse the old ones."""
+    assert running.keys
+    old = running.key()
+    ClusterKeys.load(running.keys).rotated(datetime.now(UTC), timedelta()).save(running.keys)
+    for name in ("balancer", *running.webservers):
+        endpoint = running.nodes[name].endpoint
+        if str(running.keys) in running.nodes[name].arguments:
+            until(lambda at=endpoint: refusal(at, old, WITHIN_S), f"{name} refuses the old key")
+
+
+def restart(running: ClusterUnderTest, name: str) -> None:
+    """Restart a node on the same port, so that its peers reconnect with the sockets that they have."""
+    node = running.nodes[name]
+    node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
+    running.stop(name)
+    running.start(name)
+
+
+def problems(running: ClusterUnderTest) -> dict[tuple[str, str], str]:
+    """Return the text and remedy of each problem that `dws doctor` finds, by code and place."""
+    found = doctor(running, "--keys", str(running.keys))[1]["problems"]
+    return {(each["code"], each["where"]): f"{each['text']}; {each['next']}" for each in found}
+
+
+@pytest.mark.parametrize("restarted", ["balancer", "web-1", "web-2"])
+def test_nodes_reconnect_with_the_new_key(
+    running: ClusterUnderTest, restarted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "reader.py").write_text(APP)
+    monkeypatch.chdir(tmp_path)
+    serve(running, "gateway", "--mode", "proxy")
+    serve(running, "s3")
+    serve(running, "app", "reader:app", "--at", "/app")
+
+    def check_all_paths() -> None:
+        running.wait_alive()
+        # With two servers and two copies, each put makes one server copy from the other.
+        with running.client() as client:
+            for number in range(8):
+                client.put({"/page": b"page", "/new": f"{restarted} {number}".encode()}, timeout_s=WITHIN_S)
+        until(lambda: get(running, "gateway", "/page") == (200, b"page"), "the gateway serves the page")
+        until(lambda: get(running, "gateway", "/app/") == (200, b"page"), "the app reads the page")
+        until(lambda: get(running, "s3", "/_dws/readyz")[0] == 200, "the S3 gateway reaches the balancer")
+
+    check_all_paths()
+    rotate(running)
+    restart(running, restarted)
+    running.wait_alive()
+    # The app's client has been idle since the restart. It must not keep trying its old key either.
+    until(lambda: not problems(running), "no node is refused", WITHIN_S)
+    check_all_paths()
+
+
+def test_status_watch_takes_the_new_key_from_the_keys_file(running: ClusterUnderTest) -> None:
+    arguments = ["-b", running.endpoint, "status", "--watch", "--json", "--keys", str(running.keys)]
+    with subprocess.Popen([sys.executable, "-m", "dws", *arguments], stdout=subprocess.PIPE) as watch:
+        try:
+            assert watch.stdout
+            reports = map(json.loads, watch.stdout)
+            until(lambda: "error" not in next(reports), "the first report")
+            rotate(running)
+            until(lambda: next(reports).get("error") == NotAllowed.code, "the old key expires")
+            until(lambda: "error" not in next(reports), "a report with the new key", WITHIN_S)
+        finally:
+            watch.kill()
+
+
+@pytest.mark.parametrize(
+    ("is_other_cluster", "cause"), [(False, "whose key expired"), (True, "key of another cluster")]
+)
+def test_doctor_reports_a_gateway_that_is_locked_out(
+    running: ClusterUnderTest, is_other_cluster: bool, cause: str, tmp_path: Path
+) -> None:
+    assert running.keys
+    own = new_keys(tmp_path / "own") if is_other_cluster else shutil.copy(running.keys, tmp_path / "own")
+    rotate(running)
+    serve(running, "gateway", "--keys", str(own))
+    until(lambda: cause in problems(running).get(("key-refused", "cluster"), ""), "doctor names it", WITHIN_S)
+    if not is_other_cluster:
+        shutil.copy(running.keys, own)
+        until(lambda: get(running, "gateway", "/_dws/readyz")[0] == 200, "the gateway needs no restart")
+        until(lambda: not problems(running), "doctor finds the cluster healthy")
+
+
+def test_a_web_server_with_an_old_keys_file(running: ClusterUnderTest, tmp_path: Path) -> None:
+    assert running.keys
+    own = shutil.copy(running.keys, tmp_path / "own")
+    arguments = running.nodes["web-2"].arguments
+    arguments[arguments.index("--keys") + 1] = str(own)
+    restart(running, "web-2")
+    running.wait_alive()
+    rotate(running)
+    until(lambda: set(problems(running)) == {("keys-differ", "web-2")}, "it stays connected", WITHIN_S)
+
+    restart(running, "balancer")
+    until(lambda: ("key-refused", "cluster") in problems(running), "doctor names the refusal", WITHIN_S)
+    assert not any("address" in text for text in problems(running).values())
+
+    shutil.copy(running.keys, own)
+    running.wait_alive()
