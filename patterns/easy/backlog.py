@@ -91,12 +91,13 @@ def _watched_as(worker: bytes) -> bytes:
 
 
 class _Job:
-    __slots__ = ("call", "pause_s", "task", "tries_left", "turn", "worker", "workers_lost")
+    __slots__ = ("call", "pause_s", "task", "tries", "tries_left", "turn", "worker", "workers_lost")
 
-    def __init__(self, call: bytes, tries: int, pause_s: float) -> None:
+    def __init__(self, call: bytes, tries: int | None, tries_max: int, pause_s: float) -> None:
         self.call = call
+        self.tries = tries
         self.task = method_of(call)
-        self.tries_left = tries
+        self.tries_left = tries or tries_max
         self.pause_s = min(pause_s, _RETRY_MAX_S)
         self.workers_lost = 0
         self.worker: bytes | None = None
@@ -160,6 +161,10 @@ class Backlog:
     def outcome(self, job: bytes) -> bytes | None:
         return self._outcomes.get(job)
 
+    def tries(self, job: bytes) -> int | None:
+        """Return the `tries` that a job was submitted with; None if it has none, or has ended."""
+        return self._jobs[job].tries if job in self._jobs else None
+
     def add(self, job: bytes, call: bytes, now: float, tries: int | None = None) -> list[Effect]:
         """Take a job in; one that is known is the same job. tries: how often it may raise, if not tries_max.
 
@@ -169,7 +174,7 @@ class Backlog:
             return []
         if not self.has_room():
             raise LocalError(f"{self._jobs_max} jobs have not ended")
-        self._jobs[job] = _Job(call, tries or self._tries_max, self._retry_after_s)
+        self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s)
         self._enqueue(job)
         return self._serve(now)
 

@@ -8,10 +8,11 @@ An exception in a handler is logged here, under "patterns.easy", and its class a
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from queue import SimpleQueue
 from threading import Thread
+from types import MappingProxyType
 from typing import Any, Final, Protocol, Self
 
 from patterns.easy.arguments import at_least
@@ -24,6 +25,10 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: Takes a call's outcome, in the loop.
 Done = Callable[[bytes], object]
+#: Keyword arguments that a handler receives only if it has parameters with these names.
+Keywords = Mapping[str, object]
+_NO_KEYWORDS: Final[Keywords] = MappingProxyType({})
+_BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
 class Handlers:
@@ -51,19 +56,17 @@ class Handlers:
             raise LookupError(f"no {self._what} {call.method!r}; there are: {known}")
         return self._by_name[call.method]
 
-    def outcome(self, frame: bytes) -> bytes:
+    def outcome(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
         """Execute a call. Whatever a handler raises is an outcome, unless it is Ctrl-C."""
         try:
-            call = unpack_call(frame)
-            return pack_value(self.find(call)(*call.arguments, **call.keywords))
+            return pack_value(self._invoke(frame, optional))
         except (Exception, SystemExit) as error:
             return self._failed(error)
 
-    async def awaited(self, frame: bytes) -> bytes:
+    async def awaited(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
         """The same of handlers that may be coroutine functions."""
         try:
-            call = unpack_call(frame)
-            value = self.find(call)(*call.arguments, **call.keywords)
+            value = self._invoke(frame, optional)
             return pack_value(await value if inspect.isawaitable(value) else value)
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
@@ -73,6 +76,12 @@ class Handlers:
         except (Exception, SystemExit) as error:
             return self._failed(error)
 
+    def _invoke(self, frame: bytes, optional: Keywords) -> object:
+        call = unpack_call(frame)
+        handler = self.find(call)
+        accepted = {name: value for name, value in optional.items() if _accepts(handler, call, name)}
+        return handler(*call.arguments, **accepted | call.keywords)
+
     def _failed(self, error: BaseException) -> bytes:
         if isinstance(error, GiveUp):
             _log.info("a %s gave up: %r", self._what, error)  # on purpose, and its caller is told
@@ -81,12 +90,24 @@ class Handlers:
         return pack_error(error)
 
 
+def _accepts(handler: Callable[..., object], call: Call, name: str) -> bool:
+    """Return True if the handler has a keyword parameter of this name that the call does not fill."""
+    try:
+        signature = inspect.signature(handler)
+        bound = signature.bind_partial(*call.arguments, **{name: None})
+    except (TypeError, ValueError):
+        # There is no such parameter, a positional argument fills it, or a built-in function has no signature.
+        return False
+    # A `**keywords` parameter binds any name, but is not a parameter of that name.
+    return name in bound.arguments and signature.parameters[name].kind in _BY_KEYWORD
+
+
 class Crew(Protocol):
     """Executes calls, `room` of them at once, and tells `done` of each in the loop."""
 
     room: int
 
-    def execute(self, frame: bytes, done: Done) -> None: ...
+    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS) -> None: ...
 
 
 def _tell(loop: Loop | None, done: Done, outcome: bytes) -> None:
@@ -102,11 +123,11 @@ class _Threads:
         self.room = room
         self.loop: Loop | None = None
         self._handlers = handlers
-        self._todo: SimpleQueue[tuple[bytes, Done] | None] = SimpleQueue()
+        self._todo: SimpleQueue[tuple[bytes, Done, Keywords] | None] = SimpleQueue()
         self._stopped = False
 
-    def execute(self, frame: bytes, done: Done) -> None:
-        self._todo.put((frame, done))
+    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS) -> None:
+        self._todo.put((frame, done, optional))
 
     def start(self, count: int) -> None:
         for number in range(count):
@@ -115,8 +136,8 @@ class _Threads:
     def work(self) -> None:
         """Until `stop`."""
         while (todo := self._todo.get()) is not None and not self._stopped:
-            frame, done = todo
-            _tell(self.loop, done, self._handlers.outcome(frame))
+            frame, done, optional = todo
+            _tell(self.loop, done, self._handlers.outcome(frame, optional))
 
     def stop(self) -> None:
         """What a thread is executing goes on, and nobody will hear of it."""
@@ -135,8 +156,8 @@ class _Tasks:
         self._slots = asyncio.Semaphore(room)
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def execute(self, frame: bytes, done: Done) -> None:
-        task = asyncio.get_running_loop().create_task(self._execute(frame, done))
+    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS) -> None:
+        task = asyncio.get_running_loop().create_task(self._execute(frame, done, optional))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -144,9 +165,9 @@ class _Tasks:
         for task in self._tasks:
             task.cancel()
 
-    async def _execute(self, frame: bytes, done: Done) -> None:
+    async def _execute(self, frame: bytes, done: Done, optional: Keywords) -> None:
         async with self._slots:
-            outcome = await self._handlers.awaited(frame)
+            outcome = await self._handlers.awaited(frame, optional)
         _tell(self.loop, done, outcome)
 
 
@@ -156,7 +177,9 @@ class ThreadHost(Threaded):
     work: made anew each time it starts.
     """
 
-    def __init__(self, handlers: Handlers, threads: int, work: Callable[[Crew], Work], key: Key) -> None:
+    def __init__(
+        self, handlers: Handlers, threads: int, work: Callable[[Crew], Work], key: Key = None
+    ) -> None:
         self._keys = keys_of(key)
         self._handlers = handlers
         self._threads = at_least("threads", threads, 1)
@@ -201,7 +224,7 @@ class ThreadHost(Threaded):
 class TaskHost:
     """Executes handlers, which may be coroutine functions, as tasks of the asyncio loop."""
 
-    def __init__(self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key) -> None:
+    def __init__(self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key = None) -> None:
         self._keys = keys_of(key)
         self._handlers = handlers
         self._tasks = at_least("tasks", tasks, 1)

@@ -74,7 +74,9 @@ _RESULT: Final = b"r"
 """job: its outcome, once there is one; _TRIED and that of a try that raised; _NO: the job is not known (any
 more)"""
 _ASK: Final = b"a"
-"""u16 how many jobs this worker does at once, its tasks: job and call, once there is one; _NO: ask again"""
+"""u16 how many jobs this worker does at once, its tasks, _WANTS_TRIES: job and call, once there is one; _NO:
+ask again. If the job was submitted with tries, _WITH_TRIES and u16 tries come between job and call. Workers
+of earlier releases leave out _WANTS_TRIES and get no tries."""
 _DONE: Final = b"d"
 """job, outcome: _YES"""
 _BEAT: Final = b"b"
@@ -85,6 +87,9 @@ _KEPT: Final = b"Y"
 _NO: Final = b""
 #: No outcome begins so.
 _TRIED: Final = b"t"
+_WANTS_TRIES: Final = "tries"
+#: No call begins with this byte.
+_WITH_TRIES: Final = b"n"
 _ROOM: Final = struct.Struct(">H")
 _TRIES: Final = struct.Struct(">H")
 _TRIES_MAX: Final = 0xFFFF
@@ -124,6 +129,7 @@ class _Queueing:
         # Tokens of what is owed: workers' questions; of each job, the producers that wait for its result.
         self._questions: dict[bytes, deque[int]] = {}
         self._waiting: dict[bytes, dict[bytes, int]] = {}
+        self._workers_wanting_tries: set[bytes] = set()
         # Nothing is said before what it says is on the disk.
         self._to_say: list[Callable[[], object]] = []
 
@@ -173,6 +179,8 @@ class _Queueing:
                 return
             if kind == _ASK:
                 self._questions.setdefault(peer, deque()).append(token)
+                if _WANTS_TRIES in unpack(rest[_ROOM.size :]):
+                    self._workers_wanting_tries.add(peer)
                 self._carry_out(self._backlog.asks(peer, max(1, room), now, tasks))
             else:
                 self._wait(peer, job, token)
@@ -212,8 +220,11 @@ class _Queueing:
         for effect in effects:
             match effect:
                 case Give(worker, job, call):
-                    self._resolve(self._questions[worker].popleft(), job + call)
+                    tries = self._backlog.tries(job) if worker in self._workers_wanting_tries else None
+                    option = b"" if tries is None else _WITH_TRIES + _TRIES.pack(tries)
+                    self._resolve(self._questions[worker].popleft(), job + option + call)
                 case Dismiss(worker):
+                    self._workers_wanting_tries.discard(worker)
                     for token in self._questions.pop(worker, ()):
                         self._resolve(token, _NO)
                 case Retry(job, outcome):
@@ -324,7 +335,7 @@ class _Working:
         while self._links.stands(self._endpoint) and self._asked + len(self._at_work) < self._crew.room:
             self._asked += 1
             room = _ROOM.pack(min(self._crew.room, 0xFFFF))
-            self._ask(_ASK + room + pack([self._tasks.names()]), self._answered)
+            self._ask(_ASK + room + pack([self._tasks.names(), _WANTS_TRIES]), self._answered)
 
     def _answered(self, body: memoryview | None) -> None:
         if body is None:
@@ -334,7 +345,11 @@ class _Working:
         # One that was taken from us and given to us again is being done.
         if job and job not in self._at_work:
             self._at_work.add(job)
-            self._crew.execute(bytes(body[_JOB_BYTES:]), partial(self._done, job))
+            call, optional = body[_JOB_BYTES:], {}
+            if bytes(call[:1]) == _WITH_TRIES:
+                optional["tries"] = _TRIES.unpack_from(call, 1)[0]
+                call = call[1 + _TRIES.size :]
+            self._crew.execute(bytes(call), partial(self._done, job), optional)
         if job:
             self._ask_for_jobs()
 
@@ -534,7 +549,8 @@ class Producer:
         """Have a worker call this task. Returns when the queue has the job; TimeoutError if it never does.
 
         task: a name, or the function, by which a checker knows the result's type.
-        tries: how often it is tried if it raises, in place of the queue's tries_max.
+        tries: how often it is tried if it raises, in place of the queue's tries_max. A task that has a
+            parameter named `tries` receives the value too, unless `arguments` fill that parameter.
         """
         return self._submit(
             secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords), _checked(tries)

@@ -79,7 +79,7 @@ class JobsFile(_File):
         """(job, call, outcome, tries) of all, in the order in which they were added."""
         yield from self._database.execute("SELECT id, call, outcome, tries FROM jobs ORDER BY rowid")
 
-    def add(self, job: bytes, call: bytes, tries: int | None) -> None:
+    def add(self, job: bytes, call: bytes, tries: int | None = None) -> None:
         self._execute("INSERT OR IGNORE INTO jobs (id, call, tries) VALUES (?, ?, ?)", job, call, tries)
 
     def end(self, job: bytes, outcome: bytes) -> None:

@@ -70,7 +70,7 @@ class ThreadLoop:
     """A daemon thread: a program that ends does not wait for it. on_end: called in it when it ends."""
 
     def __init__(
-        self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None
+        self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
     ) -> None:
         self.keys = keys
         self.context: zmq.Context[Socket] = zmq.Context()
@@ -168,7 +168,9 @@ class AsyncioLoop:
     on_end: called when it ends.
     """
 
-    def __init__(self, work: Work, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None) -> None:
+    def __init__(
+        self, work: Work, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
+    ) -> None:
         self.keys = keys
         self.context: zmq.Context[Socket] = zmq.Context()
         self.ended: asyncio.Future[None]

@@ -46,7 +46,7 @@ class Threaded(ABC):
 class Server(Threaded):
     """endpoint: where it listens; with port * at any free one, which `endpoint` tells once it runs."""
 
-    def __init__(self, endpoint: str, work: Callable[[str], Bound], key: Key) -> None:
+    def __init__(self, endpoint: str, work: Callable[[str], Bound], key: Key = None) -> None:
         self._keys = keys_of(key)
         self.endpoint = to_bind(endpoint)
         self._make_work = work

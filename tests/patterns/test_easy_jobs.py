@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import zmq
 
 from patterns.easy import (
     AsyncProducer,
@@ -21,7 +22,9 @@ from patterns.easy import (
     Worker,
 )
 from patterns.easy.journal import JobsFile
-from patterns.easy.values import pack_call
+from patterns.easy.values import pack, pack_call
+from patterns.request_reply import HEADER_BYTES, Requester
+from patterns.zeromq.sockets import make_socket
 
 ANY_PORT = "tcp://127.0.0.1:*"
 
@@ -227,6 +230,59 @@ def test_a_task_or_its_producer_says_how_often_it_is_tried(queue: JobQueue, prod
             with pytest.raises(HandlerError, match=f"{kind}: no"):
                 producer.submit(fail, kind, tries=2).result()
     assert calls == ["GiveUp", "OSError", "OSError"]
+
+
+def test_a_task_with_a_parameter_named_tries_receives_it(queue: JobQueue, producer: Producer) -> None:
+    received: list[int] = []
+
+    def ping(tries: int = 1) -> int:
+        return tries
+
+    def anything(**keywords: object) -> object:
+        return keywords
+
+    def fail(*, tries: int) -> None:
+        received.append(tries)
+        raise OSError("no route")
+
+    with worker_of(queue, ping, anything, fail, square, max):
+        assert producer.submit("ping", tries=5).result() == 5
+        assert producer.submit_as("named", "ping", tries=6).result() == 6
+        assert producer.submit("ping").result() == 1
+        assert producer.submit("ping", 9, tries=5).result() == 9
+        assert producer.submit("anything", host="a", tries=5).result() == {"host": "a"}
+        assert producer.submit("square", 3, tries=5).result() == 9
+        assert producer.submit("max", 3, 4, tries=5).result() == 4
+        with pytest.raises(HandlerError, match="no route"):
+            producer.submit("fail", tries=2).result()
+    assert received == [2, 2]
+
+
+def test_an_async_task_receives_tries_too(queue: JobQueue) -> None:
+    async def ping(tries: int) -> int:
+        return tries
+
+    async def main() -> list[int]:
+        worker = AsyncWorker(queue.endpoint)
+        worker.task(ping)
+        async with worker, AsyncProducer(queue.endpoint) as producer:
+            jobs = [await producer.submit(ping, tries=5), await producer.submit_as("named", ping, tries=6)]
+            return [await job.result() for job in jobs]
+
+    assert asyncio.run(main()) == [5, 6]
+
+
+def test_a_worker_that_does_not_ask_for_tries_gets_the_plain_call(
+    context: "zmq.Context[zmq.Socket[bytes]]", queue: JobQueue, producer: Producer
+) -> None:
+    """Workers of earlier releases would take the extra bytes for a part of the call."""
+    job = producer.submit("ping", tries=5)
+    _, request = Requester[None](1).request(b"a\x00\x01" + pack([["ping"]]), None, 1e9)
+    with make_socket(context, zmq.DEALER, frame_max_bytes=1000) as worker:
+        worker.connect(queue.endpoint)
+        worker.send(request)
+        assert worker.poll(60_000)
+        assert worker.recv()[HEADER_BYTES:] == job.id + pack_call("ping", [], {})
 
 
 def test_jobs_come_as_they_finish(queue: JobQueue, producer: Producer) -> None:
