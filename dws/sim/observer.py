@@ -8,6 +8,8 @@ follows from it. They must not change the world, draw from its randomness or
 schedule events: a run is the same with any observer.
 """
 
+import inspect
+from collections.abc import Callable
 from typing import Any
 
 from msgspec import Struct
@@ -64,9 +66,33 @@ class Call(Struct, eq=False):
     """How old its client allows pages to be; then `since` is as much earlier."""
 
 
+def _takes_body_and_asker(request: Callable[..., None]) -> bool:
+    try:
+        inspect.signature(request).bind("self", "node", "endpoint", "request_id", "body", "asker")
+    except TypeError:
+        return False
+    return True
+
+
+def _without_body_and_asker(request: Callable[..., None]) -> Callable[..., None]:
+    """Wrap an override of `Observer.request` that takes only `node`, `endpoint` and `request_id`."""
+
+    def wrapper(
+        self: object, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
+    ) -> None:
+        request(self, node, endpoint, request_id)
+
+    return wrapper
+
+
 class Observer:
     """Sees everything, and does nothing. The world and its nodes import this, so only subclasses name their
     types."""
+
+    def __init_subclass__(cls, **options: object) -> None:
+        super().__init_subclass__(**options)
+        if not _takes_body_and_asker(cls.request):
+            cls.request = _without_body_and_asker(cls.request)  # type: ignore[method-assign]
 
     def attach(self, world: Any) -> None:
         """The world is made; its nodes have not started."""
@@ -106,8 +132,13 @@ class Observer:
 
     # -- requests ------------------------------------------------------------------------
 
-    def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
-        """A node sends a request to an endpoint. asker: which of its operations does, if it has several."""
+    def request(
+        self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
+    ) -> None:
+        """A node sends a request to an endpoint. asker: which of its operations does, if it has several.
+
+        An override may leave out both `body` and `asker`.
+        """
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
         """A node sends the answer to a request that came over a connection (peer) to an endpoint of its."""

@@ -312,7 +312,9 @@ class Oracle(Observer):
 
     # -- requests ------------------------------------------------------------------------
 
-    def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
+    def request(
+        self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
+    ) -> None:
         self._asked.add(request_id)
         if self._repeats is not None:
             self._repeats.request(node, endpoint, request_id, body, asker)
