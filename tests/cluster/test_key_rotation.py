@@ -1,6 +1,7 @@
 """Running nodes and clients after `dws keys rotate`, and what `dws doctor` says about refused keys."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from dws.errors import NotAllowed
+from dws.limits import DIRECT_MAX_BYTES
 from dws.nodes.key_mismatch import refusal
 from dws.nodes.keys import ClusterKeys
 from dws.nodes.processes import Backoff, NodeProcess
@@ -84,7 +86,7 @@ def problems(running: ClusterUnderTest) -> dict[tuple[str, str], str]:
     return {(each["code"], each["where"]): f"{each['text']}; {each['next']}" for each in found}
 
 
-@pytest.mark.parametrize("restarted", ["balancer", "web-1", "web-2"])
+@pytest.mark.parametrize("restarted", ["balancer", "web-1 web-2"])
 def test_nodes_reconnect_with_the_new_key(
     running: ClusterUnderTest, restarted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,21 +98,23 @@ def test_nodes_reconnect_with_the_new_key(
 
     def check_all_paths() -> None:
         running.wait_alive()
-        # With two servers and two copies, each put makes one server copy from the other.
+        # A page of this size is sent to one server, and the other server copies it from there.
         with running.client() as client:
-            for number in range(8):
-                client.put({"/page": b"page", "/new": f"{restarted} {number}".encode()}, timeout_s=WITHIN_S)
-        until(lambda: get(running, "gateway", "/page") == (200, b"page"), "the gateway serves the page")
+            for _ in range(8):
+                large = os.urandom(DIRECT_MAX_BYTES + 1)
+                client.put({"/large": large}, timeout_s=WITHIN_S)
+        until(lambda: get(running, "gateway", "/large") == (200, large), "the gateway serves the page")
         until(lambda: get(running, "gateway", "/app/") == (200, b"page"), "the app reads the page")
         until(lambda: get(running, "s3", "/_dws/readyz")[0] == 200, "the S3 gateway reaches the balancer")
 
     check_all_paths()
     rotate(running)
-    restart(running, restarted)
-    running.wait_alive()
-    # The app's client has been idle since the restart. It must not keep trying its old key either.
-    until(lambda: not problems(running), "no node is refused", WITHIN_S)
-    check_all_paths()
+    for name in restarted.split():
+        restart(running, name)
+        running.wait_alive()
+        # The app's client has been idle since the restart. It must not keep trying its old key either.
+        until(lambda: not problems(running), "no node is refused", WITHIN_S)
+        check_all_paths()
 
 
 def test_status_watch_takes_the_new_key_from_the_keys_file(running: ClusterUnderTest) -> None:
