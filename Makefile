@@ -7,6 +7,7 @@ TESTS  ?=
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMPS := $(VENV)/.stamps
+LOWEST := $(VENV)/lowest
 PIP     = $(BIN)/python -m pip install -q --disable-pip-version-check
 # With bytecode, even where the environment says not to write any: the tests start hundreds of processes, and each
 # would compile the whole program. anyio's plugin comes with a dependency, and no test uses it.
@@ -18,7 +19,7 @@ SPREAD  = --dist worksteal -n
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help demo drill run wheel wheels bench test test-slow test-all slow-machine check clean
+.PHONY: help demo drill run wheel wheels bench test test-slow test-all test-lowest slow-machine check clean
 
 help: ## list the targets
 	@echo 'usage: make TARGET [PYTHON=python3.11]'
@@ -60,6 +61,9 @@ test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## the slow tests, on three p
 	@$(PYTEST) $(SPREAD) 3 -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
 
 test-all: test test-slow ## test, then test-slow
+
+test-lowest: $(STAMPS)/lowest ## a short end-to-end test with the lowest versions that pyproject.toml allows
+	@env PYTHONDONTWRITEBYTECODE= $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/test_dependencies.py)
 
 slow-machine: $(STAMPS)/collected ## the fast tests beside busy loops on all cores; TESTS='-m slow tests/sim' runs others
 	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) 4 $(or $(TESTS),-m 'not slow')
@@ -113,6 +117,14 @@ $(STAMPS)/test-slow: $(STAMPS)/test
 $(STAMPS)/collected: $(STAMPS)/test
 	@echo 'compiling the tests'
 	@$(PYTEST) --collect-only -qq >/dev/null || [ $$? -eq 2 ]
+	@touch $@
+
+$(STAMPS)/lowest: $(STAMPS)/venv pyproject.toml patterns/pyproject.toml .ci/lowest_requirements.py
+	@echo 'installing the lowest allowed versions of the runtime dependencies into $(LOWEST)'
+	@$(BIN)/python -m venv --clear $(LOWEST)
+	@$(BIN)/python .ci/lowest_requirements.py > $(LOWEST)/requirements.txt
+	@$(LOWEST)/bin/python -m pip install -q --disable-pip-version-check --no-compile \
+	    -r $(LOWEST)/requirements.txt pytest pytest-timeout hypothesis boto3
 	@touch $@
 
 $(STAMPS)/bench: $(STAMPS)/venv pyproject.toml

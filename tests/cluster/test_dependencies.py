@@ -1,0 +1,131 @@
+"""A short end-to-end test of the runtime dependencies. `make test-lowest` runs it with their lowest versions.
+
+When a lower bound is raised because of a fault in a library, add a test for that fault here.
+"""
+
+import gzip
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from importlib import import_module
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import boto3
+import brotli
+import psutil
+import pytest
+import zstandard
+from botocore.config import Config
+
+from dws.limits import MIB
+from dws.nodes.cluster_options import ClusterOptions
+from dws.nodes.processes import node_environment
+from dws.nodes.supervisor import Supervisor
+
+pytestmark = pytest.mark.slow
+
+WITHIN_S = 60.0
+TEXT = b"<p>a page that compresses well</p>\n" * 200
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]:
+    directory = tmp_path_factory.mktemp("dependencies")
+    options = ClusterOptions(
+        data=directory / "data", port=0, webservers=2, http_port=0, s3_port=0, http_mode="proxy",
+        keys=directory / "keys",
+    )  # fmt: skip
+    with Supervisor(options) as cluster:
+        with cluster.client(timeout_s=WITHIN_S) as client:
+            client.put({"/index.html": TEXT})
+        yield cluster
+
+
+def run(cluster: Supervisor, program: str, *arguments: str) -> str:
+    """Run `dws` or `loadgen` against the cluster, and return its output."""
+    environment = node_environment() | {"DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.keys)}
+    done = subprocess.run(
+        [sys.executable, "-m", program, *arguments], env=environment, capture_output=True, text=True,
+        check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def request(
+    cluster: Supervisor, method: str, path: str, headers: dict[str, str], body: bytes | None = None
+) -> tuple[int, bytes]:
+    with closing(HTTPConnection(urlsplit(cluster.url).netloc, timeout=WITHIN_S)) as connection:
+        connection.request(method, path, body, headers)
+        response = connection.getresponse()
+        return response.status, response.read()
+
+
+def test_the_command_line_stores_files(served: Supervisor, tmp_path: Path) -> None:
+    large = os.urandom(3 * MIB)
+    (tmp_path / "large").write_bytes(large)
+    (tmp_path / "draft.tmp").write_bytes(b"draft")
+    run(served, "dws", "put", str(tmp_path), "--to", "/files", "--exclude", "*.tmp")
+    with served.client(timeout_s=WITHIN_S) as client:
+        assert [record.name for record in client.list("/files/")] == ["/files/large"]
+        assert client.get("/files/large") == large
+    assert "web-2" in run(served, "dws", "status")
+
+
+def test_the_gateway_serves_and_stores_pages(served: Supervisor) -> None:
+    token = run(served, "dws", "token", "--write", "/", "--for", "1h").strip()
+    assert request(served, "PUT", "/new.html", {"Authorization": f"Bearer {token}"}, TEXT)[0] == 201
+    assert request(served, "GET", "/new.html", {}) == (200, TEXT)
+    decoders = {"gzip": gzip.decompress, "br": brotli.decompress, "zstd": zstandard.decompress}
+    for coding, decode in decoders.items():
+        assert decode(request(served, "GET", "/new.html", {"Accept-Encoding": coding})[1]) == TEXT
+    assert b"dws_node_events" in request(served, "GET", "/_dws/metrics", {})[1]
+
+
+def test_the_s3_gateway_stores_objects(served: Supervisor) -> None:
+    key = dict(line.split("=", 1) for line in run(served, "dws", "token", "--s3", "/", "--for", "1h").split())
+    client = boto3.client(
+        "s3", endpoint_url=served.s3_url, region_name="us-east-1",
+        aws_access_key_id=key["AWS_ACCESS_KEY_ID"], aws_secret_access_key=key["AWS_SECRET_ACCESS_KEY"],
+        config=Config(s3={"addressing_style": "path"}, proxies={}, defaults_mode="legacy"),
+    )  # fmt: skip
+    with closing(client):
+        client.create_bucket(Bucket="bucket")
+        for algorithm in ("CRC32", "CRC32C", "CRC64NVME"):
+            client.put_object(Bucket="bucket", Key=algorithm, Body=TEXT, ChecksumAlgorithm=algorithm)
+            assert client.get_object(Bucket="bucket", Key=algorithm)["Body"].read() == TEXT
+
+
+@pytest.mark.parametrize("module", ["dws.apps.asgi_websocket", "dws.stores.etcd", "watchfiles"])
+def test_optional_parts_can_be_imported(module: str) -> None:
+    assert import_module(module).__name__ == module
+
+
+def test_the_load_generator_runs(served: Supervisor) -> None:
+    """With click before 8.4 it fails on import."""
+    arguments = ["--count", "5", "--clients", "1", "--files", "1", "--fail-if", "failed>0"]
+    assert "requests" in run(served, "loadgen", "run", *arguments)
+
+
+@pytest.mark.parametrize("chunks", [b"1\r\naXY0\r\n\r\n", b"1\rXa\r\n0\r\n\r\n"])
+def test_malformed_chunks_are_refused(served: Supervisor, chunks: bytes) -> None:
+    """httptools 0.6.2 takes any bytes for the line end after a chunk or its size."""
+    token = run(served, "dws", "token", "--write", "/", "--for", "1h").strip()
+    url = urlsplit(served.url)
+    head = f"PUT /chunks HTTP/1.1\r\nHost: {url.netloc}\r\nAuthorization: Bearer {token}\r\n"
+    with socket.create_connection((url.hostname, url.port), WITHIN_S) as peer, peer.makefile("rb") as answer:
+        peer.sendall(f"{head}Transfer-Encoding: chunked\r\n\r\n".encode() + chunks)
+        assert answer.readline().split()[1] == b"400"
+
+
+def test_a_long_if_none_match_does_not_hang_the_gateway(served: Supervisor) -> None:
+    """werkzeug before 3.1.9 needs 15 seconds of CPU time or more to parse it; later versions, milliseconds."""
+    gateway = psutil.Process(served.node("gateway").pid)
+    before_s = gateway.cpu_times().user
+    assert request(served, "GET", "/index.html", {"If-None-Match": '"a,' * 20_000}) == (200, TEXT)
+    assert gateway.cpu_times().user - before_s < 2.0
