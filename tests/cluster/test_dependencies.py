@@ -124,7 +124,7 @@ def test_malformed_chunks_are_refused(served: Supervisor, chunks: bytes) -> None
 
 
 def test_a_long_if_none_match_does_not_hang_the_gateway(served: Supervisor) -> None:
-    """werkzeug before 3.1.9 needs 15 seconds of CPU time or more to parse it; later versions, milliseconds."""
+    """werkzeug before 3.1.9 needs about 15 seconds of CPU time to parse it; later versions, milliseconds."""
     gateway = psutil.Process(served.node("gateway").pid)
     before_s = gateway.cpu_times().user
     assert request(served, "GET", "/index.html", {"If-None-Match": '"a,' * 20_000}) == (200, TEXT)

@@ -75,9 +75,12 @@ def rotate(running: ClusterUnderTest) -> None:
 def restart(running: ClusterUnderTest, name: str) -> None:
     """Restart a node on the same port, so that its peers reconnect with the sockets that they have."""
     node = running.nodes[name]
-    node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
+    endpoint = running.status().apps[0].endpoint if node.role == "app" else node.endpoint
+    node.arguments[node.arguments.index("--port") + 1] = endpoint.rpartition(":")[2]
     running.stop(name)
-    running.start(name)
+    node.start()
+    # An app does not announce its endpoint in its data directory.
+    until(lambda: node.role == "app" or node.announced(), f"{name} listens")
 
 
 def problems(running: ClusterUnderTest) -> dict[tuple[str, str], str]:
@@ -86,7 +89,7 @@ def problems(running: ClusterUnderTest) -> dict[tuple[str, str], str]:
     return {(each["code"], each["where"]): f"{each['text']}; {each['next']}" for each in found}
 
 
-@pytest.mark.parametrize("restarted", ["balancer", "web-1 web-2"])
+@pytest.mark.parametrize("restarted", ["balancer", "web-1 web-2 app"])
 def test_nodes_reconnect_with_the_new_key(
     running: ClusterUnderTest, restarted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,7 +159,9 @@ def test_a_web_server_with_an_old_keys_file(running: ClusterUnderTest, tmp_path:
     restart(running, "web-2")
     running.wait_alive()
     rotate(running)
-    until(lambda: set(problems(running)) == {("keys-differ", "web-2")}, "it stays connected", WITHIN_S)
+    until(lambda: ("keys-differ", "web-2") in problems(running), "doctor names the server", WITHIN_S)
+    # Its open connections to the balancer are kept.
+    running.wait_alive("web-2")
 
     restart(running, "balancer")
     until(lambda: ("key-refused", "cluster") in problems(running), "doctor names the refusal", WITHIN_S)
