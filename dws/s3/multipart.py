@@ -5,7 +5,6 @@ after the upload began. Complete is one put of the parts' bytes where they lie. 
 so a client that missed the answer gets it again, and nothing is put twice.
 """
 
-import asyncio
 import hashlib
 import re
 import secrets
@@ -158,8 +157,7 @@ async def _join(
             raise _invalid_part(number)
         if not checksums.items() <= stored[number].extra.items():
             raise S3Error("InvalidPart", f"part {number} was not uploaded with the checksum listed for it")
-    # Combining the CRCs of 10,000 parts takes long enough to delay other requests.
-    await asyncio.to_thread(check_object, request.headers, [stored[number] for number in parts])
+    check_object(request.headers, [stored[number] for number in parts])
     spans = [whole(stored[number]) for number in parts]
     try:
         await storage.put(request, name, spans, metadata, condition=await storage.condition(request, name))

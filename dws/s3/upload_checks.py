@@ -6,8 +6,9 @@ checksum of the whole object is derived from those. A checksum that cannot be de
 
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from typing import Final
+
+from awscrt import checksums
 
 from dws.messages import Record
 from dws.s3.arguments import whole_number
@@ -16,11 +17,11 @@ from dws.s3.errors import S3Error
 
 OBJECT_SIZE: Final = "x-amz-mp-object-size"
 _TYPE: Final = f"{CHECKSUM_PREFIX}type"
-#: Header → the polynomial of its CRC, bit-reversed.
-_POLYNOMIALS: Final = {
-    f"{CHECKSUM_PREFIX}crc32": 0xEDB88320,
-    f"{CHECKSUM_PREFIX}crc32c": 0x82F63B78,
-    f"{CHECKSUM_PREFIX}crc64nvme": 0x9A6C9329AC4BC9B5,
+#: Header → the function that computes the CRC of two joined parts from their CRCs and the second one's size.
+_COMBINE: Final = {
+    f"{CHECKSUM_PREFIX}crc32": checksums.combine_crc32,
+    f"{CHECKSUM_PREFIX}crc32c": checksums.combine_crc32c,
+    f"{CHECKSUM_PREFIX}crc64nvme": checksums.combine_crc64nvme,
 }
 
 
@@ -43,7 +44,7 @@ def _valid_checksums(name: str, checksum_type: str, parts: Sequence[Record]) -> 
     """Return the correct values of a checksum header. Many clients omit the type, so both are accepted."""
     if checksum_type not in ("", "COMPOSITE", "FULL_OBJECT"):
         raise S3Error("InvalidRequest", f"{_TYPE} must be COMPOSITE or FULL_OBJECT")
-    if checksum_type == "FULL_OBJECT" and name not in _POLYNOMIALS:
+    if checksum_type == "FULL_OBJECT" and name not in _COMBINE:
         raise S3Error("InvalidRequest", f"{name} cannot be a FULL_OBJECT checksum: use a CRC")
     stored = [part.extra.get(name, "") for part in parts]
     if not all(stored):
@@ -53,32 +54,9 @@ def _valid_checksums(name: str, checksum_type: str, parts: Sequence[Record]) -> 
     if checksum_type != "FULL_OBJECT":
         composite = b64encode(digest_of(name, b"".join(digests))).decode()
         valid += [composite, f"{composite}-{len(parts)}"]
-    if checksum_type != "COMPOSITE" and name in _POLYNOMIALS:
-        polynomial, crc = _POLYNOMIALS[name], 0
+    if checksum_type != "COMPOSITE" and name in _COMBINE:
+        crc = 0
         for part, digest in zip(parts, digests, strict=True):
-            crc = _multiply(crc, _shift(part.size, polynomial), polynomial) ^ int.from_bytes(digest)
+            crc = _COMBINE[name](crc, int.from_bytes(digest), part.size)
         valid.append(b64encode(crc.to_bytes(len(digests[0]))).decode())
     return valid
-
-
-# CRCs are combined as in zlib's crc32_combine: crc(A + B) = crc(A) * x^(8 * len(B)) + crc(B), modulo the
-# polynomial. The highest bit of a number is the coefficient of x^0.
-
-
-def _multiply(first: int, second: int, polynomial: int) -> int:
-    product = 0
-    for bit in reversed(range(polynomial.bit_length())):
-        if first >> bit & 1:
-            product ^= second
-        second = (second >> 1) ^ (polynomial if second & 1 else 0)
-    return product
-
-
-@lru_cache(1_024)
-def _shift(size_bytes: int, polynomial: int) -> int:
-    """Return x^(8 * size_bytes) modulo the polynomial."""
-    if size_bytes <= 1:
-        return 1 << (polynomial.bit_length() - 1 - 8 * size_bytes)
-    half = _shift(size_bytes // 2, polynomial)
-    square = _multiply(half, half, polynomial)
-    return _multiply(square, _shift(1, polynomial), polynomial) if size_bytes % 2 else square
