@@ -94,6 +94,8 @@ class Reading:
             # Before the head, while a failure can still be told.
             chunk = await reader.next()
             await send_stream(request, verdict.status, headers, chunk, reader.next)
+            # It counts as a stream until the client has taken the last chunks, which stay in memory.
+            await request.exchange.connection.outlet.drained()
         finally:
             self._streams -= 1
 
