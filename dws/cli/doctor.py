@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from dws.cli import exits, output, release_findings, site_checks
+from dws.cli import app_findings, exits, output, release_findings, site_checks
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.client.diagnosis import examine
 from dws.client.findings import Answer, Finding, Seen, notice
@@ -91,7 +91,11 @@ def _of_sites(session: Session, told: ClusterStatus) -> list[Finding]:
     sites = session.settings.get("sites")
     with session.client(timeout_s=_SERVER_S) as client:
         try:
-            return [*site_checks.check_cluster(client, sites), *release_findings.check_releases(client)]
+            return [
+                *site_checks.check_cluster(client, sites),
+                *app_findings.check_reservations(client, told),
+                *release_findings.check_releases(client),
+            ]
         except DwsError as error:
             text = f"the rules of sites were not checked: {error}"
             return [notice("rules-unread", "cluster", text, "run `dws doctor` again")]

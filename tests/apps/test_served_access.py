@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from dws.cli.program import program
 from dws.http.tokens import Grant, issue
 from dws.names import format_version
 from dws.nodes.keyring import Keyring
@@ -68,6 +70,9 @@ def test_pages_stay_hidden_until_the_prefix_is_released(cluster: RealCluster, tm
     assert ask(f"{cluster.gateway}/raw/index.html").body == b"the site"
     assert ask(f"{cluster.gateway}/_dws/apps/shop").status == 404
     assert ask(order).status == 503
+    settings = {"DWS_CONFIG": "", "DWS_BALANCER": cluster.endpoint, "DWS_KEYS": str(cluster.data / "keys")}
+    report = CliRunner().invoke(program, ["doctor"], env=settings)
+    assert "dws rm /_dws/apps/shop" in report.stdout
 
     with cluster.client() as client:
         client.remove(["/_dws/apps/shop"])
