@@ -25,7 +25,7 @@ class BodyBudget:
         return size_bytes <= _UNCOUNTED_BYTES or self.used_bytes + size_bytes <= self._limit_bytes
 
 
-class Reservation:
+class Allocation:
     """A part of the budget, which is returned when this object is freed."""
 
     def __init__(self, budget: BodyBudget, size_bytes: int) -> None:
@@ -37,15 +37,15 @@ class Reservation:
         self._budget.used_bytes -= self._size_bytes
 
     def attach(self, body: bytes) -> bytes:
-        """Return the same bytes as an object that keeps this reservation for as long as it exists."""
+        """Return the same bytes as an object that keeps this allocation for as long as it exists."""
         if not self._size_bytes:
             return body
         counted = _CountedBody(body)
-        counted.reservation = self
+        counted.allocation = self
         return counted
 
 
 class _CountedBody(bytes):
     """A subclass is needed because `bytes` supports neither attributes nor weak references."""
 
-    reservation: Reservation
+    allocation: Allocation

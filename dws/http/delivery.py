@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
 from dws.http.access import is_private
-from dws.http.body_budget import BodyBudget, Reservation
+from dws.http.body_budget import Allocation, BodyBudget
 from dws.http.encodings import compress, is_compressible, wanted
 from dws.http.heads import Head
 from dws.http.local import LocalPages
@@ -245,7 +245,7 @@ class Delivery:
         loading = self._loading.get(which := (key, page.version))
         is_first = loading is None
         if loading is None:
-            load = self._load(page, record, key, Reservation(self._budget, record.size))
+            load = self._load(page, record, key, Allocation(self._budget, record.size))
             loading = self._loading[which] = self._loop.create_task(load)
             loading.add_done_callback(lambda _: self._loading.pop(which, None))
         # A client that hangs up must not take the page from the others.
@@ -253,13 +253,13 @@ class Delivery:
         return loaded, is_fetched and is_first
 
     async def _load(
-        self, page: Page, record: Record, key: str, reservation: Reservation
+        self, page: Page, record: Record, key: str, allocation: Allocation
     ) -> tuple[HeldPage, bool]:
         body = await self._local.body(record) if self._local is not None else None
         is_fetched = body is None
         if body is None:
             body = await self.fetching.whole(page)
-        held = HeldPage(record, reservation.attach(body), key)
+        held = HeldPage(record, allocation.attach(body), key)
         self.memory.keep(held)
         return held, is_fetched
 
@@ -296,7 +296,7 @@ class Delivery:
                     body = held.bodies[""]
                     encoded = await self._loop.run_in_executor(None, compress, body, encoding)
                     encoded = encoded if len(encoded) < len(body) else b""
-                    held.bodies[encoding] = Reservation(self._budget, len(encoded)).attach(encoded)
+                    held.bodies[encoding] = Allocation(self._budget, len(encoded)).attach(encoded)
                     self.memory.keep(held)
         return encoding if held.bodies[encoding] else ""
 
@@ -337,10 +337,10 @@ class Delivery:
         reader = self.fetching.open(page, start, end)
         part = await reader.next()
         if end - start <= _SHORT_BYTES and self._budget.has_room(end - start):
-            reservation, parts = Reservation(self._budget, end - start), [part]
+            allocation, parts = Allocation(self._budget, end - start), [part]
             while part := await reader.next():
                 parts.append(part)
-            request.proto.response_bytes(status, headers, reservation.attach(b"".join(parts)))
+            request.proto.response_bytes(status, headers, allocation.attach(b"".join(parts)))
             return Sent(end - start, is_fetched=True, is_first=not start)
         try:
             await send_stream(request.proto, status, headers, part, reader.next)

@@ -1,12 +1,12 @@
 """Large bodies are counted for as long as anything refers to them."""
 
-from dws.http.body_budget import BodyBudget, Reservation
+from dws.http.body_budget import Allocation, BodyBudget
 from dws.limits import KIB, MIB
 
 
 def test_a_body_is_counted_until_its_last_view_is_gone() -> None:
     budget = BodyBudget(limit_bytes=MIB)
-    body = Reservation(budget, MIB).attach(bytes(MIB))
+    body = Allocation(budget, MIB).attach(bytes(MIB))
     assert body == bytes(MIB)
     view = memoryview(body)[1:]
     del body
@@ -16,9 +16,9 @@ def test_a_body_is_counted_until_its_last_view_is_gone() -> None:
     assert budget.has_room(MIB)
 
 
-def test_a_failed_load_returns_its_reservation() -> None:
+def test_a_failed_load_returns_its_allocation() -> None:
     budget = BodyBudget()
-    reservation = Reservation(budget, MIB)
+    allocation = Allocation(budget, MIB)
     assert budget.used_bytes == MIB
-    del reservation
+    del allocation
     assert budget.used_bytes == 0
