@@ -355,7 +355,6 @@ def test_bodies_where_there_should_be_none(place: Place) -> None:
 def test_more_than_was_promised_is_another_request(site: Site) -> None:
     with site.endpoint.connect() as connection:
         connection.sendall(b"PUT /longer HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\n\r\nabcdefgh\r\n\r\n")
-        connection.shutdown(socket.SHUT_WR)
         answer = _read_all(connection)
     assert answer.startswith(b"HTTP/1.1 201")
     with site.cluster.client() as client:
