@@ -82,6 +82,11 @@ def is_in_releases(name: str) -> bool:
     return RELEASES_FOLDER in f"{name}/"
 
 
+def site_of(name: str) -> str:
+    """Return the site that a page of its releases belongs to: `/blog` for `/blog/_dws-releases/state`."""
+    return name.partition(RELEASES_FOLDER)[0]
+
+
 def site_name_fault(name: str) -> str | None:
     """As `name_fault`, where visitors come: a hidden page is no page of a site."""
     if is_in_releases(name):

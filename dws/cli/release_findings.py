@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from dws.cli import released
 from dws.client.findings import Finding, notice, problem
 from dws.errors import DwsError
-from dws.names import RELEASES_FOLDER
+from dws.names import site_of
 from dws.nodes.release_check import check_site
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ def check_releases(client: "Client") -> Iterator[Finding]:
                 yield _unchecked("cluster", f"the check stopped at {record.name} after {_CHECK_MAX_S:.0f} s")
                 return
             if released.is_state(record.name):
-                yield from _check(client, record.name.partition(RELEASES_FOLDER)[0])
+                yield from _check(client, site_of(record.name))
     except DwsError as error:
         yield _unchecked("cluster", str(error))
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from dws.cli import output
 from dws.errors import BadName, DwsError, NotFound
 from dws.http.visitors import Visitor, releases_for
-from dws.names import RELEASES_FOLDER, is_in_releases, name_fault
+from dws.names import RELEASES_FOLDER, is_in_releases, name_fault, site_of
 from dws.releases import Release, State, blob_name, read_manifest, read_part, read_state, state_name
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def is_state(name: str) -> bool:
 
 def site_text(name: str) -> str:
     """For people: a site, or the one among whose releases this page lies."""
-    return f"{output.printable(name.partition(RELEASES_FOLDER)[0])}/"
+    return f"{output.printable(site_of(name))}/"
 
 
 def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
@@ -144,7 +144,7 @@ def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, St
     """The sites among these that show a deployed release."""
     for name in states:
         if (state := read_state(client.get(name))).hides_pages:
-            yield name.partition(RELEASES_FOLDER)[0], state
+            yield site_of(name), state
 
 
 def all_sites(client: "Client") -> tuple[str, ...]:

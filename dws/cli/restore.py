@@ -25,7 +25,7 @@ from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.extras import pack_extra
 from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
 from dws.messages import ABSENT, Record, Span
-from dws.names import RELEASES_FOLDER, epoch_of, is_below
+from dws.names import epoch_of, is_below, site_of
 from dws.nodes.archive import Archive, Entry
 from dws.nodes.backup_baseline import describe_loss
 from dws.nodes.release_check import IncompleteSite, check_backup, check_site, missing_in_cluster
@@ -183,7 +183,7 @@ class _Restoring:
         for (copies, is_state), alike in groupby(entries, lambda it: (it.copies, released.is_state(it.name))):
             for group in _batches(alike):
                 plan = self._plan(group) if self._dry_run else self._store(group, copies)
-                self.sites += (_site_of(entry) for entry in group if is_state)
+                self.sites += (site_of(entry.name) for entry in group if is_state)
                 self.other_settings += sum(page.has_other_settings and page.action == SAME for page in plan)
                 yield from plan
                 bar.shift_pages += len(group)
@@ -284,7 +284,7 @@ class _Restoring:
         """Return what to put for a page. Raises IntegrityError if the backup cannot supply it."""
         entry, state = page.entry, page.state
         if state:
-            if state.shown in missing_in_cluster(self._client, _site_of(entry), state):
+            if state.shown in missing_in_cluster(self._client, site_of(entry.name), state):
                 raise IntegrityError("the backup's release is incomplete, so the site keeps its current one")
             return pack_state(state)
         if page.action == EXPIRE:
@@ -294,10 +294,6 @@ class _Restoring:
             return Span(entry.name, page.version, 0, entry.size)
         path = self._archive.check(entry.digest)
         return path if entry.size > CHUNK_BYTES else path.read_bytes()
-
-
-def _site_of(entry: Entry) -> str:
-    return entry.name.partition(RELEASES_FOLDER)[0]
 
 
 def _is_same(record: Record, entry: Entry) -> bool:

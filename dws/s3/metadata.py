@@ -15,6 +15,7 @@ from dws.limits import CONTENT_TYPE_MAX
 from dws.messages import Record
 from dws.names import is_content_type
 from dws.nodes.content_types import bare_type
+from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.errors import S3Error
 
 ETAG: Final = "etag"
@@ -22,7 +23,6 @@ METADATA_MAX_BYTES: Final = 2_560
 """Names and values, as they are stored. The rest of an `extra` is for the key of an upload in parts."""
 
 _OWN: Final = "x-amz-meta-"
-_CHECKSUM: Final = "x-amz-checksum-"
 _STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
 OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
 #: What clients say when they know nothing.
@@ -72,7 +72,9 @@ def stored_metadata(record: Record) -> Metadata:
 
 def checksums_of(record: Record) -> dict[str, str]:
     pairs = record.extra.items()
-    return {name: value for name, value in pairs if name.startswith(_CHECKSUM) and _is_field(name, value)}
+    return {
+        name: value for name, value in pairs if name.startswith(CHECKSUM_PREFIX) and _is_field(name, value)
+    }
 
 
 def etag_of(record: Record) -> str:
