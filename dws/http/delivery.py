@@ -282,10 +282,12 @@ class Delivery:
         return siblings
 
     def _are_siblings_current(self, held: HeldPage, fields: Mapping[str, str] | None) -> bool:
+        if not held.siblings:
+            return True
         may_be_stale = fields is not None and may_be_old(fields, held.record.digest)
         return all(
             self._lookups.is_visible(record.name, record.version, may_be_stale=may_be_stale)
-            for record, _ in (held.siblings or {}).values()
+            for record, _ in held.siblings.values()
         )
 
     async def _encoded(self, held: HeldPage, encoding: str) -> str:

@@ -313,7 +313,7 @@ class Site(FastPath):
         if names[0].startswith(WHY):
             name = names[-1] + (INDEX if names[-1].endswith("/") else "")
             if not fault_of(name):
-                await self.check_token_and_password(scope, name)
+                self._admit(scope, name, (await self.as_shown(name))[1])
 
     async def check_token(self, scope: Any, name: str) -> None:
         """Raise HttpError if `name` is private and the request has no token for it. Raises DwsError."""
