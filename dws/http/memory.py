@@ -33,7 +33,7 @@ _OVERHEAD_BYTES: Final = 2 * KIB
 #: Ways in which one page is asked for: paths and Accept-Encoding fields.
 _ANSWERS_MAX: Final = 32
 _HEADS_BYTES_MAX: Final = 64 * MIB
-_HEAD_OVERHEAD_BYTES: Final = 768
+_HEAD_OVERHEAD_BYTES: Final = KIB
 #: After so many reads from the store a page is worth its memory again.
 _READS_MAX: Final = 100
 
