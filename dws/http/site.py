@@ -377,9 +377,11 @@ class Site(FastPath):
         if cluster != self._cluster:
             return None
         # Any other version must be the visible one: the password that protected it may have been removed.
-        was_public = (name, version) in self._served_publicly
-        if was_public and self._local is not None and (record := self._local.record(name, version)):
-            return Page(name, version, record.size, record.digest, record.list_digest, [])
+        if self._local is not None and (name, version) in self._served_publicly:
+            # The cache comes first, because the store's index lists a new page only after up to a second.
+            held = self._delivery.memory.get(name, version)
+            if record := held.record if held else self._local.record(name, version):
+                return Page(name, version, record.size, record.digest, record.list_digest, [])
         [found] = (await self.lookups.locate_together([name])).pages
         return Page(name, *found) if found is not None and found[0] == version else None
 

@@ -276,4 +276,6 @@ def test_an_old_version_stays_closed_after_its_password_is_removed(cluster, fron
         if successor:
             client.put(successor)
     assert {ask(front + protected).status for front in fronts * 2} == {404}
-    assert {ask(front + public).body for front in fronts[1:]} == {SITE["/about.html"]}
+    # A Range request has no cached response, and the store's index may not list so young a page yet.
+    for fields in ({"Range": "bytes=0-"}, {}):
+        assert {ask(front + public, **fields).body for front in fronts[1:]} == {SITE["/about.html"]}
