@@ -5,16 +5,15 @@ possible plan (plan).
 """
 
 import re
+from math import isfinite
 from typing import Any, Final
 
 import click
 
-from dws.limits import GIB, KIB, MIB
+from dws.units import parse_duration
+from dws.units import parse_size as parse_bytes
 from loadgen.plan import PlanError
 
-_SIZES: Final = {"": 1, "B": 1, "K": KIB, "KB": 1000, "KIB": KIB, "M": MIB, "MB": 10**6, "MIB": MIB,
-          "G": GIB, "GB": 10**9, "GIB": GIB}  # fmt: skip
-_TIMES: Final = {"": 1.0, "MS": 0.001, "S": 1.0, "SEC": 1.0, "M": 60.0, "MIN": 60.0, "H": 3600.0}
 _COUNTS: Final = {"": 1.0, "/S": 1.0, "K": 1e3, "K/S": 1e3, "M": 1e6}
 #: Commas are between thousands alone: `1,5` may be meant as 1.5 or as 15.
 _FORM: Final = re.compile(r"\s*(\d{1,3}(?:,\d{3})+|\d+)(\.\d+)?\s*([a-zA-Z/]*)\s*", re.ASCII)
@@ -28,21 +27,19 @@ def _parsed(text: str, units: dict[str, float] | dict[str, int]) -> float | None
 
 def parse_size(text: str) -> int:
     """Bytes: `4096`, `4,096`, `4KiB`, `4k`, `1.5 MiB`, `10MB`."""
-    found = _parsed(text, _SIZES)
-    if found is None:
-        raise PlanError(f"size {text!r} is not of the form 4096, 4KiB or 1MiB")
-    return int(found)
+    try:
+        return parse_bytes(text)
+    except ValueError:
+        raise PlanError(f"size {text!r} is not of the form 4096, 4KiB or 1MiB") from None
 
 
 def seconds_of(text: str) -> float | None:
     """`30`, `30s`, `2m`, `1m30s`; None for anything else."""
-    total_s = 0.0
-    for part in re.split(r"(?<=[hmHM])\s*(?=[\d.]+[a-zA-Z])", text):
-        part_s = _parsed(part, _TIMES)
-        if part_s is None:
-            return None
-        total_s += part_s
-    return total_s
+    try:
+        seconds = parse_duration(text)
+    except ValueError:
+        return None
+    return seconds if isfinite(seconds) else None
 
 
 def count_of(text: str) -> int | None:
@@ -54,12 +51,12 @@ def count_of(text: str) -> int | None:
 class _Typed(click.ParamType[Any]):
     """Before a type of click's: what it takes stays possible, `1e3` too."""
 
-    units: dict[str, float]
+    units: dict[str, float] | None  # None for a duration
     like: str
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, str):
-            found = seconds_of(value) if self.units is _TIMES else _parsed(value, self.units)
+            found = seconds_of(value) if self.units is None else _parsed(value, self.units)
             if found is None and ("," in value or not _is_number(value)):
                 self.fail(f"{value!r} is not of the form {self.like}", param, ctx)
             # A whole number that is none is told by click, which is given it as it was typed.
@@ -85,8 +82,8 @@ class Count(_Typed, click.types.IntParamType):
 
 
 class Seconds(_Typed, click.types.FloatParamType):
-    units, like = _TIMES, "30, 30s or 2m"
+    units, like = None, "30, 30s or 2m"
 
 
 class SecondsUpTo(_Typed, click.FloatRange):
-    units, like = _TIMES, "30, 30s or 2m"
+    units, like = None, "30, 30s or 2m"

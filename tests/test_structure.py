@@ -30,7 +30,7 @@ PACKAGES = ("patterns", "dws", "loadgen")
 PURE_PACKAGES = ("patterns", "dws")
 SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
-    "dws.stores", "dws.nodes", "dws.http", "dws.apps", "dws.s3", "dws.cli",
+    "dws.stores", "dws.settings", "dws.nodes", "dws.http", "dws.apps", "dws.s3", "dws.cli",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (

@@ -8,12 +8,14 @@ takes only its own along. It is started again after a pause that grows if it die
 """
 
 import logging
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from dws.apps.node import AppNodeSettings
 from dws.errors import ConfigError
+from dws.nodes.child_command import child_command
 from dws.nodes.worker_slots import WorkerSlot, kept
 from patterns.zeromq import interrupts
 
@@ -23,18 +25,11 @@ _log = logging.getLogger("dws.app")
 def run_master(node: AppNodeSettings, workers: int, reload: Path | None) -> int:
     """Run until told to stop. node: of each process. reload: below this directory a change of a Python file
     replaces them all. Returns the exit code; not 0 if the app cannot be loaded."""
-    command = [
-        sys.executable, "-m", "dws", "serve", "app-worker", node.app, "--at", node.prefix,
-        "--name", node.name,
-        "--balancer", node.balancer, "--bind", node.bind, "--advertise", node.advertise,
-        "--since", str(node.since), "--timeout", str(node.timeout_s), "--place", node.place,
-        *(["--threads", str(node.room)] if node.room else []),
-        *(["--keys", str(node.keys)] if node.keys else []),
-        "--log-level", logging.getLevelName(logging.getLogger().getEffectiveLevel()).lower(),
-    ]  # fmt: skip
     has_changed = _changes(reload) if reload is not None else lambda: False
     ports = [node.port and node.port + number for number in range(workers)]
-    slots = [WorkerSlot([*command, "--port", str(port)], "a process of the app", _log) for port in ports]
+    # The app may be in the working directory.
+    commands = [child_command("app-worker", replace(node, port=port), safe_path=False) for port in ports]
+    slots = [WorkerSlot(command, "a process of the app", _log) for command in commands]
     with kept(slots) as look:
         while not interrupts.is_noted():
             if has_changed():

@@ -44,8 +44,8 @@ COMMANDS: Final = {
     ),
     "keys": ("keys", "Make and show the keys of a cluster."),
     "token": ("token", "Print a token for pages by HTTP, or an access key for S3."),
-    "serve": ("serve", "Start one node by hand."),
-    "cluster": ("whole_cluster", "Run a whole cluster on this machine."),
+    "serve": ("serve", "Run a single node."),
+    "cluster": ("whole_cluster", "Run a whole cluster on this host."),
     "sim": ("sim", "Run the cluster's own code in virtual time: what would happen, and what did."),
     "completion": ("completion", "Print a shell's completion script."),
 }

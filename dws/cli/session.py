@@ -1,18 +1,17 @@
-"""What a command knows of its surroundings: settings, common flags, and how to reach the cluster.
+"""The state of one run of `dws`: its flags, its settings and its connection to the cluster.
 
-What lives here: `Session`, which click hands from the group to the command, and
-the options that several commands share. Settings are read when first asked for,
-so a broken dws.toml does not stop `dws --help`.
+Settings are loaded on first use, so that an invalid dws.toml does not break `dws --help`.
 """
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 from dws.cli import output
+from dws.settings.declarations import DECLARED, Setting
 
 if TYPE_CHECKING:
     from dws.cli.settings import Settings
@@ -21,22 +20,22 @@ if TYPE_CHECKING:
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
-#: How long a command waits for the balancer's address before it connects all the same.
+#: How long a command waits for the DNS lookup of the balancer before it tries to connect anyway.
 _LOOK_UP_S: Final = 2.0
 
 
 def load_settings() -> "Settings":
-    """What the environment and dws.toml say. What looks misspelt there is told."""
+    """Load the settings, and print a warning for each variable that looks misspelled."""
     from dws.cli.settings import Settings
 
     settings = Settings.load()
-    for doubt in settings.doubts():
-        output.warn(doubt)
+    for warning in settings.warnings():
+        output.warn(warning)
     return settings
 
 
 class Session:
-    """One run of `dws`. `connect` makes a client; tests replace it with a fake."""
+    """The object that click passes to each command. Tests pass a `connect` that returns a fake client."""
 
     def __init__(self, connect: "Callable[..., Client] | None" = None) -> None:
         self._connect = connect
@@ -57,32 +56,30 @@ class Session:
 
     @property
     def gateway(self) -> str:
-        """The URL by which releases are reached; empty: by the balancer, whose flag goes before a setting."""
+        """The gateway URL for release commands, or "" to use the balancer. `-b` overrides a saved URL."""
         flag = self.flags.get("gateway")
         url: str = "" if flag is None and "balancer" in self.flags else self.settings.get("gateway", flag)
         return url
 
     @property
     def timeout_s(self) -> float | None:
-        """How long a call may take, if the user said so; else each call has its own default."""
+        """The timeout that the user set, or None to let each call use its own default."""
         seconds: float | None = self.settings.get("timeout_s", self.flags.get("timeout_s"))
         return seconds
 
     @property
     def place(self) -> str:
-        """Where this process is; empty if nobody said it."""
         place: str = self.settings.get("place", self.flags.get("place"))
         return place
 
     @property
     def keys(self) -> Path | None:
-        """The nodes' file."""
         path: Path | None = self.settings.get("keys", self.flags.get("keys"))
         return path
 
     @cached_property
     def key(self) -> "ClientKey | None":
-        """A client's own; on a host that has the nodes' file and no other key, an admin's."""
+        """The client key. Without one, the admin key is derived from the cluster's key file, if it is set."""
         return self._read_key()
 
     def _read_key(self) -> "ClientKey | None":
@@ -103,11 +100,11 @@ class Session:
         return self.key != previous
 
     def patience(self) -> dict[str, Any]:
-        """`timeout_s` as keyword arguments of a client's call."""
+        """Return the user's timeout, if there is one, as keyword arguments for a client call."""
         return {} if self.timeout_s is None else {"timeout_s": self.timeout_s}
 
     def client(self, **options: Any) -> "Client":
-        """A client of the balancer; use it in a with statement."""
+        """Connect to the cluster. Use the result as a context manager."""
         options = self.patience() | ({"key": self.key} if self.key else {}) | options
         if self.place:
             options.setdefault("place", self.place)
@@ -118,71 +115,52 @@ class Session:
         from patterns.zeromq.process import keep_freed_memory
 
         keep_freed_memory()
-        if doubt := look_up(self.balancer, min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)):
-            output.warn(f"{doubt}; trying all the same")
-        options.setdefault("on_silence", self._tell_silence)
+        if warning := look_up(self.balancer, min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)):
+            output.warn(f"{warning}; trying to connect anyway")
+        options.setdefault("on_silence", self._report_silence)
         return connect(self.balancer, **options)
 
-    def _tell_silence(self, limit_s: float) -> None:
+    def _report_silence(self, limit_s: float) -> None:
         output.say(
             f"dws: no answer from {self.balancer} yet; trying for {limit_s:.0f} s; is the cluster running?"
-            " -b or DWS_BALANCER names another"
+            " Use -b or DWS_BALANCER to choose another balancer"
         )
 
 
-def _remember(ctx: click.Context, param: click.Parameter, value: Any) -> None:
-    """Flags of the group and of the command are the same flags; the later one wins."""
-    if value is not None and param.name:
-        ctx.ensure_object(Session).flags[param.name] = value
+def _remember(key: str, ctx: click.Context, _param: click.Parameter, value: object) -> None:
+    """Store a flag in the session. A flag may appear before or after the command; the later one wins."""
+    if value not in (None, ()):
+        ctx.ensure_object(Session).flags[key] = value
 
 
-def balancer_option(command: _Command) -> _Command:
-    return click.option(
-        "-b", "--balancer", metavar="ENDPOINT", expose_value=False, callback=_remember,
-        help="Where the balancer is; of several, all, with commas.  [env DWS_BALANCER; default tcp://127.0.0.1:5600]",
-    )(command)  # fmt: skip
+def setting_options(*settings: Setting) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds the settings' flags to a command. Their values go into the session."""
+
+    def decorate(command: _Command) -> _Command:
+        for setting in reversed(settings):
+            words = setting.usage.removesuffix("...").split()
+            metavar = None if words[-1].startswith("-") else words.pop()
+            multiple = setting.usage.endswith("...")
+            default = f"; default {setting.default}" if setting.default else ""
+            command = click.option(
+                *words, setting.field, metavar=metavar, is_flag=metavar is None, multiple=multiple,
+                default=None, expose_value=False, callback=partial(_remember, setting.key),
+                help=f"{setting.help}{' Repeatable.' * multiple}  [env {setting.variable}{default}]",
+            )(command)  # fmt: skip
+        return command
+
+    return decorate
 
 
-def gateway_option(command: _Command) -> _Command:
-    return click.option(
-        "--gateway", metavar="URL", expose_value=False, callback=_remember,
-        help="Go by HTTP or HTTPS to this gateway, with the token in DWS_TOKEN.  [env DWS_GATEWAY]",
-    )(command)  # fmt: skip
-
-
-def place_option(command: _Command) -> _Command:
-    return click.option(
-        "--place", metavar="PLACE", expose_value=False, callback=_remember,
-        help="Where this runs, such as north/room-2: copies lie apart, and the near one is read."
-        "  [env DWS_PLACE]",
-    )(command)  # fmt: skip
-
-
-def json_option(command: _Command) -> _Command:
-    return click.option(
-        "--json", is_flag=True, default=None, expose_value=False, callback=_remember,
-        help="Print data as JSON.",
-    )(command)  # fmt: skip
-
-
-def keys_option(command: _Command) -> _Command:
-    return click.option(
-        "--keys", metavar="FILE", expose_value=False, callback=_remember,
-        help="The nodes' file of keys, on their hosts.  [env DWS_KEYS; default none]",
-    )(command)  # fmt: skip
-
-
-def client_options(command: _Command) -> _Command:
-    """-b, --timeout, --place and keys: for every command that talks to the cluster."""
-    key = click.option(
-        "--key", metavar="FILE", expose_value=False, callback=_remember,
-        help="A file with a client's key, as `dws keys show ROLE` prints it.  [env DWS_KEY: the key itself]",
-    )  # fmt: skip
-    timeout = click.option(
-        "--timeout", "timeout_s", metavar="SECONDS", expose_value=False, callback=_remember,
-        help="How long to try.  [env DWS_TIMEOUT_S; default 10; a put 60, an rm 30]",
-    )  # fmt: skip
-    return balancer_option(timeout(place_option(key(keys_option(command)))))
-
-
+balancer_option = setting_options(DECLARED["balancer"])
+gateway_option = setting_options(DECLARED["gateway"])
+keys_option = setting_options(DECLARED["keys"])
+#: The options of every command that connects to the cluster.
+client_options = setting_options(
+    *(DECLARED[key] for key in ("balancer", "timeout_s", "place", "key", "keys"))
+)
+json_option = click.option(
+    "--json", is_flag=True, default=None, expose_value=False, callback=partial(_remember, "json"),
+    help="Print data as JSON.",
+)  # fmt: skip
 pass_session = click.make_pass_decorator(Session)

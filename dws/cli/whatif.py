@@ -16,7 +16,7 @@ import msgspec
 
 from dws.cli import exits, output
 from dws.cli.session import Session, json_option, pass_session
-from dws.cli.settings import parse_bytes
+from dws.units import parse_size
 
 if TYPE_CHECKING:
     from dws.sim.demand import Demand, Progress
@@ -37,7 +37,7 @@ def _seconds(_: Any, parameter: click.Parameter, text: str | None) -> float | No
 
 def _bytes(_: Any, parameter: click.Parameter, text: str | None) -> int | None:
     try:
-        return None if text is None else parse_bytes(text)
+        return None if text is None else parse_size(text)
     except ValueError as error:
         raise click.BadParameter(str(error), param=parameter) from None
 

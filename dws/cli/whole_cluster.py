@@ -1,32 +1,19 @@
-"""cluster run: a whole cluster on this machine, in the foreground.
-
-What lives here: from flags and settings to a supervisor's options, and what is said when it is up. What must
-not: which processes there are, and their lives (dws/nodes/supervisor.py).
-"""
+"""`dws cluster run`: run a whole cluster on this host, in the foreground."""
 
 import shlex
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import click
 
 from dws.cli import exits
-from dws.cli.serve import (
-    access_log_options,
-    access_log_settings,
-    config_of,
-    config_options,
-    listings_option,
-    max_stale_option,
-    tls_of,
-    tls_options,
-)
-from dws.cli.session import load_settings
-from dws.cli.settings import front_of, parse_port
+from dws.cli.node_settings import check_http_files, node_options, resolve
+from dws.cli.session import Session
 from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
 from dws.nodes.supervisor import Supervisor
+from dws.settings.declarations import CLUSTER
+from dws.settings.parsers import parse_port
 from patterns.zeromq import interrupts
 
 
@@ -37,7 +24,7 @@ Examples:
 """
 )
 def cluster() -> None:
-    """Run a whole cluster on this machine."""
+    """Run a whole cluster on this host."""
 
 
 @cluster.command(
@@ -46,117 +33,86 @@ def cluster() -> None:
 Examples:
   dws cluster run                            four web servers, pages in ./dws-data
   dws cluster run --webservers 8 --copies 3 --data /srv/dws
-  dws cluster run --balancers 3              goes on when a balancer dies; needs etcd
-  dws cluster run --port 0 --site ./site     free ports, and a site to begin with
+  dws cluster run --balancers 3              survives a balancer failure; needs etcd
+  dws cluster run --port 0 --site ./site     free ports, and an initial site
   dws cluster run --place north --place south
   dws cluster run --host 0.0.0.0 --advertise 192.0.2.10 --keys
 """,
 )
-@click.option("--webservers", default=4, show_default=True, metavar="N", help="How many web servers.")
+@click.option("--webservers", default=4, show_default=True, metavar="N", help="The number of web servers.")
 @click.option(
-    "--balancers",
-    default=1,
-    show_default=True,
-    metavar="N",
-    help="How many balancers; several share an etcd, which is started too, and one may die.",
+    "--balancers", default=1, show_default=True, metavar="N",
+    help="The number of balancers. Several provide failover, and share an etcd that is started too.",
+)  # fmt: skip
+@click.option(
+    "--place", "places", metavar="PLACE", multiple=True,
+    help="Simulate failure domains: the places are assigned to the web servers in turn, and the gateway gets"
+    " the first one. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--data", default="./dws-data", show_default=True, metavar="DIR", type=click.Path(path_type=Path),
+    help="The directory for the pages, the catalog, the logs and cluster.json.",
+)  # fmt: skip
+@click.option(
+    "--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="The address to listen on."
 )
 @click.option(
-    "--place",
-    "places",
-    metavar="PLACE",
-    multiple=True,
-    help="To try places: repeatable, and dealt out to the web servers in turn; the gateway is in the first.",
+    "--advertise", default="", metavar="ADDRESS", help="The address for clients, if it differs from --host."
 )
 @click.option(
-    "--data",
-    default="./dws-data",
-    show_default=True,
-    metavar="DIR",
-    type=click.Path(path_type=Path),
-    help="Where everything is kept: pages, catalog, logs, cluster.json.",
-)
+    "--port", default="5600", show_default=True, metavar="PORT", type=parse_port,
+    help="The first of the balancer's three ports; 0 picks free ones. Each further balancer adds 10.",
+)  # fmt: skip
 @click.option(
-    "--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="Listen on this address."
-)
-@click.option("--advertise", default="", metavar="ADDRESS", help="Announce this one, if it is not --host.")
+    "--http-port", default="8080", show_default=True, metavar="PORT", type=parse_port,
+    help="The gateway's port, for browsers; 0 picks a free one.",
+)  # fmt: skip
 @click.option(
-    "--port",
-    default="5600",
-    show_default=True,
-    metavar="PORT",
-    help="The first of the balancer's three ports; 0 takes free ones. The next balancer's are 10 further.",
-)
+    "--s3-port", metavar="PORT", type=parse_port,
+    help="Start an S3 gateway on this port, such as 9000; 0 picks a free one. The default is `port` in the"
+    " [serve.s3] table of dws.toml, if that is set.",
+)  # fmt: skip
+@click.option("--no-http", is_flag=True, help="Start no gateway, and no HTTP endpoints on the web servers.")
 @click.option(
-    "--http-port",
-    default="8080",
-    show_default=True,
-    metavar="PORT",
-    help="The gateway's, for browsers; 0 takes a free one.",
-)
+    "--site", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Upload this directory on the first start.",
+)  # fmt: skip
 @click.option(
-    "--http-mode",
-    metavar="MODE",
-    help="The gateway's: redirect or proxy; see `dws serve gateway --help`.  [default: redirect]",
-)
-@max_stale_option
+    "--restart", type=click.Choice(["always", "never"]), default="always", show_default=True,
+    help="Whether to restart a node that exits. The first restart is immediate; if it keeps exiting, the"
+    " delay doubles from 3 s up to 60 s.",
+)  # fmt: skip
 @click.option(
-    "--s3-port",
-    metavar="PORT",
-    help="Start a door for S3 clients on this port, such as 9000; 0 takes a free one."
-    "  [default: `port` of [serve.s3] in dws.toml, or no door]",
-)
-@click.option("--no-http", is_flag=True, help="Start no gateway, and web servers without HTTP endpoints.")
+    "--rebuild", is_flag=True,
+    help="Rebuild the catalog from the pages on the web servers; see `dws serve balancer --help`.",
+)  # fmt: skip
 @click.option(
-    "--site",
-    metavar="DIR",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Upload this directory at the first start.",
-)
+    "--record", metavar="DIR", type=click.Path(file_okay=False, path_type=Path),
+    help="Record the nodes' events in this directory, for `dws sim replay`.",
+)  # fmt: skip
 @click.option(
-    "--restart",
-    type=click.Choice(["always", "never"]),
-    default="always",
-    show_default=True,
-    help="Whether to start again a node that dies: after 3 s, doubling to 60 s.",
-)
-@click.option(
-    "--rebuild",
-    is_flag=True,
-    help="Make the catalog anew from what the web servers hold; see `dws serve balancer --help`.",
-)
-@click.option(
-    "--record",
-    metavar="DIR",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Record in this directory all that happens to the nodes, for `dws sim replay`.",
-)
-@click.option(
-    "--keys",
-    is_flag=False,
-    flag_value="",
-    metavar="[FILE]",
-    help="Let in only those who have a key; the nodes' are made, and kept in this file.  [env DWS_KEYS;"
-    " default: no keys; without FILE, and ever after: keys in the data directory]",
-)
-@click.option("--log-level", metavar="LEVEL", help="Of the nodes: debug, info, warning or error.")
-@listings_option
-@tls_options
-@access_log_options
-@config_options
+    "--keys", is_flag=False, flag_value="", metavar="[FILE]",
+    help="Require a key from every client and node, and create the cluster's key file if it is missing."
+    " Without FILE, it is `keys` in the data directory, which later starts also use.  [env DWS_KEYS]",
+)  # fmt: skip
+@node_options(CLUSTER)
+@click.make_pass_decorator(Session, ensure=True)
 def run(
-    webservers: int, balancers: int, data: Path, host: str, advertise: str, port: str, http_port: str,
-    http_mode: str | None, max_stale_s: str | None, no_http: bool, site: Path | None, restart: str,
-    rebuild: bool, record: Path | None, keys: str | None, log_level: str | None, pairs: tuple[str, ...],
-    places: tuple[str, ...], listings: bool | None, s3_port: str | None, **flags: Any,
+    session: Session, /, webservers: int, balancers: int, places: tuple[str, ...], data: Path, host: str,
+    advertise: str, port: int, http_port: int, s3_port: int | None, no_http: bool, site: Path | None,
+    restart: str, rebuild: bool, record: Path | None, keys: str | None, pairs: tuple[str, ...],
 ) -> int:  # fmt: skip
-    """Run balancers, web servers and a gateway for browsers on this machine, until Ctrl-C or SIGTERM.
+    """Run balancers, web servers and an HTTP gateway on this host, until Ctrl-C or SIGTERM.
 
-    Pages stay in the data directory: the next start on it serves them again. Exit codes are those of `dws`.
+    Pages persist in the data directory, and are served again after a restart. The exit codes are those of
+    `dws --help`.
     """
-    settings = load_settings().of("gateway")
-    front = front_of(settings, http_mode, listings, max_stale_s=max_stale_s)
-    door_port = settings.of("s3").own("serve.port") if s3_port is None else s3_port
-    tls = {} if no_http and door_port is None else tls_of(settings, flags)
+    settings, values = session.settings, resolve(session, CLUSTER, pairs)
+    if s3_port is None and (configured := settings.of("s3").own("serve.port")) is not None:
+        s3_port = parse_port(str(configured))
+    if no_http and s3_port is None:
+        values |= {"tls_cert": None, "tls_key": None}
+    check_http_files(values)
     supervisor = Supervisor(
         ClusterOptions(
             data=data,
@@ -165,29 +121,21 @@ def run(
             places=tuple(settings.get("place", place) for place in places or [None]),
             host=host,
             advertise=advertise,
-            port=_port("--port", port),
-            http_port=None if no_http else _port("--http-port", http_port),
-            s3_port=None if door_port is None else _port("--s3-port", str(door_port)),
-            s3_hosts=settings.of("s3").get("serve.s3_hostname"),
-            http_mode=front["mode"],
-            listings=front["listings"],
-            public_urls=front["public_urls"],
-            sites=front["sites"],
-            max_stale_s=front["max_stale_s"],
-            access_log=access_log_settings(settings, flags),
-            **tls,
-            config=config_of(settings, flags, pairs),
+            port=port,
+            http_port=None if no_http else http_port,
+            s3_port=s3_port,
+            config=values.pop("config"),
             site=site,
             restart=restart == "always",
             rebuild=rebuild,
             record=record,
             keys=data / KEYS_FILE if keys == "" else settings.get("keys", keys),
-            log_level=settings.get("log_level", log_level),
+            node_settings=values,
         ),
         say=lambda line: print(line, flush=True),
     )
     if site is not None:
-        from dws.cli import exposure  # only now: it loads the rules of sites and of the doctor
+        from dws.cli import exposure  # imported late, because it is slow to load
 
         supervisor.review_site = partial(exposure.review, to="/", sites=settings.get("sites"), may_ask=False)
     with interrupts.noted():
@@ -203,13 +151,6 @@ def run(
             return exits.OK if supervisor.stop() else exits.FAILED
         finally:
             supervisor.stop()
-
-
-def _port(flag: str, text: str) -> int:
-    try:
-        return parse_port(text)
-    except ValueError as error:
-        raise click.UsageError(f"{flag} {error}") from None
 
 
 def _show(supervisor: Supervisor) -> None:

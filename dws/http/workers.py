@@ -7,22 +7,16 @@ What must not live here: what a worker serves (gateway.py, endpoint.py).
 """
 
 import logging
-import os
 import socket
-import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
-from typing import TypeVar
 
-import msgspec
 from msgspec import Struct
 
+from dws.nodes.child_command import child_command
 from dws.nodes.worker_slots import WorkerSlot, kept
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger(__name__)
-
-_Settings = TypeVar("_Settings", bound=Struct)
 
 
 class Worker(Struct, frozen=True):
@@ -47,13 +41,11 @@ def run_workers(
 ) -> int:
     """Keep a worker on each listener until SIGINT or SIGTERM, and close them. shared: descriptors that all
     workers get. Returns the exit code: not 0 if the first workers refuse the settings."""
-    level = logging.getLevelName(logging.getLogger().getEffectiveLevel()).lower()
-    command = [sys.executable, "-P", "-m", "dws", "serve", "http-worker", "--log-level", level, role]
     slots = []
     for number, listener in enumerate(listeners):
         worker = Worker(number, listener.fileno(), shared)
-        arguments = [msgspec.json.encode(each, enc_hook=os.fspath).decode() for each in (worker, settings)]
-        slots.append(WorkerSlot([*command, *arguments], f"worker {number}", _log, [worker.listener, *shared]))
+        command = child_command("http-worker", role, worker, settings)
+        slots.append(WorkerSlot(command, f"worker {number}", _log, [worker.listener, *shared]))
     with kept(slots) as look:
         try:
             on_listening(listeners[0].getsockname()[1])
@@ -65,8 +57,3 @@ def run_workers(
             # Before the last answers are waited for: nobody would accept a new connection.
             for listener in listeners:
                 listener.close()
-
-
-def decoded(argument: str, kind: type[_Settings]) -> _Settings:
-    """An argument of a worker's command."""
-    return msgspec.json.decode(argument, type=kind, dec_hook=lambda _, path: Path(path))

@@ -1,9 +1,4 @@
-"""What a cluster on one machine is to be, and whether it can be.
-
-What lives here: `ClusterOptions`, the checks that come before any process is
-started, and the flags by which nodes get their settings. What must not: running
-anything (supervisor.py).
-"""
+"""The options of a single-host cluster, and the checks that run before any of its processes starts."""
 
 import re
 import socket
@@ -17,33 +12,33 @@ from dws.addresses import host_fault
 from dws.config import REDIRECT, Config
 from dws.errors import ConfigError, DwsError
 from dws.nodes.http_extra import how_to_install, is_installed
-from dws.nodes.processes import AccessLogSettings, tls_flags
+from dws.nodes.processes import AccessLogSettings
+from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for
 
-#: The balancer's ports follow one another: clients, servers, heartbeats.
+#: The balancer uses consecutive ports for clients, web servers and heartbeats.
 BALANCER_PORTS: Final = 3
-#: From the first port of one balancer to that of the next.
+#: The distance between the first ports of two balancers.
 BALANCERS_APART: Final = 10
-#: More members make etcd slower, and three survive the loss of one.
+#: Each balancer brings an etcd member, and more members make etcd slower. Three survive the loss of one.
 BALANCERS_MOST: Final = 7
 
 
 class ClusterOptions(Struct, frozen=True, kw_only=True):
-    """What cluster to run.
+    """The options of a cluster that a `Supervisor` runs.
 
-    balancers: several share a log in etcd, of which there are as many members, and an odd number.
-    places: dealt out to the web servers in turn; the gateway is in the first.
-    port: the first of the first balancer's; the next one's are BALANCERS_APART further.
-    host: what nodes bind and, unless `advertise` says otherwise, announce.
-    site: a directory to upload at the first start.
-    rebuild: make the catalog anew from what the web servers hold, once, at this start.
-    record: a directory in which the balancer and the web servers record all that happens to them.
-    http_port: the gateway's; 0 takes a free one; None: no gateway, and web servers without HTTP endpoints.
-    s3_port: that of a door for S3, with the gateway's certificate, log and place; None: there is none.
-    s3_hosts: the host names by which clients reach the S3 gateway.
-    http_mode, listings, public_urls, sites, max_stale_s: as in the gateway's settings.
-    tls_cert, tls_key: for HTTPS, at the gateway and the web servers.
-    access_log: one for the gateway and the web servers.
-    keys: the nodes' file, made if it is not there. None: that of the data directory, if it has one.
+    Attributes:
+        balancers: Several balancers share a log in etcd, which is started with an odd number of members.
+        places: Failure domains, assigned to the web servers in turn. The gateway gets the first one.
+        host: The address that the nodes bind, and announce unless `advertise` is set.
+        port: The first balancer's first port. Each further balancer adds BALANCERS_APART.
+        http_port: The gateway's port; 0 picks a free one. None turns off all HTTP.
+        s3_port: The S3 gateway's port, or None for no S3. It shares the gateway's certificate, log and place.
+        site: A directory to upload on the first start.
+        rebuild: Rebuild the catalog from the web servers, on this start only.
+        record: A directory in which the balancer and the web servers record their events.
+        keys: The cluster's key file, created if it is missing. With None, the one in `data` is used, if any.
+        node_settings: Values of declared settings by field name, passed to each node that has the setting.
+            They override the shorthand fields, such as `http_mode`, `listings` and `log_level`.
     """
 
     data: Path
@@ -74,97 +69,99 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     s3_hosts: tuple[str, ...] = ()
     start_timeout_s: float = 120.0
     log_level: str = "info"
+    node_settings: dict[str, object] = {}
 
 
-#: In the data directory: the nodes' file of a cluster that was started with keys, and has them ever after.
+#: The key file in the data directory. Once it exists, the cluster always starts with keys.
 KEYS_FILE: Final = "keys"
 
 
 def check(options: ClusterOptions) -> None:
-    """Raise ConfigError if no such cluster can run."""
+    """Raise ConfigError if a cluster cannot run with these options."""
     if not 1 <= options.webservers <= 1000:
-        raise ConfigError(f"{options.webservers} web servers: wanted 1 to 1000")
+        raise ConfigError(f"the number of web servers must be 1 to 1000, got {options.webservers}")
     if options.config.copies > options.webservers:
         raise ConfigError(
-            f"{options.config.copies} copies of each page need as many web servers, and there would be"
-            f" {options.webservers}: start more, or ask for fewer copies"
+            f"{options.config.copies} copies of each page need as many web servers, but the cluster has"
+            f" {options.webservers}: raise --webservers or lower --copies"
         )
     if not 1 <= options.balancers <= BALANCERS_MOST:
-        raise ConfigError(f"{options.balancers} balancers: wanted 1 to {BALANCERS_MOST}")
+        raise ConfigError(f"the number of balancers must be 1 to {BALANCERS_MOST}, got {options.balancers}")
     if options.balancers > 1 and options.rebuild:
-        raise ConfigError("a catalog is rebuilt by one balancer; start several of them after that")
+        raise ConfigError("--rebuild requires a single balancer; add the others after the rebuild")
     last_port = 65_536 - BALANCER_PORTS - BALANCERS_APART * (options.balancers - 1)
     if not 0 <= options.port <= last_port:
-        raise ConfigError(f"port {options.port}: wanted 0 (free ones) to {last_port}")
+        raise ConfigError(f"invalid port {options.port}: use 1 to {last_port}, or 0 to pick free ports")
     if options.http_port is not None:
         _check_http(options.http_port)
     for host in (options.host, options.advertise):
         if fault := host_fault(host):
             raise ConfigError(fault)
     announced = options.advertise or options.host
-    if announced in ("0.0.0.0", "*", "::"):
-        raise ConfigError(
-            f"{announced} is no address to announce: say --advertise with the one that clients connect to"
-        )
-    # Any free port: what is found is that the address is none of this machine's.
+    check_announced(announced)
+    # Binding port 0 tests only whether the address belongs to this host.
     if fault := fault_of_port(options.host, 0):
-        raise ConfigError(f"host {options.host}: {fault}; --host wants an address of this machine")
-    # The supervisor looks there for the cluster, too.
+        raise ConfigError(f"host {options.host}: {fault}; --host must be an address of this host")
+    # The supervisor itself connects to the announced name, so it must resolve.
     address(announced)
     if options.site is not None and not options.site.is_dir():
-        raise ConfigError(f"{options.site} is not a directory to upload")
+        raise ConfigError(f"--site: {options.site} is not a directory")
     if options.record is not None and options.record.exists() and not options.record.is_dir():
-        raise ConfigError(
-            f"{options.record} is not a directory to record into: each start makes a file in it"
-        )
+        raise ConfigError(f"--record: {options.record} is not a directory")
+
+
+def check_announced(host: str) -> None:
+    """Raise ConfigError for a wildcard address, to which other hosts cannot connect."""
+    if host in ("0.0.0.0", "*", "::"):
+        raise ConfigError(f"cannot announce {host}: set --advertise to an address that other hosts can reach")
 
 
 def check_private(config: Config, keys: Path | None) -> None:
-    """Raise ConfigError where pages would be private, and nobody could read them."""
+    """Raise ConfigError if private prefixes are set without keys, since nobody could read them."""
     if config.private and keys is None:
         raise ConfigError(
-            f"only a cluster with keys can have private pages, such as those below {config.private[0]}:"
-            " tokens are made with them. Say --keys; `dws keys --help` has more"
+            f"private prefixes such as {config.private[0]} require a cluster with keys, because tokens are"
+            " signed with them. Add --keys; see `dws keys --help`"
         )
 
 
 def _check_http(port: int) -> None:
     if not 0 <= port <= 65_535:
-        raise ConfigError(f"HTTP port {port}: wanted 0 (a free one) to 65535")
+        raise ConfigError(f"invalid HTTP port {port}: use 1 to 65535, or 0 to pick a free one")
     if not is_installed():
-        raise ConfigError(f"{how_to_install()}; or start no gateway, by --no-http")
+        raise ConfigError(f"{how_to_install()}; or use --no-http to run without a gateway")
 
 
 def check_http_port(host: str, port: int) -> None:
-    """Raise, naming it, if the gateway's port is taken."""
+    """Raise DwsError if the gateway's port is in use."""
     fault = fault_of_port(host, port)
     if fault:
         raise DwsError(
-            f"port {port} on {host}: {fault}. The gateway needs it: stop what uses it, or choose another"
-            " --http-port (0 takes a free one; --no-http starts no gateway)"
+            f"port {port} on {host}: {fault}. The gateway needs it: stop the program that uses it, or choose"
+            " another --http-port (0 picks a free one; --no-http starts no gateway)"
         )
 
 
 def check_s3_port(host: str, port: int) -> None:
-    """The same for the S3 door's."""
+    """Raise DwsError if the S3 gateway's port is in use."""
     if fault := fault_of_port(host, port):
-        raise DwsError(f"port {port} on {host}: {fault}. Stop what uses it, or choose another --s3-port")
+        raise DwsError(f"port {port} on {host}: {fault}. Free the port, or choose another --s3-port")
 
 
 def check_ports(host: str, port: int) -> None:
-    """Raise, naming it, if a port of the balancer's is taken. The balancer itself finds later takers."""
+    """Raise DwsError if one of the balancer's three ports is in use."""
     for number in range(port, port + BALANCER_PORTS):
         fault = fault_of_port(host, number)
         if fault:
             raise DwsError(
                 f"port {number} on {host}: {fault}. The balancer needs"
-                f" {port} to {port + BALANCER_PORTS - 1}: stop what uses them, or choose another --port"
-                " (0 takes free ones)"
+                f" {port} to {port + BALANCER_PORTS - 1}: free these ports, or choose another --port"
+                " (0 picks free ones)"
             )
 
 
 def fault_of_port(host: str, port: int) -> str:
-    """Why this port cannot be bound (0: any); empty if it can."""
+    """Return the reason why the port cannot be bound, or "" if it can. Port 0 means any free port."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -175,7 +172,7 @@ def fault_of_port(host: str, port: int) -> str:
 
 
 def address(host: str) -> str:
-    """The IPv4 address to bind: ZeroMQ resolves names where it connects, not where it binds."""
+    """Resolve `host` to an IPv4 address. ZeroMQ resolves names when it connects, but not when it binds."""
     try:
         return socket.gethostbyname(host)
     except OSError as error:
@@ -183,12 +180,12 @@ def address(host: str) -> str:
 
 
 def balancer_name(number: int) -> str:
-    """balancer, balancer-2, balancer-3 …"""
+    """Return the name of the `number`-th balancer: `balancer`, then `balancer-2`, and so on."""
     return "balancer" if number == 1 else f"balancer-{number}"
 
 
 def webservers_in(data: Path) -> list[str]:
-    """The names of the web servers that have a data directory here, in order."""
+    """Return the names of the web servers that have a directory in `data`, in numeric order."""
     if not data.is_dir():
         return []
     names = (path.name for path in data.iterdir() if path.is_dir())
@@ -196,35 +193,25 @@ def webservers_in(data: Path) -> list[str]:
 
 
 def number_of(name: str) -> int:
-    """3 for web-3; 0 for what is no web server's name."""
+    """Return the number in a web server's name, such as 3 for `web-3`, or 0 for any other name."""
     match = re.fullmatch(r"web-([1-9]\d*)", name)
     return int(match[1]) if match else 0
 
 
-def front_flags(options: ClusterOptions) -> list[str]:
-    """How the gateway shows pages, as flags of `dws serve gateway`."""
-    flags = ["--mode", options.http_mode, *(["--listings"] if options.listings else [])]
-    for url in options.public_urls:
-        flags += ["--public-url", url]
-    for host, prefix in options.sites.items():
-        flags += ["--site", f"{host}={prefix}"]
-    if options.max_stale_s:
-        flags += ["--max-stale", f"{options.max_stale_s:.3f}s"]
-    return flags + tls_flags(options.tls_cert, options.tls_key) + options.access_log.flags()
-
-
-def place_flags(options: ClusterOptions, number: int = 1) -> list[str]:
-    """Where the web server of this number is, as flags of `dws serve`."""
-    places = options.places
-    return ["--place", places[(number - 1) % len(places)]] if places else []
+def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]:
+    """Return the flags that pass the cluster's shared settings to the `number`-th node of a role."""
+    values = {setting.field: getattr(options, setting.field, None) for setting in declared_for(CLUSTER)}
+    log, places = options.access_log, options.places
+    values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
+    values |= options.node_settings
+    values["place"] = places[(number - 1) % len(places)] if places else None
+    return flags_for(role, values) + config_flags(options.config)
 
 
 def config_flags(config: Config) -> list[str]:
-    """What differs from the defaults, as flags of `dws serve`."""
+    """Return `--set` flags for the fields that differ from their defaults."""
     flags = []
     for field in msgspec.structs.fields(Config):
-        value = getattr(config, field.name)
-        if value != field.default:
-            text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
-            flags += ["--set", f"{field.name}={text}"]
+        if (value := getattr(config, field.name)) != field.default:
+            flags += ["--set", f"{field.name}={as_text(value)}"]
     return flags

@@ -64,11 +64,6 @@ class AccessLogSettings(Struct, frozen=True):
     path: str = ""
     proxies: tuple[str, ...] = ()
 
-    def flags(self) -> list[str]:
-        """How a node that speaks HTTP is told them."""
-        log = ["--access-log", self.path] if self.path else []
-        return [*log, "--trust-proxy", ",".join(self.proxies)] if self.path or self.proxies else []
-
 
 def tls_flags(cert: Path | None, key: Path | None) -> list[str]:
     """How a node that speaks HTTP is told its certificate."""

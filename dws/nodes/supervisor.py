@@ -48,14 +48,12 @@ from dws.nodes.cluster_options import (
     check_ports,
     check_private,
     check_s3_port,
-    config_flags,
-    front_flags,
+    node_flags,
     number_of,
-    place_flags,
     webservers_in,
 )
 from dws.nodes.keys import ClusterKeys, admin_key
-from dws.nodes.processes import STANDARD_OUTPUT, Backoff, NodeProcess, again_text, tls_flags
+from dws.nodes.processes import STANDARD_OUTPUT, Backoff, NodeProcess, again_text
 from dws.nodes.trees import PlannedFile, scan_tree
 from dws.stores.etcd import NO_PEERS
 from dws.stores.whole_files import write_whole
@@ -277,20 +275,16 @@ class Supervisor:
     def _start_fronts(self) -> None:
         options = self.options
         if options.http_port is not None:
-            self.url = self._start_front(GATEWAY, options.http_port, front_flags(options))
+            self.url = self._start_front(GATEWAY, options.http_port)
         if options.s3_port is not None:
-            flags = tls_flags(options.tls_cert, options.tls_key) + options.access_log.flags()
-            flags += [f"--s3-hostname={name}" for name in options.s3_hosts]
-            self.s3_url = self._start_front(S3, options.s3_port, flags)
+            self.s3_url = self._start_front(S3, options.s3_port)
 
-    def _start_front(self, role: str, port: int, flags: list[str]) -> str:
+    def _start_front(self, role: str, port: int) -> str:
         """The gateway or the S3 door; its URL."""
         arguments = [
             *(role, "--name", role, "--balancer", self.endpoint, "--port", str(port)),
             *("--bind", address(self.options.host)),
             *("--advertise", self.options.advertise or self.options.host),
-            *flags,
-            *place_flags(self.options),
         ]
         node = self._node(role, role, arguments)
         node.start()
@@ -301,11 +295,6 @@ class Supervisor:
 
     def _start_webservers(self) -> None:
         http = ["--http-port", "0"] if self.url else []
-        if self.options.listings:
-            # Visitors that the gateway has sent there find the same folders.
-            http.append("--listings")
-        http += tls_flags(self.options.tls_cert, self.options.tls_key) if self.url else []
-        http += self.options.access_log.flags()
         for number in range(1, self.options.webservers + 1):
             name = f"web-{number}"
             arguments = [
@@ -313,7 +302,6 @@ class Supervisor:
                 *("--bind", address(self.options.host)),
                 *("--advertise", self.options.advertise or self.options.host),
                 *http,
-                *place_flags(self.options, number),
             ]
             self._node(name, WEBSERVER, arguments).start()
         for node in self._nodes:
@@ -326,13 +314,14 @@ class Supervisor:
         log = options.data / "logs" / f"{name}.log"
         common = ["--data", str(data)]
         if role != ETCD:
-            common += ["--log-level", options.log_level, *config_flags(options.config)]
+            common += node_flags(options, role, number_of(name) or 1)
             common += ["--keys", str(self.keys)] if self.keys is not None else []
         if options.record is not None and role in (BALANCER, WEBSERVER):
             common += ["--record", str(options.record)]
         backoff = Backoff(options.restart_first_s, options.restart_most_s)
         node = NodeProcess(name, role, [*arguments, *common], data, log, backoff)
-        node.shares_stdout = role in (GATEWAY, S3, WEBSERVER) and options.access_log.path == STANDARD_OUTPUT
+        log_path = options.node_settings.get("access_log", options.access_log.path)
+        node.shares_stdout = role in (GATEWAY, S3, WEBSERVER) and log_path == STANDARD_OUTPUT
         node.rotate_log()
         self._nodes.append(node)
         return node

@@ -17,7 +17,7 @@ from tests.cli.fake_client import Run
         ("--to /_dws/s3/x", 2, "reserved"),
         ("--to /blog/_dws-releases", 2, "reserved"),
         ("--to /1/2/3/4/5/6/7/8/9", 2, "8 folders"),
-        ("--to /blog --gateway nowhere", 2, "no URL"),
+        ("--to /blog --gateway nowhere", 2, "not a URL"),
     ],
 )
 def test_the_cause_is_named(run: Run, flags: str, code: int, why: str) -> None:

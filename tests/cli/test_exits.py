@@ -124,7 +124,7 @@ USAGE_ERRORS = [
     (["serve", "balancer", "--data", "x", "--advertise", "0.0.0.0"], "--advertise"),
     (["serve", "webserver", "--name", "w", "--data", "y", "-b", "tcp://h:99999"], "wanted 1 to 65535"),
     (["serve", "webserver", "--name", "w", "--data", "y", "--port", "abc"], "'abc' is not a port"),
-    (["serve", "http", "--name", "w", "--server", "tcp://h:1", "--data", "y", "--port", "abc"], "not a port"),
+    (["serve", "http", '{"http": {"port": "abc"}}'], "`$.http.port`"),
     (["serve", "webserver", "--name", "w", "--data", "y", "--jobs-port", "abc"], "'abc' is not a port"),
     (["serve", "webserver", "--name", "w", "--data", "y", "--bind", "::1"], "IPv4 only"),
     (["serve", "balancer", "--data", "y", "--bind", "192.0.2.1:5600"], "has a port"),

@@ -6,11 +6,14 @@ from typing import Any
 
 import pytest
 
-from dws.cli.front import parse_mode, parse_public_urls, parse_sites, parse_yes
-from dws.cli.settings import Settings, front_of
+from dws.cli.node_settings import build, resolve
+from dws.cli.session import Session
+from dws.cli.settings import Settings
 from dws.errors import ConfigError
 from dws.http.gateway import GatewaySettings
-from dws.nodes.cluster_options import ClusterOptions, front_flags
+from dws.nodes.cluster_options import ClusterOptions, node_flags
+from dws.settings.declarations import declared_for
+from dws.settings.parsers import parse_bool, parse_mode, parse_public_urls, parse_sites
 
 
 @pytest.mark.parametrize(
@@ -36,12 +39,12 @@ def test_sites(text: str, sites: dict[str, str]) -> None:
     ("text", "said"),
     [
         ("www.example.org", "www.example.org=/www"),
-        ("=/www", "no host name"),
-        ("*.example.org=/www", "no host name"),
-        ("-a.test=/www", "no host name"),
-        ("a b.test=/www", "no host name"),
-        (f"{'a' * 64}ü.test=/www", "no host name"),
-        (f"{'a.' * 200}test=/www", "no host name"),
+        ("=/www", "not a host name"),
+        ("*.example.org=/www", "not a host name"),
+        ("-a.test=/www", "not a host name"),
+        ("a b.test=/www", "not a host name"),
+        (f"{'a' * 64}ü.test=/www", "not a host name"),
+        (f"{'a.' * 200}test=/www", "not a host name"),
         ("a.test=/x/../y", "'..' segment"),
         ("a.test=/_dws", "reserved"),
         ("a.test=/x,a.test:80=/y", "two sites, /x and /y"),
@@ -75,11 +78,11 @@ def test_public_urls_that_are_none(text: str) -> None:
 
 
 def test_modes_and_answers() -> None:
-    assert (parse_mode(" Proxy "), parse_yes("True"), parse_yes("no")) == ("proxy", True, False)
+    assert (parse_mode(" Proxy "), parse_bool("True"), parse_bool("no")) == ("proxy", True, False)
     with pytest.raises(ValueError, match="neither redirect nor proxy"):
         parse_mode("reverse")
     with pytest.raises(ValueError, match="neither true nor false"):
-        parse_yes("maybe")
+        parse_bool("maybe")
 
 
 FILE = """
@@ -96,8 +99,10 @@ SITES = {"www.a.test": "/a", "b.test": "/b"}
 
 def front(tmp_path: Path, file: str, environ: dict[str, str], **flags: Any) -> GatewaySettings:
     (tmp_path / "dws.toml").write_text(file)
-    fields = front_of(Settings.load(environ, tmp_path), **({"mode": None} | flags))
-    return GatewaySettings(name="g", balancer="", bind="", advertise="", port=0, **fields)
+    session = Session()
+    session.settings = Settings.load(environ, tmp_path)
+    session.flags = {each.key: flags[each.field] for each in declared_for("gateway") if each.field in flags}
+    return build(GatewaySettings, resolve(session, "gateway"), name="g", port=0)
 
 
 def test_flag_before_environment_before_file(tmp_path: Path) -> None:
@@ -118,15 +123,9 @@ def test_how_old_pages_may_be_is_said_with_or_without_a_unit(tmp_path: Path) -> 
     assert front(tmp_path, FILE, {}, max_stale_s="1s").max_stale_s == 1.0
     assert front(tmp_path, FILE, {"DWS_MAX_STALE_S": "2m"}).max_stale_s == 120.0
     file = '[serve.gateway]\nmode = "proxy"\nmax_stale_s = 0.5'
-    fields = Settings.load({}, _written(tmp_path, file)).of("gateway")
-    assert front_of(fields, None)["max_stale_s"] == 0.5
-    flags = front_flags(ClusterOptions(data=tmp_path, http_mode="proxy", max_stale_s=1.5))
+    assert front(tmp_path, file, {}).max_stale_s == 0.5
+    flags = node_flags(ClusterOptions(data=tmp_path, http_mode="proxy", max_stale_s=1.5), "gateway")
     assert front(tmp_path, FILE, {}, max_stale_s=flags[flags.index("--max-stale") + 1]).max_stale_s == 1.5
-
-
-def _written(directory: Path, file: str) -> Path:
-    (directory / "dws.toml").write_text(file)
-    return directory
 
 
 @pytest.mark.parametrize(
@@ -136,8 +135,8 @@ def _written(directory: Path, file: str) -> Path:
         ('[sites]\n"a b" = "/a"', "sites in "),
         ("[serve]\nmode = true", "serve.mode"),
         ('sites = "/www"', "sites in "),
-        ('[sites]\n"a.test" = "/a"', "need the mode proxy"),
-        ("[serve]\nmax_stale_s = 1", "needs the mode proxy"),
+        ('[sites]\n"a.test" = "/a"', "require proxy mode"),
+        ("[serve]\nmax_stale_s = 1", "requires proxy mode"),
         ('[serve]\nmax_stale_s = "soon"', "serve.max_stale_s in "),
         ('[serve]\nmax_stale_s = "2d"', "up to a day"),
     ],
@@ -152,6 +151,6 @@ def test_a_clusters_gateway_is_told_all_of_it(tmp_path: Path) -> None:
     options = ClusterOptions(
         data=tmp_path, http_mode="proxy", listings=True, public_urls=("https://a.test",), sites=SITES
     )
-    flags = front_flags(options)
+    flags = node_flags(options, "gateway")
     assert flags[:4] == ["--mode", "proxy", "--listings", "--public-url"]
-    assert flags[5:] == ["--site", "www.a.test=/a", "--site", "b.test=/b"]
+    assert flags[5:] == ["--site", "www.a.test=/a,b.test=/b"]

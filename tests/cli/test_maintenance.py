@@ -161,4 +161,5 @@ def test_node_pause_says_for_how_long(run: Run, client: FakeClient, time: str, t
 @pytest.mark.parametrize("time", ["soon", "10x", "-5m", "0", "25h", "1e9"])
 def test_a_pause_that_is_no_time_is_wrong_usage(run: Run, client: FakeClient, time: str) -> None:
     result = run("node", "pause", "web-1", "--for", time)
-    assert result.exit_code == 2 and "is no" in result.stderr
+    says = "is out of range" if time in ("0", "25h", "1e9") else "is not a duration"
+    assert result.exit_code == 2 and says in result.stderr

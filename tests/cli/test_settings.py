@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from dws import errors
-from dws.cli.settings import SETTINGS, Settings, parse_bytes
+from dws.cli.settings import SETTINGS, Settings
 from dws.config import Config
+from dws.units import parse_size
 from tests.cli.fake_client import FakeClient, Run, tree
 
 
@@ -70,7 +71,7 @@ def test_every_field_of_the_config_can_be_set_in_every_place(tmp_path: Path) -> 
         ("balancer = 'tcp://h:99999'", "wanted 1 to 65535"),
         ("[config]\nbeat_s = true", "config.beat_s"),
         ("[config.copies]\nx = 1", "config.copies"),
-        ("balancer = ", "is not TOML"),
+        ("balancer = ", "is not valid TOML"),
     ],
 )
 def test_a_wrong_file_is_an_error_that_names_the_place(run: Run, file: str, says: str) -> None:
@@ -117,7 +118,7 @@ def test_a_misspelt_variable_is_told(run: Run, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setenv("DWS_BALENCER", "tcp://h:1")
     result = run("ls", "/")
     assert result.exit_code == 0
-    assert result.stderr == "dws: warning: DWS_BALENCER is no setting; did you mean DWS_BALANCER?\n"
+    assert result.stderr == "dws: warning: unknown variable DWS_BALENCER; did you mean DWS_BALANCER?\n"
 
 
 @pytest.mark.parametrize(
@@ -125,7 +126,7 @@ def test_a_misspelt_variable_is_told(run: Run, monkeypatch: pytest.MonkeyPatch) 
     [("DWS_COPYS", "DWS_COPIES"), ("DWS_TIMEOUT", "DWS_TIMEOUT_S"), ("DWS_CONFG", "DWS_CONFIG")],
 )
 def test_the_nearest_variable_is_named(variable: str, near: str) -> None:
-    assert Settings({variable: "1"}, {}).doubts() == [f"{variable} is no setting; did you mean {near}?"]
+    assert Settings({variable: "1"}, {}).warnings() == [f"unknown variable {variable}; did you mean {near}?"]
 
 
 @pytest.mark.parametrize(
@@ -135,7 +136,7 @@ def test_the_nearest_variable_is_named(variable: str, near: str) -> None:
      "DWS_SIM_SEEDS", "DWS_SIM_FIRST", *(setting.variable for setting in SETTINGS.values())],
 )  # fmt: skip
 def test_variables_that_others_own_are_left_alone(variable: str) -> None:
-    assert Settings({variable: "1"}, {}).doubts() == []
+    assert Settings({variable: "1"}, {}).warnings() == []
 
 
 def test_a_directory_that_may_not_be_looked_into_has_no_settings(tmp_path: Path) -> None:
@@ -177,13 +178,13 @@ def test_which_file_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
      ("10GB", 10**10), ("1t", 1 << 40), ("7B", 7)],
 )  # fmt: skip
 def test_sizes(text: str, count: int) -> None:
-    assert parse_bytes(text) == count
+    assert parse_size(text) == count
 
 
 @pytest.mark.parametrize("text", ["", "GiB", "-1", "1 GiB more", "1e3", "0x10", "1XB"])
 def test_wrong_sizes(text: str) -> None:
     with pytest.raises(ValueError, match="is not a size"):
-        parse_bytes(text)
+        parse_size(text)
 
 
 def test_the_balancer_and_timeout_reach_the_client(

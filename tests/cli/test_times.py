@@ -22,7 +22,8 @@ def test_units_are_understood(text: str, hours: float) -> None:
     ("text", "why"),
     [
         ("30", "no unit"), ("3M", "months"), ("1 month", "months"), ("0d", "at least"), ("101y", "100 years"),
-        ("-1d", "no time"), ("", "no time"), ("1h30", "no time"), ("1,5d", "no time"),
+        ("-1d", "not a duration"), ("", "not a duration"), ("1h30", "not a duration"),
+        ("1,5d", "not a duration"),
     ],
 )  # fmt: skip
 def test_nothing_is_guessed(text: str, why: str) -> None:

@@ -53,8 +53,8 @@ def test_for_programs_it_is_json(keys: Path) -> None:
     [
         (["--for", "1h"], "for what? Say --write PREFIX or --read PREFIX"),
         (["--write", "/a/"], "Missing option '--for'"),
-        (["--write", "/a/", "--for", "soon"], "'soon' is no time"),
-        (["--write", "/a/", "--for", "0"], "is not a time of up to 3660d"),
+        (["--write", "/a/", "--for", "soon"], "'soon' is not a duration"),
+        (["--write", "/a/", "--for", "0"], "at least 1s, up to 3660d"),
         (["--write", "", "--for", "1h"], "wanted a prefix of page names"),
         (["--write", "/a/../b/", "--for", "1h"], "has a '..' segment"),
         (["--write", "/a/", "--for", "1h"], "a token is made with the cluster's keys"),

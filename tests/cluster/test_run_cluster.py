@@ -262,8 +262,8 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
     assert "another --port" in output
     assert http_output == (
         f"run_cluster.py: error: port {port} on 127.0.0.1: address already in use. The gateway needs it:"
-        " stop what uses it, or choose another"
-        " --http-port (0 takes a free one; --no-http starts no gateway)\n"
+        " stop the program that uses it, or choose another"
+        " --http-port (0 picks a free one; --no-http starts no gateway)\n"
     )
     assert not (tmp_path / "http").exists() and not (tmp_path / "data").exists(), "nothing was left"
 
@@ -271,15 +271,15 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "says"),
     [
-        ("--webservers 0", "wanted 1 to 1000"),
+        ("--webservers 0", "must be 1 to 1000"),
         ("--webservers 1", "2 copies of each page need as many web servers"),
         ("--copies 0", "1 <= copies <= 16"),
         ("--policy best", "least-load"),
         ("--period nothing", "nothing"),
         ("--port 65535", "port 65535"),
-        ("--http-port 65536", "--http-port '65536' is not a port"),
+        ("--http-port 65536", "'--http-port': '65536' is not a port"),
         ("--host 0.0.0.0", "--advertise"),
-        ("--host 192.0.2.77 --port 0", "192.0.2.77: cannot assign requested address; --host wants"),
+        ("--host 192.0.2.77 --port 0", "192.0.2.77: cannot assign requested address; --host must"),
         ("--host no.such.host.invalid", "no.such.host.invalid"),
         ("--site /nowhere/at/all", "/nowhere/at/all"),
         ("--restart sometimes", "always"),
@@ -540,7 +540,7 @@ def test_nodes_get_exactly_the_supervisors_config(config: Config) -> None:
         ({"config": Config(copies=3)}, "3 copies"),
         ({"port": 65_534}, "port 65534"),
         ({"http_port": 65_536}, "HTTP port 65536"),
-        ({"advertise": "0.0.0.0"}, "no address to announce"),
+        ({"advertise": "0.0.0.0"}, "cannot announce 0.0.0.0"),
     ],
 )
 def test_impossible_options(tmp_path: Path, changes: dict[str, Any], says: str) -> None:

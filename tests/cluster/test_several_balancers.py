@@ -76,10 +76,10 @@ def test_a_balancer_that_has_heard_of_no_cluster_yet_says_so(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("more", "named"),
     [
-        ({"balancers": 0}, "0 balancers: wanted 1 to 7"),
-        ({"balancers": 8}, "wanted 1 to 7"),
-        ({"balancers": 3, "rebuild": True}, "rebuilt by one balancer"),
-        ({"balancers": 3, "port": 65_520}, "wanted 0 (free ones) to 65513"),
+        ({"balancers": 0}, "balancers must be 1 to 7, got 0"),
+        ({"balancers": 8}, "must be 1 to 7"),
+        ({"balancers": 3, "rebuild": True}, "requires a single balancer"),
+        ({"balancers": 3, "port": 65_520}, "use 1 to 65513, or 0"),
     ],
 )
 def test_what_several_balancers_cannot_be(tmp_path: Path, more: dict[str, Any], named: str) -> None:

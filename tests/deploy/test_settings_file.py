@@ -8,8 +8,9 @@ from typing import Any
 import click
 import pytest
 
-from dws.cli.serve import NAMED, serve
-from dws.cli.settings import ROLES, Settings
+from dws.cli.serve import serve
+from dws.cli.settings import SETTINGS, Settings
+from dws.settings.declarations import ROLES
 
 FILE = Path(__file__).resolve().parents[2] / "deploy" / "systemd" / "dws.toml"
 
@@ -17,14 +18,6 @@ FILE = Path(__file__).resolve().parents[2] / "deploy" / "systemd" / "dws.toml"
 NO_SETTINGS = {"help", "rebuild", "pairs"}
 #: Since a host may run several apps, each has a file of its own, /etc/dws/apps/NAME.env.
 OF_ONE_APP = {"app", "at", "workers", "threads", "timeout", "reload"}
-OTHER_KEYS = {
-    "balancer": "balancer",
-    "log_level": "log_level",
-    "keys": "keys",
-    "place": "place",
-    "sites": "sites",
-    "public_urls": "serve.public_url",
-}
 
 
 def all_set() -> dict[str, Any]:
@@ -44,11 +37,11 @@ def is_there(key: str, role: str, table: dict[str, Any]) -> bool:
 @pytest.mark.parametrize("role", ROLES)
 def test_every_flag_has_its_place(role: str) -> None:
     table = all_set()
-    named = {flag: f"config.{field}" for flag, field in NAMED.items()}
+    keys = {setting.flag: key for key, setting in SETTINGS.items()}
     for param in serve.commands[role].params:
         if param.name and param.name not in NO_SETTINGS | OF_ONE_APP and not getattr(param, "hidden", False):
             assert isinstance(param, click.Option)
-            key = (OTHER_KEYS | named).get(param.name, f"serve.{param.name}")
+            key = keys[param.opts[-1]]
             assert is_there(key, role, table), f"{param.opts[-1]} is not in {FILE.name}"
 
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from dws.cli.front import parse_proxies
 from dws.errors import ConfigError
 from dws.http.access_log import AccessLog, time_field
 from dws.http.heads import Fields
 from dws.http.log_file import WAITING_MAX, LogFile
+from dws.settings.parsers import parse_proxies
 
 
 def line_of(fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1", **request: str) -> str:
@@ -67,7 +67,7 @@ def test_the_visitor(proxies: str, client: str, forwarded: str, visitor: str) ->
 
 
 def test_bad_settings_name_their_cause(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="'nginx' is no address or network"):
+    with pytest.raises(ValueError, match="'nginx' is not an address or network"):
         parse_proxies("nginx")
     with pytest.raises(ConfigError, match=r"cannot write the access log .*: Is a directory"):
         LogFile(str(tmp_path))

@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dws.cli.front import parse_workers, workers_for
 from dws.errors import Refused
 from dws.http.server import listeners_for
 from dws.http.tally import ROW_BYTES, Redirects
 from dws.limits import GIB
+from dws.settings.parsers import parse_workers, workers_for
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.waiting import until
 

@@ -76,7 +76,7 @@ WEBSERVER = ("webserver", "--name", "web-1")
 @pytest.mark.parametrize(
     ("role", "flags", "says", "code"),
     [
-        (BALANCER, ("--record-max", "10MiB"), "--record-max without --record", 2),
+        (BALANCER, ("--record-max", "10MiB"), "--record-max requires --record", 2),
         (BALANCER, ("--record", "{tmp}/a", "--record-max", "much"), "'much' is not a size", 2),
         (BALANCER, ("--record", "{tmp}/a", "--record-max", "10KiB"), "1,048,576 are the least", 2),
         (BALANCER, ("--record", "{tmp}/there"), "exists; name another file", 2),
@@ -99,5 +99,5 @@ def test_a_node_that_cannot_record_does_not_start(
 
 def test_a_cluster_records_into_a_directory_only(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
-    with pytest.raises(ConfigError, match="not a directory to record into"):
+    with pytest.raises(ConfigError, match=r"--record: .* is not a directory"):
         check(ClusterOptions(data=tmp_path / "data", record=tmp_path / "file"))

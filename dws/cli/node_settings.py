@@ -1,0 +1,69 @@
+"""The options of the commands that start nodes, and the validation of their values."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import click
+from msgspec import Struct
+
+from dws.cli.session import Session, setting_options
+from dws.config import PROXY
+from dws.errors import ConfigError
+from dws.nodes.processes import AccessLogSettings
+from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, config_setting, declared_for
+
+_Command = TypeVar("_Command", bound=Callable[..., object])
+_Struct = TypeVar("_Struct", bound=Struct)
+
+#: The parsed settings by field name. Each has the type that its parser returns.
+Values = dict[str, Any]
+
+
+def node_options(role: str) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds the flags of a role. The command receives only `--set`, as `pairs`."""
+    settings = [*declared_for(role), *map(config_setting, CONFIG_FLAGS)]
+    if role == CLUSTER:
+        settings = [s if s.cluster_usage is None else s._replace(usage=s.cluster_usage) for s in settings]
+    flags = setting_options(*(setting for setting in settings if setting.usage))
+    pairs = click.option(
+        "--set", "pairs", metavar="KEY=VALUE", multiple=True,
+        help="Set any field of the [config] table, such as beat_s=0.5. Repeatable.",
+    )  # fmt: skip
+    return lambda command: flags(pairs(command))
+
+
+def resolve(session: Session, role: str, pairs: tuple[str, ...] = ()) -> Values:
+    """Return the values of a role's settings, and the complete Config under the name `config`."""
+    values: Values = {}
+    for setting in declared_for(role):
+        # A cluster takes the settings that its nodes share from the gateway's table in dws.toml.
+        table = role if role != CLUSTER else "gateway" if "gateway" in setting.roles else setting.roles[0]
+        values[setting.field] = session.settings.of(table).get(setting.key, session.flags.get(setting.key))
+    flags = {field: session.flags.get(f"config.{field}") for field in CONFIG_FLAGS}
+    values["config"] = session.settings.config(flags, pairs)
+    if values.get("sites") and values["mode"] != PROXY:
+        raise ConfigError("sites by host name require proxy mode, because a redirect changes the host name")
+    if values.get("max_stale_s") and values["mode"] != PROXY:
+        raise ConfigError("--max-stale requires proxy mode, because a redirect must point to a live server")
+    return values
+
+
+def check_http_files(values: Values) -> None:
+    """Test the certificate and the access log now. A child process could report a problem only in its log."""
+    if values["tls_cert"] or values["tls_key"]:
+        from dws.http.certificates import certificate_of
+
+        if certificate := certificate_of(values["tls_cert"], values["tls_key"]):
+            certificate.check()
+    if values["access_log"]:
+        from dws.http.log_file import check_writable
+
+        check_writable(values["access_log"])
+
+
+def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -> _Struct:
+    """Create a settings structure from the values that match its fields. None selects a field's default."""
+    fields = {**values, **overrides}
+    if "access_log" in values:
+        fields["access_log"] = AccessLogSettings(values["access_log"], values["trust_proxy"])
+    return kind(**{name: fields[name] for name in kind.__struct_fields__ if fields.get(name) is not None})

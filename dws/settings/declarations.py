@@ -1,0 +1,159 @@
+"""One declaration for each setting.
+
+A declaration yields the setting's flag, environment variable, dws.toml key, help text and row in
+docs/reference/settings.md. `dws serve ROLE` has a flag for each setting that names the role, and stores the
+value in the field of that name in the node's settings structure. `dws cluster run` forwards the settings that
+also name CLUSTER. The fields of `Config` declare themselves (dws/config.py); only their short flags are here.
+"""
+
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from dws.addresses import EXAMPLE
+from dws.places import parse_place
+from dws.settings import parsers
+from dws.units import parse_size
+
+#: The roles of `dws serve`. In dws.toml, a table such as `[serve.gateway]` overrides `[serve]`.
+ROLES: Final = ("balancer", "webserver", "gateway", "app", "s3")
+#: The pseudo-role of `dws cluster run`.
+CLUSTER: Final = "cluster"
+
+_STORAGE: Final = ("balancer", "webserver")
+_HTTP: Final = ("webserver", "gateway", "s3")
+_ALL_BUT_BALANCER: Final = ROLES[1:]
+
+
+class Setting(NamedTuple):
+    key: str
+    """The name in dws.toml, with dots between tables."""
+    variable: str
+    usage: str
+    """The flag and its argument as help shows them, such as `--port PORT`. A flag without an argument is a
+    switch, and `...` at the end marks a repeatable flag. Empty if the setting has no flag."""
+    parse: Callable[[str], object]
+    default: object
+    help: str
+    roles: tuple[str, ...] = ()
+    alias: str = ""
+    """The name of the field that receives the value, if it is not the last part of `key`."""
+    cluster_usage: str | None = None
+    """Replaces `usage` for `dws cluster run`, where the usual flag would mean something else."""
+
+    @property
+    def field(self) -> str:
+        return self.alias or self.key.rpartition(".")[2]
+
+    @property
+    def flag(self) -> str:
+        return next((word for word in self.usage.split() if word.startswith("--")), "")
+
+
+DECLARATIONS: Final = (
+    Setting("balancer", "DWS_BALANCER", "-b --balancer ENDPOINT", parsers.parse_endpoints, EXAMPLE,
+        "The balancer's endpoint. Separate several balancers with commas.", _ALL_BUT_BALANCER),
+    Setting("timeout_s", "DWS_TIMEOUT_S", "--timeout TIME", parsers.parse_timeout, None,
+        "How long a request is retried. The default is 10s, or 60s for put and 30s for rm."),
+    Setting("key", "DWS_KEY", "--key FILE", parsers.parse_key, None,
+        "A client key from `dws keys show ROLE`. The flag names a file; the variable holds the key itself."),
+    Setting("keys", "DWS_KEYS", "--keys FILE", Path, None,
+        "The cluster's key file, which only the hosts that run nodes should have.", ROLES),
+    Setting("gateway", "DWS_GATEWAY", "--gateway URL", parsers.parse_origin, "",
+        "Send the request to this gateway over HTTP or HTTPS, with the token in DWS_TOKEN."),
+    Setting("token", "DWS_TOKEN", "", str.strip, "", "The deploy token to send to the gateway."),
+    Setting("place", "DWS_PLACE", "--place PLACE", parse_place, "",
+        "This host's failure domain, such as north/room-2. Copies are spread over places, and reads prefer"
+        " a nearby copy.", _ALL_BUT_BALANCER),
+    Setting("log_level", "DWS_LOG_LEVEL", "--log-level LEVEL", parsers.parse_log_level, "info",
+        "The nodes' log level: debug, info, warning or error.", (*ROLES, CLUSTER)),
+    Setting("serve.name", "DWS_NAME", "--name NAME", str, None,
+        "The node's name in reports and in `dws node`. Required for a web server.", ROLES),
+    Setting("serve.data", "DWS_DATA", "--data DIR", Path, None,
+        "The node's data directory. Required for a balancer and a web server.", ROLES),
+    Setting("serve.bind", "DWS_BIND", "--bind ADDRESS", str, "127.0.0.1", "The address to listen on.", ROLES),
+    Setting("serve.advertise", "DWS_ADVERTISE", "--advertise ADDRESS", str, "",
+        "The address that others connect to, if it differs from --bind.", ROLES),
+    Setting("serve.port", "DWS_PORT", "--port PORT", parsers.parse_port, None,
+        "The port to listen on; 0 picks a free one. The default is 5600 for a balancer, 8080 for a gateway,"
+        " 9000 for S3, and otherwise 0.", ROLES),
+    Setting("serve.jobs_port", "DWS_JOBS_PORT", "--jobs-port PORT", parsers.parse_port, 0,
+        "The port that receives jobs from the balancer. By default, a free one is picked.", ("webserver",)),
+    Setting("serve.http_port", "DWS_HTTP_PORT", "--http-port PORT", parsers.parse_http_port, -1,
+        "Also serve HTTP on this port; 0 picks a free one and keeps it, and -1 turns HTTP off.",
+        ("webserver",)),
+    Setting("serve.http_workers", "DWS_HTTP_WORKERS", "--workers N|auto", parsers.parse_workers, 1,
+        "The number of processes that serve HTTP. auto starts one per core, as far as memory allows.",
+        _HTTP, alias="workers"),
+    Setting("serve.peers", "DWS_PEERS", "--peers ETCD", parsers.parse_peers, "",
+        "Run as one of several balancers that share this etcd, such as etcd://HOST:2379,HOST:2379,HOST:2379."
+        " Use none to return to a single balancer.", ("balancer",)),
+    Setting("serve.record", "DWS_RECORD", "--record PATH", Path, None,
+        "Record the node's events for `dws sim replay`, in a new file or in a directory with one file per"
+        " start.", _STORAGE),
+    Setting("serve.record_max", "DWS_RECORD_MAX", "--record-max SIZE", parse_size, None,
+        "Stop recording at this size. The default is 1GiB.", _STORAGE),
+    Setting("serve.mode", "DWS_HTTP_MODE", "--mode MODE", parsers.parse_mode, "redirect",
+        "The gateway's mode. redirect sends browsers to the best web server; proxy serves all pages from the"
+        " gateway's own address.", ("gateway", CLUSTER), cluster_usage="--http-mode MODE"),
+    Setting("serve.max_stale_s", "DWS_MAX_STALE_S", "--max-stale TIME", parsers.parse_max_stale, 0.0,
+        "The maximum staleness of pages served in proxy mode, such as 1s. By default, the latest version is"
+        " always served.", ("gateway", CLUSTER)),
+    Setting("serve.listings", "DWS_LISTINGS", "--listings", parsers.parse_bool, False,
+        "List the contents of folders that have no index.html.", ("webserver", "gateway", CLUSTER)),
+    Setting("serve.tls_cert", "DWS_TLS_CERT", "--tls-cert FILE", Path, None,
+        "Serve HTTPS with this PEM file, which holds the certificate and its chain.", (*_HTTP, CLUSTER)),
+    Setting("serve.tls_key", "DWS_TLS_KEY", "--tls-key FILE", Path, None,
+        "The PEM file with the certificate's private key.", (*_HTTP, CLUSTER)),
+    Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", os.path.expanduser, "",
+        "Log each HTTP request to this file, in the combined format. Use - for standard output.",
+        (*_HTTP, CLUSTER)),
+    Setting("serve.trust_proxy", "DWS_TRUST_PROXY", "--trust-proxy ADDRESS...", parsers.parse_proxies, (),
+        "Trust X-Forwarded-For from this address or network, such as 10.0.0.0/8, for the access log and for"
+        " apps.", (*_HTTP, CLUSTER)),
+    Setting("serve.public_url", "DWS_PUBLIC_URL", "--public-url URL...", parsers.parse_public_urls, (),
+        "The URL at which browsers reach the gateway, such as https://www.example.org.",
+        ("gateway", CLUSTER), alias="public_urls", cluster_usage=""),
+    Setting("serve.s3_hostname", "DWS_S3_HOSTNAME", "--s3-hostname NAME...", parsers.parse_hosts, (),
+        "A host name at which clients reach the S3 gateway. Requests for other names are then refused,"
+        " because they may contain a bucket.", ("s3", CLUSTER), alias="s3_hosts", cluster_usage=""),
+    Setting("sites", "DWS_SITES", "--site HOST=PREFIX...", parsers.parse_sites, {},
+        "Serve a domain from the pages below a prefix, such as www.example.org=/www. Requires proxy mode.",
+        ("gateway", CLUSTER), cluster_usage=""),
+)  # fmt: skip
+#: Short flags for the most common fields of `Config`, as field: (usage, help). `--set` reaches every field.
+CONFIG_FLAGS: Final = {
+    "copies": ("--copies N", "The number of web servers that store each page; 2 by default."),
+    "policy": ("--policy NAME", "How a replica is chosen: least-load, round-robin, random or two-choices."),
+    "period_s": ("--period TIME", "The length of the statistics period; 30s by default."),
+    "quota_bytes": ("--quota SIZE", "The most that one web server stores, such as 10GiB."),
+}
+DECLARED: Final = {setting.key: setting for setting in DECLARATIONS}
+
+
+def config_setting(field: str, parse: Callable[[str], object] = str, default: object = None) -> Setting:
+    """Return the declaration of a field of `Config`."""
+    usage, help_text = CONFIG_FLAGS.get(field, ("", ""))
+    return Setting(f"config.{field}", f"DWS_{field.upper()}", usage, parse, default, help_text)
+
+
+def declared_for(role: str) -> list[Setting]:
+    return [setting for setting in DECLARATIONS if role in setting.roles]
+
+
+def as_text(value: object) -> str:
+    """Return a parsed value, or a value from TOML or click, as text that its parser accepts."""
+    if isinstance(value, dict):
+        value = [f"{name}={item}" for name, item in value.items()]
+    return ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+
+
+def flags_for(role: str, values: Mapping[str, object]) -> list[str]:
+    """Return the flags that give `dws serve ROLE` those `values`, keyed by field, that apply to the role."""
+    flags = []
+    for setting in declared_for(role):
+        value = values.get(setting.field)
+        if value is not None and value != setting.default:
+            flags += [setting.flag] if value is True else [setting.flag, as_text(value)]
+    return flags

@@ -1,0 +1,187 @@
+"""Parsers for the values of settings. Each takes text and raises ValueError if the text is invalid."""
+
+import os
+import re
+from ipaddress import ip_network
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+from dws.addresses import endpoints_fault, host_name, listed, origin_of
+from dws.errors import ConfigError
+from dws.limits import GIB
+from dws.units import parse_duration
+
+if TYPE_CHECKING:
+    from dws.nodes.keys import ClientKey
+
+#: Dot-separated labels, or an IPv6 address.
+_HOST: Final = re.compile(r"(?!-)[a-z0-9_-]+(?<!-)(\.(?!-)[a-z0-9_-]+(?<!-))*|[0-9a-f.]*:[0-9a-f:.]+")
+#: The comma between two HOST=PREFIX items. A prefix may itself contain commas.
+_SITE_SEPARATOR: Final = re.compile(r",(?=[^,=/]*=)")
+_DAY_S: Final = 86_400
+_LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+_WORKERS_MAX: Final = 32
+#: Each worker has its own page cache and must be notified of every change, so more workers gain little.
+_AUTO_WORKERS_MAX: Final = 8
+
+
+def parse_endpoints(text: str) -> str:
+    if fault := endpoints_fault(text):
+        raise ValueError(fault)
+    return ",".join(listed(text))
+
+
+def parse_port(text: str) -> int:
+    port = int(text) if text.isascii() and text.isdigit() else -1
+    if not 0 <= port <= 65_535:
+        raise ValueError(f"{text!r} is not a port: use 1 to 65535, or 0 to pick a free one")
+    return port
+
+
+def parse_http_port(text: str) -> int:
+    return -1 if text == "-1" else parse_port(text)
+
+
+def parse_timeout(text: str) -> float:
+    if not 0 < (seconds := parse_duration(text)) <= _DAY_S:
+        raise ValueError(f"{text!r} is out of range: it must be more than 0, up to a day")
+    return seconds
+
+
+def parse_log_level(text: str) -> str:
+    if text.lower() not in _LOG_LEVELS:
+        raise ValueError(f"{text!r} is not one of {', '.join(_LOG_LEVELS)}")
+    return text.lower()
+
+
+def parse_key(text: str) -> "ClientKey":
+    from dws.nodes.keys import ClientKey
+
+    try:
+        return ClientKey.parse(text)
+    except ConfigError as error:
+        raise ValueError(str(error)) from None
+
+
+def parse_peers(text: str) -> str:
+    """Validate an etcd address, or the word `none`, which takes a balancer out of its HA group."""
+    from dws.stores.etcd import NO_PEERS, address_of
+
+    if text != NO_PEERS:
+        try:
+            address_of(text)
+        except ConfigError as error:
+            raise ValueError(str(error)) from None
+    return text
+
+
+def parse_workers(text: str) -> int:
+    word = text.strip().lower()
+    if word == "auto":
+        memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        return workers_for(len(os.sched_getaffinity(0)), memory_bytes)
+    if not (word.isdecimal() and 1 <= int(word) <= _WORKERS_MAX):
+        raise ValueError(f"{text!r} is neither auto nor a number from 1 to {_WORKERS_MAX}")
+    return int(word)
+
+
+def workers_for(cores: int, memory_bytes: int) -> int:
+    """Return one worker per core, but at most one per GiB: a small host needs its memory for caching."""
+    return max(1, min(cores, round(memory_bytes / GIB), _AUTO_WORKERS_MAX))
+
+
+def parse_mode(text: str) -> str:
+    from dws.config import MODES, PROXY, REDIRECT
+
+    mode = text.strip().lower()
+    if mode not in MODES:
+        raise ValueError(f"{text!r} is neither {REDIRECT} nor {PROXY}")
+    return mode
+
+
+def parse_max_stale(text: str) -> float:
+    if (seconds := parse_duration(text)) > _DAY_S:
+        raise ValueError(f"{text!r} is out of range: it may be up to a day")
+    return seconds
+
+
+def parse_bool(text: str) -> bool:
+    value = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}.get(text.lower())
+    if value is None:
+        raise ValueError(f"{text!r} is neither true nor false")
+    return value
+
+
+def parse_proxies(text: str) -> tuple[str, ...]:
+    """Parse addresses and networks, separated by commas or spaces, into networks such as `192.0.2.1/32`."""
+    return tuple(map(_network, text.replace(",", " ").split()))
+
+
+def _network(text: str) -> str:
+    try:
+        return str(ip_network(text.strip("[]"), strict=False))
+    except ValueError:
+        raise ValueError(f"{text!r} is not an address or network, such as 127.0.0.1 or 10.0.0.0/8") from None
+
+
+def parse_public_urls(text: str) -> tuple[str, ...]:
+    """Parse comma-separated URLs into origins such as `https://www.example.org`."""
+    return tuple(dict.fromkeys(parse_origin(url) for url in text.split(",") if url.strip()))
+
+
+def parse_hosts(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of host names. Ports are dropped."""
+    return tuple(_host(name) for name in text.split(",") if name.strip())
+
+
+def parse_origin(url: str) -> str:
+    url = url.strip()
+    try:
+        parts = urlsplit(url)
+        port = parts.port
+    except ValueError as error:
+        raise ValueError(f"{url!r}: {error}") from None
+    if parts.scheme not in ("http", "https") or not parts.hostname:
+        raise ValueError(f"{url!r} is not a URL of the form https://www.example.org")
+    if parts.path.strip("/") or parts.query or parts.fragment or parts.username is not None:
+        raise ValueError(f"{url!r} must have only a scheme, a host and a port, with no path, query or user")
+    host = _host(parts.hostname)
+    netloc = f"[{host}]" if ":" in host else host
+    return origin_of(parts.scheme, netloc if port is None else f"{netloc}:{port}")
+
+
+def parse_sites(text: str) -> dict[str, str]:
+    """Parse comma-separated HOST=PREFIX items. Ports and trailing slashes are dropped."""
+    sites: dict[str, str] = {}
+    for site in filter(str.strip, _SITE_SEPARATOR.split(text)):
+        netloc, equals, prefix = site.partition("=")
+        if not equals:
+            raise ValueError(f"{site!r} is not of the form www.example.org=/www")
+        host, below = _host(netloc), _prefix(prefix)
+        if sites.setdefault(host, below) != below:
+            raise ValueError(f"{host} has two sites, {sites[host] or '/'} and {below or '/'}")
+    return sites
+
+
+def _host(text: str) -> str:
+    """Return the host name in `text`, which may also be HOST:PORT or a URL copied from a browser."""
+    netloc = re.sub(r"^https?://([^/]*)/?$", r"\1", text.strip(), flags=re.IGNORECASE)
+    name = host_name(netloc)
+    try:
+        # Browsers send international names as punycode.
+        name = name if name.isascii() else name.encode("idna").decode()
+    except UnicodeError:
+        name = ""
+    if len(name) > 253 or not _HOST.fullmatch(name):
+        raise ValueError(f"{text.strip()!r} is not a host name, such as www.example.org")
+    return name
+
+
+def _prefix(text: str) -> str:
+    from dws.names import site_name_fault
+
+    segments = text.strip().removeprefix("./").strip("/")
+    prefix = f"/{segments}" if segments else ""
+    if fault := site_name_fault(f"{prefix}/index.html"):
+        raise ValueError(f"invalid site prefix {text.strip()!r}: it {fault}")
+    return prefix
