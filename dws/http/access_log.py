@@ -13,9 +13,9 @@ from time import time
 from typing import Any, Final
 from urllib.parse import unquote
 
+from dws.http.heads import url_path
 from dws.http.log_file import LogFile
 from dws.http.proxies import TrustedProxies
-from dws.http.urls import url_path
 from dws.nodes.processes import AccessLogSettings
 
 #: Three such fields leave a line below 4 KiB, which goaccess reads, and a pipe takes in one piece.

@@ -29,8 +29,9 @@ from dws.http.app_requests import asks_for_websocket
 from dws.http.app_reservations import AppReservations
 from dws.http.apps import AppFront
 from dws.http.deploys import Deploys
+from dws.http.heads import ALLOW, TEXT_HEADERS
 from dws.http.outlet import ClientGone
-from dws.http.pages import ALLOW, JSON_HEADERS, PREFLIGHT, TEXT_HEADERS
+from dws.http.pages import JSON_HEADERS, PREFLIGHT
 from dws.http.permission import HttpError, Permission, send_refusal
 from dws.http.proxies import TrustedProxies
 from dws.http.replays import Replays

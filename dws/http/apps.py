@@ -26,8 +26,9 @@ from dws.http.app_requests import answer_headers, app_request, is_simple
 from dws.http.app_talk import UNTAKEN_BYTES, AppTalker
 from dws.http.app_tunnel import Tunnel
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
+from dws.http.heads import TEXT_HEADERS
 from dws.http.outlet import ClientGone, send_stream
-from dws.http.pages import PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS
+from dws.http.pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.proxies import TrustedProxies
 from dws.limits import KIB, NAME_MAX_BYTES
 from dws.messages import (

@@ -15,11 +15,11 @@ from functools import partial
 from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
+from dws.http.access_log import AccessLog
 from dws.http.exchange import Exchange, Shared
-from dws.http.heads import BadRequest
+from dws.http.heads import BadRequest, Head
 from dws.http.outlet import PIECE_BYTES, Outlet
 from dws.http.parsing import RequestParser
-from dws.http.replays import Replays
 from dws.http.tls import Tls
 from dws.limits import KIB
 
@@ -40,13 +40,18 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "this port speaks HTTPS, and the request was plain HTTP: begin the URL with https://"
 
 
+class ResponseCache(Protocol):
+    def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[Head, bytes] | None:
+        """Return the cached response if `data` is exactly one request that has one."""
+
+
 class Rounds(Shared, Protocol):
     """What a connection needs of the service that gives it its turns (service.py)."""
 
     now: float
     tls: ssl.SSLContext | None
     connections: "set[Connection]"
-    replays: Replays | None
+    replays: ResponseCache | None
 
     def schedule(self, connection: "Connection") -> None: ...
     def begin(self, exchange: Exchange) -> None: ...

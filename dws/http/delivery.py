@@ -19,12 +19,11 @@ from dws.errors import DwsError, Unavailable
 from dws.http.access import is_private
 from dws.http.body_budget import Allocation, BodyBudget
 from dws.http.encodings import compress, is_compressible, wanted
-from dws.http.heads import Head
+from dws.http.heads import Head, Headers
 from dws.http.local import LocalPages
 from dws.http.lookup import ReleasedFile
 from dws.http.memory import PAGE_MAX, HeldPage, Memory, Sibling, Way, is_small
 from dws.http.outlet import send_stream
-from dws.http.pages import Headers
 from dws.http.passwords import Guard, lock_of
 from dws.http.rules import Rules
 from dws.http.serving import (

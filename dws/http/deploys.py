@@ -13,7 +13,7 @@ import msgspec
 
 from dws.errors import BadName, BadRequest, DwsError, IntegrityError, OverBound, Refused
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
-from dws.http.pages import NO_STORE, TEXT_HEADERS
+from dws.http.heads import NO_STORE, TEXT_HEADERS
 from dws.http.room import Claim, Room
 from dws.limits import MIB
 from dws.names import checked_site

@@ -11,9 +11,8 @@ from typing import Final, Protocol, Self
 from urllib.parse import unquote_to_bytes
 
 from dws.http.access_log import AccessLog
-from dws.http.heads import WITHOUT_BODY, BadRequest, Fields, Head, answer_head
+from dws.http.heads import TEXT_HEADERS, WITHOUT_BODY, BadRequest, Fields, Head, Headers, answer_head
 from dws.http.outlet import PIECE_BYTES, ClientGone, FileRange, Outlet
-from dws.http.pages import TEXT_HEADERS, Headers
 from dws.http.tls import Tls
 
 _log = logging.getLogger(__name__)

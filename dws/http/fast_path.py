@@ -16,10 +16,9 @@ from dws.client.download import Page
 from dws.errors import DwsError
 from dws.http.access import is_private
 from dws.http.delivery import Delivery, Request, way_of
-from dws.http.heads import Head, answer_head
+from dws.http.heads import Head, Headers, answer_head
 from dws.http.local import LocalPages
 from dws.http.memory import PAGE_MAX, Way
-from dws.http.pages import Headers
 from dws.http.passwords import names_above
 from dws.http.permission import Permission
 from dws.http.replays import Replays

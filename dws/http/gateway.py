@@ -30,8 +30,9 @@ from dws.http.access_log import access_log_of
 from dws.http.application import Application
 from dws.http.certificates import certificate_of, url_of
 from dws.http.figures import Figures
+from dws.http.heads import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
 from dws.http.origins import own_hosts
-from dws.http.pages import ANY_ORIGIN, JSON_HEADERS, NO_STORE, TEXT_HEADERS, Headers
+from dws.http.pages import JSON_HEADERS
 from dws.http.proxies import TrustedProxies
 from dws.http.reports import Reporter
 from dws.http.site import Site

@@ -9,13 +9,30 @@ from collections.abc import Sequence
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote
 
 _HOST: Final = re.compile(r"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?", re.ASCII)
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
 _FIELD: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+: [\t -~\x80-\xff]*", re.ASCII)
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 _REMEMBERED: Final = 256
+#: The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
+_SAFE_IN_PATH: Final = "/-._~!$&'()*+,;=:@"
 WITHOUT_BODY: Final = frozenset({204, 304})
+
+Headers = list[tuple[str, str]]
+
+ALLOW: Final = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS")
+ANY_ORIGIN: Final = ("access-control-allow-origin", "*")
+NO_STORE: Final = ("cache-control", "no-store")
+NOSNIFF: Final = ("x-content-type-options", "nosniff")
+TEXT: Final = ("content-type", "text/plain; charset=utf-8")
+TEXT_HEADERS: Final[Headers] = [TEXT, NO_STORE, ANY_ORIGIN, NOSNIFF]
+
+
+def url_path(path: str) -> str:
+    """Percent-encode a path for use in a URL."""
+    return quote(path, safe=_SAFE_IN_PATH)
 
 
 class BadRequest(Exception):

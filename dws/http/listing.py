@@ -12,8 +12,9 @@ from typing import Any, Final
 from msgspec import Struct
 
 from dws.http import pages
+from dws.http.heads import url_path
 from dws.http.passwords import Guard, lock_of
-from dws.http.urls import INDEX, is_rules_file, url_path
+from dws.http.urls import INDEX, is_rules_file
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing, Record
 from dws.names import RESERVED_PREFIX, is_in_releases

@@ -18,8 +18,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from dws.http.encodings import is_compressible, wanted
-from dws.http.heads import Head, answer_head
-from dws.http.pages import Headers
+from dws.http.heads import Head, Headers, answer_head
 from dws.http.serving import is_utf8, page_type
 from dws.limits import CHUNK_BYTES, KIB, MIB
 from dws.messages import Record

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from dws.http.pages import Headers
+from dws.http.heads import Headers
 from dws.http.tls import Tls
 from dws.limits import KIB, MIB
 

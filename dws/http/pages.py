@@ -7,23 +7,17 @@ and the headers they go with. What must not: routes, and pages of the cluster.
 import html
 from typing import Final
 
-Headers = list[tuple[str, str]]
+from dws.http.heads import ALLOW, ANY_ORIGIN, NO_STORE, NOSNIFF, Headers
 
-ANY_ORIGIN: Final = ("access-control-allow-origin", "*")
-NO_STORE: Final = ("cache-control", "no-store")
-TEXT: Final = ("content-type", "text/plain; charset=utf-8")
 JSON: Final = ("content-type", "application/json")
 _HTML: Final = ("content-type", "text/html; charset=utf-8")
-_NOSNIFF: Final = ("x-content-type-options", "nosniff")
 _POLICY: Final = ("content-security-policy", "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'")
 
 #: For pages of this module. No cache keeps them: each tells of this moment.
-PAGE_HEADERS: Final[Headers] = [_HTML, NO_STORE, ANY_ORIGIN, _NOSNIFF, _POLICY]
-TEXT_HEADERS: Final[Headers] = [TEXT, NO_STORE, ANY_ORIGIN, _NOSNIFF]
-JSON_HEADERS: Final[Headers] = [JSON, NO_STORE, ANY_ORIGIN, _NOSNIFF]
+PAGE_HEADERS: Final[Headers] = [_HTML, NO_STORE, ANY_ORIGIN, NOSNIFF, _POLICY]
+JSON_HEADERS: Final[Headers] = [JSON, NO_STORE, ANY_ORIGIN, NOSNIFF]
 
 RETRY_AFTER: Final = ("retry-after", "1")
-ALLOW: Final = ("allow", "GET, HEAD, PUT, DELETE, OPTIONS")
 #: To other origins pages are open, and that is all: a site somewhere must not, by a visitor's browser,
 #: write to a cluster that only the visitor can reach.
 PREFLIGHT: Final[Headers] = [

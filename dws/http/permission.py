@@ -12,7 +12,7 @@ from typing import Any, Self
 from dws.errors import ConfigError
 from dws.http import access, origins
 from dws.http.access import Refusal
-from dws.http.pages import TEXT_HEADERS
+from dws.http.heads import TEXT_HEADERS
 from dws.nodes.http_extra import has_tokens, how_to_install
 from dws.nodes.keyring import Keyring
 

@@ -18,11 +18,10 @@ from time import time
 from typing import Any
 
 from dws.http.access_log import AccessLog
-from dws.http.connection import Connection
+from dws.http.connection import Connection, ResponseCache
 from dws.http.exchange import Exchange
+from dws.http.heads import ALLOW, TEXT_HEADERS
 from dws.http.outlet import ClientGone
-from dws.http.pages import ALLOW, TEXT_HEADERS
-from dws.http.replays import Replays
 
 _log = logging.getLogger(__name__)
 
@@ -33,7 +32,7 @@ class Service:
         self.tls: ssl.SSLContext | None = None
         """For the connections that come from now on."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
-        self.replays: Replays | None = getattr(app, "replays", None)
+        self.replays: ResponseCache | None = getattr(app, "replays", None)
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
         self._loop = loop

@@ -26,11 +26,12 @@ from dws.http import pages
 from dws.http.app_requests import asks_for_websocket
 from dws.http.delivery import Request
 from dws.http.fast_path import Books, FastPath, Leads
+from dws.http.heads import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, url_path
 from dws.http.listing import Folder, folder_of, leave_out_locked, shown
 from dws.http.local import LocalPages
 from dws.http.lookup import Lookup, NotInSync
 from dws.http.outlet import ClientGone
-from dws.http.pages import ANY_ORIGIN, NO_STORE, PAGE_HEADERS, RETRY_AFTER, TEXT_HEADERS
+from dws.http.pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.passwords import Guard, lock_of
 from dws.http.permission import HttpError, Permission, authorization, send_refusal
 from dws.http.release_reader import ReleaseReader
@@ -49,7 +50,6 @@ from dws.http.urls import (
     not_found_pages,
     resolved,
     status_of,
-    url_path,
 )
 from dws.http.visitors import NAVIGATION, visitor_of
 from dws.names import is_in_releases

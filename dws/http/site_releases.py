@@ -12,15 +12,15 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from dws.client.download import Page
+from dws.http.heads import NO_STORE, Headers, url_path
 from dws.http.listing import Folder, folder_among
 from dws.http.lookup import Lookup, ReleasedFile
-from dws.http.pages import NO_STORE, Headers
 from dws.http.passwords import Guard, lock_of, names_above, states_above
 from dws.http.release_reader import ReleaseReader
 from dws.http.rules import NO_RULES, FolderRules, Rules
 from dws.http.site_passwords import SitePasswords
 from dws.http.site_rules import SiteRules
-from dws.http.urls import STATE, SUFFIXES, url_path
+from dws.http.urls import STATE, SUFFIXES
 from dws.http.visitors import cookie_for, releases_for, set_cookie, visitor_of
 from dws.names import name_fault
 from dws.releases import PREVIEW, Release, state_name

@@ -7,8 +7,8 @@ not: whether there is such a page (site.py).
 
 from functools import lru_cache
 from typing import Final, NamedTuple
-from urllib.parse import quote
 
+from dws.http.heads import url_path
 from dws.limits import NAME_MAX_BYTES
 from dws.names import RESERVED_PREFIX, parse_version, site_name_fault
 from dws.releases import state_name
@@ -29,8 +29,6 @@ WHY: Final = "/_dws/why/"
 #: Whether a process is up is told to everybody.
 HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
 EXACT_MAX_CHARS: Final = NAME_MAX_BYTES + 100
-#: RFC 3986's pchar, and "/": what a path may hold as it is.
-_SAFE: Final = "/-._~!$&'()*+,;=:@"
 #: Paths looked at that are remembered: at most 16 MiB of the longest.
 _REMEMBERED: Final = 8192
 
@@ -48,11 +46,6 @@ class Exact(NamedTuple):
     cluster: str
     version: int
     name: str
-
-
-def url_path(path: str) -> str:
-    """A decoded path as it stands in a URL."""
-    return quote(path, safe=_SAFE)
 
 
 def resolved(path: str) -> str:

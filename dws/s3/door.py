@@ -14,8 +14,9 @@ from typing import Final
 from dws.errors import DwsError
 from dws.http import origins
 from dws.http.exchange import Exchange
+from dws.http.heads import ANY_ORIGIN
 from dws.http.outlet import ClientGone
-from dws.http.pages import ANY_ORIGIN, RETRY_AFTER
+from dws.http.pages import RETRY_AFTER
 from dws.http.room import Claim, Room
 from dws.nodes.keyring import Keyring
 from dws.s3.bodies import Intake

@@ -17,8 +17,9 @@ from dws.errors import DwsError
 from dws.http.access_log import AccessLog, access_log_of
 from dws.http.certificates import certificate_of, url_of
 from dws.http.exchange import Exchange
+from dws.http.heads import TEXT_HEADERS
 from dws.http.origins import own_hosts
-from dws.http.pages import RETRY_AFTER, TEXT_HEADERS
+from dws.http.pages import RETRY_AFTER
 from dws.http.server import listeners_for, run_http
 from dws.http.workers import run_workers
 from dws.messages import Ping

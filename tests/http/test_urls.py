@@ -2,7 +2,8 @@
 
 import pytest
 
-from dws.http.urls import Plain, fault_of, is_reserved, plain, resolved, status_of, url_path
+from dws.http.heads import url_path
+from dws.http.urls import Plain, fault_of, is_reserved, plain, resolved, status_of
 from dws.limits import NAME_MAX_BYTES
 
 
