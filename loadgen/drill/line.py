@@ -69,6 +69,8 @@ class Line:
 
     def __init__(self, bytes_s: float = 0.0, delay_s: float = 0.0) -> None:
         self.ways = {FORWARD: Way(bytes_s, delay_s), BACK: Way(bytes_s, delay_s)}
+        self.delays_handshakes = True
+        """False emulates a slow server instead of a long link: connecting then takes no extra time."""
 
     def passed_bytes(self) -> int:
         return sum(way.passed_bytes for way in self.ways.values())

@@ -312,7 +312,8 @@ class Relay:
             far.close()
             return
         # By then the client would know that it is connected; the target, half a round trip later.
-        connected_at = time.monotonic() + there.delay_s + here.delay_s
+        handshake_s = there.delay_s + here.delay_s if door.line.delays_handshakes else 0.0
+        connected_at = time.monotonic() + handshake_s
         one, other = _End(near), _End(far)
         flows = [
             _Flow(one, other, door, there, connected_at),

@@ -50,9 +50,10 @@ class ClusterFarFromEtcd(DrillCluster):
         super().close()
         self._ends.close()
 
-    def answers_late(self, delay_s: float) -> None:
+    def answers_late(self, delay_s: float, is_far: bool) -> None:
         for proxies in self.proxies.values():
             for proxy in proxies:
+                proxy.line.delays_handshakes = is_far
                 proxy.delay(delay_s, BACK)
 
     def lives(self) -> int:
@@ -88,10 +89,14 @@ def in_memory(tmp_path: Path) -> Iterator[Path]:
         yield Path(directory)
 
 
-@pytest.mark.parametrize("delay_s", [0.25, 1.0])
-def test_one_balancer_leads_on_though_etcd_answers_late(in_memory: Path, delay_s: float) -> None:
+# A busy disk delays only replies. Distance also delays each handshake, and a handshake and a request together
+# must fit into the 1.4 s timeout of a lease renewal: a timeout closes its connection.
+@pytest.mark.parametrize(("delay_s", "is_far"), [(0.25, True), (1.0, False)])
+def test_one_balancer_leads_on_though_etcd_answers_late(
+    in_memory: Path, delay_s: float, is_far: bool
+) -> None:
     with started(in_memory) as (cluster, client):
-        cluster.answers_late(delay_s)
+        cluster.answers_late(delay_s, is_far)
         client.put({"/late": b"1"})
         lives, puts = cluster.lives(), 0
         over = time.monotonic() + STEADY_S
