@@ -1,8 +1,7 @@
-"""Every setting: its meaning, the formula it enters, and what is traded.
+"""The cluster's tuning parameters: the `[config]` table of dws.toml.
 
-What lives here: one validated structure, and presets that derive from it. What
-must not: reading files, flags or the environment (cli/), and bounds that both
-ends must agree on (limits.py).
+Each field is also a `DWS_` variable and a key for `--set`, and its docstring is its entry in the settings
+reference. Limits that both ends of a connection must agree on are in limits.py.
 """
 
 from typing import Final
@@ -14,222 +13,213 @@ from dws.errors import ConfigError
 from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES, GIB, KIB, LEASE_MAX_S, MIB, PRIVATE_MAX
 from dws.names import below
 
-#: How a holder is chosen for a lookup: balancer/policy.py has what stands behind each name.
+#: The policies that choose a replica for a read. The balancer's policy module implements them.
 POLICIES: Final = ("least-load", "round-robin", "random", "two-choices")
 
-#: How a gateway shows pages: it sends visitors to a web server, or serves the site itself.
+#: The gateway's modes: redirect visitors to a web server, or serve the pages from the gateway.
 REDIRECT: Final = "redirect"
 PROXY: Final = "proxy"
 MODES: Final = (REDIRECT, PROXY)
 
 
 class Config(Struct, frozen=True, kw_only=True):
-    # -- what the cluster promises ------------------------------------------------
 
     copies: int = 2
-    """Servers that must have a page fsynced before put returns, unless a put says
-    otherwise. One more survives one more loss and costs one more write."""
+    """The number of servers that must fsync a page before a put returns, unless the put sets its own. Each
+    extra copy survives one more failure and costs one more write."""
 
     policy: str = "least-load"
-    """How a holder is chosen for a lookup: one of POLICIES."""
+    """How a replica is chosen for a read: least-load, round-robin, random or two-choices."""
 
     private: tuple[str, ...] = ()
-    """Prefixes such as /internal/: by HTTP, pages below them are shown to those alone who
-    have a token. /_dws/ closes the dashboard, status, metrics and the like. The
-    balancer tells all gateways and web servers; the cluster must have keys."""
+    """Prefixes, such as /internal/, whose pages require a token over HTTP. /_dws/ protects the dashboard,
+    status and metrics. The balancer passes the list to all HTTP processes. Requires a cluster with keys."""
 
     lease_s: float = LEASE_MAX_S
-    """How long an HTTP process may answer from memory after it asked for a lease, and so
-    how long one that hangs delays puts. 0: no leases; each request asks the balancer,
-    and no put waits for a far gateway."""
+    """How long an HTTP process may serve from its cache on one lease, and so how long a hung process can
+    delay a put. With 0, every request asks the balancer and no put waits for a distant gateway."""
 
-    # -- places and hot pages -----------------------------------------------------------
+    # -- Places and hot pages
 
     near_s: float = 0.05
-    """How much more work may wait at the near server than at one a level farther away
-    before a reader that has a place is sent there. About the round trip between
-    regions; more keeps readers near at the price of waiting, 0 ignores their places."""
+    """How much more queued work a nearby server may have before a read goes one level farther away. Set it to
+    about the round trip between regions. A higher value keeps reads local but slower; 0 ignores places."""
 
     spread_bytes_s: int = 32 * MIB
-    """How fast pages that lack no copy are copied since they lie too near or are hot.
-    Less leaves more of the line between two regions to uploads."""
+    """The rate of copies that spread pages over places or add replicas of hot pages. A lower rate leaves more
+    bandwidth between regions for uploads."""
 
     copies_max: int = 4
-    """Copies of a hot page. More shares its readers among more servers; 1: no page is hot."""
+    """The maximum number of copies of a hot page. 1 turns off extra copies for hot pages."""
 
     hot_visits: int = 3_000
-    """Visits in period_s, on all servers together, that make a page hot; half as many
-    keep it so. A download is one visit whatever its size, so large files want less."""
+    """The visits per statistics period, over all servers, that make a page hot; half as many keep it hot. A
+    download counts as one visit regardless of its size, so use a lower value for large files."""
 
     hot_keep_s: float = 600.0
-    """How long a page stays hot after its visits have fallen off; up to eight times as
-    long if it was hot before. Longer copies less, and keeps the room from other pages."""
+    """How long a page stays hot after its visits drop, or up to eight times as long if it was hot before. A
+    longer time causes less copying, but holds the space that other hot pages could use."""
 
     hot_bytes: int = 4 * GIB
-    """What the further copies of all hot pages may take. A page that does not fit gets none."""
+    """The total size of the extra copies of hot pages. A page that does not fit gets no extra copies."""
 
-    # -- watching ---------------------------------------------------------------------
+    # -- Failure detection
 
     beat_s: float = 0.25
-    """Time between two heartbeats. Smaller shows load and hangs sooner; each beat
-    costs a server and the balancer about 20 µs."""
+    """The heartbeat interval. A shorter one reveals load and hangs sooner; each heartbeat costs a server and
+    the balancer about 20 µs."""
 
     suspect_s: float = 0.75
-    """Silence after which a server gets no lookups while another holder lives. At
-    least 2 × beat_s, or one late beat accuses."""
+    """The silence after which a server gets no reads that another replica can serve. It must be at least 2 ×
+    beat_s, so that one late heartbeat does not make a server suspect."""
 
     down_dead_s: float = 3.0
-    """How long a server's connection may be down before it is dead. Longer makes puts
-    that wait for the server wait longer until they go elsewhere."""
+    """How long a server's connection may be down before the server counts as dead. Puts that wait for this
+    server go elsewhere only after that time."""
 
     dead_s: float = 15.0
-    """Silence after which a server whose connection stands is dead. Smaller repairs
-    a hung server's pages sooner, and mistakes a long pause for a death."""
+    """The silence after which a connected server counts as dead. A shorter time repairs a hung server's pages
+    sooner, but may mistake a long pause for a failure."""
 
     probe_fractions: tuple[float, ...] = (1 / 3, 2 / 3)
-    """Where in each statistics period a response time is measured at the least."""
+    """The points in each statistics period, as fractions, at which a server's response time is always probed.
+    """
 
     probe_s: float = 2.0
-    """The longest time between two probes of one server's response time."""
+    """The longest interval between two probes of a server's response time."""
 
     period_s: float = 30.0
-    """The statistics period: visits and bytes are counted per page and period."""
+    """The statistics period, over which visits and bytes are counted for each page."""
 
-    # -- writes ----------------------------------------------------------------------------
+    # -- Writes
 
     stage_idle_s: float = 30.0
-    """An upload without progress for this long is dropped by its primary."""
+    """The primary server drops an upload that makes no progress for this long."""
 
     garbage_s: float = 60.0
-    """How long a record stays after the catalog stopped naming it, so that readers
-    who were told of it finish. Longer keeps more disk in use under overwrites."""
+    """How long a replaced or removed version stays on disk, so that reads in progress can finish. A longer
+    time uses more disk space when pages are overwritten often."""
 
     batch_memory_s: float = 600.0
-    """How long after its deadline a batch's outcome can be asked for."""
+    """How long after a batch's deadline a client can still query its outcome."""
 
     job_window: int = 8
-    """Copy and drop jobs on the way to one server at once."""
+    """The maximum number of copy and drop jobs in flight to one server."""
 
     job_reissue_s: float = 10.0
-    """When a job whose effect was not reported is issued again. Longer than copying
-    BATCH_MAX_BYTES takes; a copy that still runs ignores the second order."""
+    """How long the balancer waits for a job's result before it sends the job again. It should exceed the time
+    to copy the largest batch; a copy that is still running ignores the duplicate."""
 
     behind_s: float = 1.0
-    """How long a server's changes may be ahead of the balancer's picture, with none
-    coming, before the balancer compares manifests."""
+    """How long a server's change reports may stall behind its heartbeats before the balancer compares the
+    server's manifest with its own replica map."""
 
     rebuild_quiet_s: float = 10.0
-    """--rebuild ends when every server that came was read and no new one has come for
-    this long. Longer waits for servers that start late; what they hold and the
-    rebuilt catalog does not name is kept and reported, but served only if put again."""
+    """`--rebuild` finishes when all known servers have been read and no new one has appeared for this long.
+    Pages that only a later server holds are kept and reported, but are not served until they are put again.
+    """
 
     rebuild_absent_s: float = 30.0
-    """How long --rebuild waits for a server that came and then sends nothing of its
-    manifest; then it is left out, like one that came late. Longer than a restart
-    takes; a server that dies for good costs a rebuild this long."""
+    """How long `--rebuild` waits for a server that stops sending its manifest before it skips the server. It
+    should exceed the time of a restart; a server that has failed permanently delays the rebuild this long."""
 
     open_batches_max: int = 10_000
-    """Batches reserved and not decided at once; past it Reserve is told to try again."""
+    """The maximum number of batches that are reserved but not yet decided. Further puts are told to retry."""
 
     open_batches_bytes: int = 256 * MIB
-    """What their names and records may take of the balancer's memory, about; past it
-    Reserve is told to try again, too. At least a batch with the longest names, 2 MiB."""
+    """The approximate memory limit for open batches on the balancer. Further puts are told to retry. The
+    minimum of 2 MiB fits one batch with the longest names."""
 
-    # -- repair -------------------------------------------------------------------------------------
+    # -- Repair
 
     repair_after_s: float = 12.0
-    """How long the copies of a server that died are waited for before others are made.
-    With down_dead_s longer than a crashed node takes to be back: RestartSec=3 of its
-    unit, its start, walk_s for its store. Longer saves copying after more restarts; a
-    second loss meanwhile may be that of the last copy."""
+    """How long the balancer waits for a dead server before it replaces the server's copies. Together with
+    down_dead_s, it should exceed a restart: systemd's 3 s delay, the startup and walk_s. A longer time avoids
+    needless copying, but raises the risk that a second failure destroys the last copy."""
 
     repair_bytes_s: int = 256 * MIB
-    """How fast pages are copied again after a loss, in all. More has two copies of
-    everything sooner; less leaves readers more of the disks and the network."""
+    """The cluster-wide rate of repair after a failure. A higher rate restores redundancy sooner; a lower one
+    leaves more disk and network bandwidth for readers."""
 
     repair_job_bytes: int = 2 * MIB
-    """Pages that are copied again by one order, unless one page is larger. More gives
-    each fsync more to do; less holds a source's loop for a shorter time."""
+    """The size of one repair job, unless a single page is larger. Larger jobs need fewer fsyncs; smaller ones
+    block the source server's event loop for less time."""
 
     repair_jobs: int = 1
-    """Such orders on the way to one server at once, and from one server. More hides the
-    way between distant servers; fewer leave readers more."""
+    """The maximum number of repair jobs in flight to one server, and from one server. More jobs hide the
+    latency between distant servers, at the readers' expense."""
 
     sick_s: float = 3.0
-    """How long a server's disk may owe an answer to what waits for it until the server
-    is suspect, though it beats. Longer than its slowest good fsync."""
+    """A server becomes suspect, despite its heartbeats, when a disk operation takes this long. It should
+    exceed the slowest fsync of a healthy disk."""
 
-    # -- integrity ------------------------------------------------------------------------------------
+    # -- Integrity
 
     scrub_bytes_s: int = 16 * MIB
-    """How fast a server reads its pages again to compare them with their digests; an
-    eighth of it while readers wait, 0 for never. A whole round takes bytes stored /
-    scrub_bytes_s: less finds damage later, more takes from readers' disk and CPU."""
+    """The rate at which a server scrubs its pages against their digests, or an eighth of it while reads are
+    queued; 0 turns scrubbing off. A lower rate finds corruption later; a higher one costs disk time and CPU.
+    """
 
     scrub_every_s: float = 86_400.0
-    """From the beginning of one such round to that of the next, at the least. Damage
-    of both copies of a page within one round is a loss."""
+    """The minimum interval between the starts of two scrubs. A page is lost if all its copies are corrupted
+    within one interval."""
 
     verify_bytes_s: int = 64 * MIB
-    """How fast pages are read again that somebody asks about or doubts. More drops
-    surplus copies and replaces damaged ones sooner."""
+    """The read rate for verifying pages on request or after a corruption report. A higher rate drops surplus
+    copies and replaces corrupt ones sooner."""
 
     disk_check_s: float = 5.0
-    """How often a server writes and reads a little, whatever else it does, to know that
-    its disk works. A disk that hangs while nobody uses it shows after disk_check_s +
-    sick_s; each check costs an fsync."""
+    """The interval of a server's disk self-test, a small write and read that costs one fsync. An idle disk
+    that hangs is detected after disk_check_s + sick_s."""
 
     set_aside_bytes: int = 4 * GIB
-    """What damaged pages that were set aside may take of the disk; the oldest go first,
-    the last one stays."""
+    """The disk space for quarantined corrupt pages. The oldest are deleted first; the newest is always kept.
+    """
 
     walk_s: float = 5.0
-    """How long a store may be looked through before it is served after an unclean stop.
-    About 200,000 records are read a second; what time does not suffice for is left to the
-    scrubber. Longer finds more before the first reader does, and starts later."""
+    """The time limit for the store's consistency check after an unclean shutdown, which reads about 200,000
+    records per second. The scrubber checks the rest later. A longer limit finds more but delays startup."""
 
-    # -- a server's resources -------------------------------------------------------------------
+    # -- A web server's resources
 
     quota_bytes: int = 1024 * GIB
-    """The most a server stores; the disk's free space bounds it too."""
+    """The most that one web server stores. Free disk space is a limit too."""
 
     free_reserve: float = 0.05
-    """Share of the disk that uploads leave free: a server is eligible for a batch if
-    free − reserve × (free + stored) ≥ the batch's bytes."""
+    """The share of the disk that uploads leave free. A server accepts a batch only if free − reserve × (free
+    + stored) is at least the batch's size."""
 
     staged_memory_bytes: int = 128 * MIB
-    """Staged small pages in memory, over all uploads of one server. At least two
-    batches, so that one slow upload does not stop the others."""
+    """A server's memory limit for small pages that are staged for upload. It must fit two batches, so that
+    one slow upload cannot block the others."""
 
     staged_memory_peer_bytes: int = 64 * MIB
-    """The same for one peer."""
+    """The share of staged_memory_bytes that one peer may use."""
 
     write_queue_bytes: int = 32 * MIB
-    """What may wait for the writer thread in each class of work. With the chunks in
-    flight this bounds a server's memory; smaller lowers throughput of large pages."""
+    """The limit for data queued for a server's writer thread, per class of work. With the chunks in flight,
+    it determines the server's memory use. A lower limit reduces the throughput for large pages."""
 
     copy_credit_bytes: int = 8 * MIB
-    """Bytes of one copy between servers that may wait for the disk. More has a source go on
-    while the disk is busy; less takes less memory."""
+    """How much of one server-to-server copy may wait for the disk. A higher limit keeps the source sending
+    while the disk is busy, and uses more memory."""
 
     copies_at_once: int = 4
-    """Copy jobs that one server works on at a time; the others wait."""
+    """The number of copy jobs that a server runs concurrently. The others wait."""
 
-    # -- the weights of upload load (see load.py) --------------------------------------------------
+    # -- The weights for choosing a server for new pages
 
     weight_stored: float = 1.0
     weight_visits: float = 1.0
     weight_rtt: float = 1.0
-    """How much a server's stored bytes, visits and response time count when one is
-    chosen for new pages; 0 leaves that figure out."""
+    """The weight of a server's response time when a server is chosen for new pages; 0 ignores it."""
 
-    # -- fairness of the balancer's loop ------------------------------------------------------------
+    # -- Fairness of the balancer's event loop
 
     round_clients: int = 64
     round_servers: int = 256
     round_beats: int = 1024
-    """Messages taken from each class in one round of the loop. What clients may
-    delay a beat by is round_clients × about 20 µs."""
+    """Heartbeats per turn of the balancer's event loop."""
 
     def __post_init__(self) -> None:
         for prefix in self.private:
@@ -295,12 +285,12 @@ class Config(Struct, frozen=True, kw_only=True):
 
 
 def defaults() -> Config:
-    """One machine or one rack."""
+    """Return the default configuration, which suits one host or one rack."""
     return Config()
 
 
 def impatient(base: Config | None = None) -> Config:
-    """For tests and demonstrations: the defaults, with the slow clocks ten times faster."""
+    """Return a configuration with much shorter timeouts and periods, for tests and demonstrations."""
     base = base or defaults()
     return msgspec.structs.replace(
         base,
