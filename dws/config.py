@@ -39,7 +39,7 @@ class Config(Struct, frozen=True, kw_only=True):
     """How long an HTTP process may serve from its cache on one lease, and so how long a hung process can
     delay a put. With 0, every request asks the balancer and no put waits for a distant gateway."""
 
-    # -- Places and hot pages
+    # Places and hot pages
 
     near_s: float = 0.05
     """How much more queued work a nearby server may have before a read goes one level farther away. Set it to
@@ -63,7 +63,7 @@ class Config(Struct, frozen=True, kw_only=True):
     hot_bytes: int = 4 * GIB
     """The total size of the extra copies of hot pages. A page that does not fit gets no extra copies."""
 
-    # -- Failure detection
+    # Failure detection
 
     beat_s: float = 0.25
     """The heartbeat interval. A shorter one reveals load and hangs sooner; each heartbeat costs a server and
@@ -91,7 +91,7 @@ class Config(Struct, frozen=True, kw_only=True):
     period_s: float = 30.0
     """The statistics period, over which visits and bytes are counted for each page."""
 
-    # -- Writes
+    # Writes
 
     stage_idle_s: float = 30.0
     """The primary server drops an upload that makes no progress for this long."""
@@ -130,7 +130,7 @@ class Config(Struct, frozen=True, kw_only=True):
     """The approximate memory limit for open batches on the balancer. Further puts are told to retry. The
     minimum of 2 MiB fits one batch with the longest names."""
 
-    # -- Repair
+    # Repair
 
     repair_after_s: float = 12.0
     """How long the balancer waits for a dead server before it replaces the server's copies. Together with
@@ -153,7 +153,7 @@ class Config(Struct, frozen=True, kw_only=True):
     """A server becomes suspect, despite its heartbeats, when a disk operation takes this long. It should
     exceed the slowest fsync of a healthy disk."""
 
-    # -- Integrity
+    # Integrity
 
     scrub_bytes_s: int = 16 * MIB
     """The rate at which a server scrubs its pages against their digests, or an eighth of it while reads are
@@ -180,7 +180,7 @@ class Config(Struct, frozen=True, kw_only=True):
     """The time limit for the store's consistency check after an unclean shutdown, which reads about 200,000
     records per second. The scrubber checks the rest later. A longer limit finds more but delays startup."""
 
-    # -- A web server's resources
+    # A web server's resources
 
     quota_bytes: int = 1024 * GIB
     """The most that one web server stores. Free disk space is a limit too."""
@@ -207,17 +207,21 @@ class Config(Struct, frozen=True, kw_only=True):
     copies_at_once: int = 4
     """The number of copy jobs that a server runs concurrently. The others wait."""
 
-    # -- The weights for choosing a server for new pages
+    # The weights for choosing a server for new pages
 
     weight_stored: float = 1.0
+    """The weight of a server's stored bytes when a server is chosen for new pages; 0 ignores them."""
     weight_visits: float = 1.0
+    """The weight of a server's visits when a server is chosen for new pages; 0 ignores them."""
     weight_rtt: float = 1.0
     """The weight of a server's response time when a server is chosen for new pages; 0 ignores it."""
 
-    # -- Fairness of the balancer's event loop
+    # Fairness of the balancer's event loop
 
     round_clients: int = 64
+    """Client requests per turn of the balancer's event loop. Each can delay a heartbeat by about 20 µs."""
     round_servers: int = 256
+    """Messages from web servers per turn of the balancer's event loop."""
     round_beats: int = 1024
     """Heartbeats per turn of the balancer's event loop."""
 
@@ -227,9 +231,9 @@ class Config(Struct, frozen=True, kw_only=True):
                 below(prefix)
             except ValueError as error:
                 raise ConfigError(f"private: {error}") from None
-        for wanted, relation in (
+        for holds, relation in (
             (1 <= self.copies <= 16, "1 <= copies <= 16"),
-            (len(self.private) <= PRIVATE_MAX, f"at most {PRIVATE_MAX} prefixes that are private"),
+            (len(self.private) <= PRIVATE_MAX, f"at most {PRIVATE_MAX} private prefixes"),
             (self.policy in POLICIES, f"policy one of {', '.join(sorted(POLICIES))}"),
             (self.lease_s == 0 or 0.5 <= self.lease_s <= LEASE_MAX_S, "lease_s 0, or from 0.5 to 1"),
             (0 <= self.near_s <= 3600, "0 <= near_s <= 3600"),
@@ -280,8 +284,8 @@ class Config(Struct, frozen=True, kw_only=True):
             (min(self.weight_stored, self.weight_visits, self.weight_rtt) >= 0, "weights >= 0"),
             (min(self.round_clients, self.round_servers, self.round_beats) >= 1, "round_* >= 1"),
         ):
-            if not wanted:
-                raise ConfigError(f"not possible: wanted {relation}")
+            if not holds:
+                raise ConfigError(f"invalid configuration: expected {relation}")
 
 
 def defaults() -> Config:

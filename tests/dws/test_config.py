@@ -49,7 +49,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], str]] = [
 def test_an_impossible_setting_is_refused_and_the_relation_named(
     settings: dict[str, Any], relation: str
 ) -> None:
-    with pytest.raises(ConfigError, match="not possible: wanted") as raised:
+    with pytest.raises(ConfigError, match="invalid configuration: expected") as raised:
         Config(**settings)
     assert relation in str(raised.value)
 
