@@ -1,12 +1,8 @@
-"""The command line, `dws`.
+"""The `dws` command line: it parses flags and settings, calls the client, and prints the results.
 
-What lives here: the parsing of flags and settings, the printing of what the
-client returns, and the table of exit codes (exits.py). What must not: anything
-that another program would want too; that belongs to the client or the nodes.
-
-Data go to stdout; logs, progress and errors to stderr. Each module loads what
-it needs when a command runs, so that `dws --help` loads no sockets, and
-`dws --version`, which other programs ask before they do anything, not even click.
+Data goes to stdout; logs, progress and errors go to stderr. Modules import their dependencies only when a
+command runs, so `dws --help` loads no socket library. `dws --version`, which other programs often call first,
+does not even load click.
 """
 
 import sys
@@ -18,10 +14,7 @@ from patterns.zeromq import interrupts
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
-    """Run `dws` with these arguments, or as the process that it is, with the process's own.
-
-    Ends with one of the codes of exits.py.
-    """
+    """Run `dws` with `argv`, or with `sys.argv` if it is None, and exit with a code from exits.py."""
     if argv is None:
         interrupts.begin("dws: interrupted")
     if has_told_version("dws", sys.argv[1:] if argv is None else argv):
@@ -37,11 +30,11 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
 
 
 def has_told_version(program: str, argv: Sequence[str]) -> bool:
-    """Whether that alone was asked for, and is told: as click would, which takes longer to load."""
+    """Print the version and return True if `--version` is the only argument. This avoids importing click."""
     if list(argv) != ["--version"]:
         return False
     try:
         print(f"{program}, version {dws.__version__}", flush=True)
     except OSError:
-        return False  # nobody reads it, or the disk is full: the program itself knows how to end then
+        return False  # closed pipe or full disk: leave it to the normal error handling
     return True

@@ -1,14 +1,11 @@
-"""backup: every page of a running cluster into a directory.
+"""The `dws backup` command, which copies every page of a running cluster into a directory.
 
-What lives here: the rounds in which pages are listed and fetched, and the report. What must
-not: how a backup lies on disk (dws/nodes/archive.py), and bringing it back (restore.py).
+Each page is saved whole, in the version that it has when it is downloaded. The backup is a point-in-time
+snapshot if the balancer committed no change during the listing. Listing is cheap, so it is repeated until
+that holds, up to `_ROUNDS_MAX` times.
 
-A page that changes meanwhile is taken as it is when it is fetched, so each page is whole and of
-one version. All of them are of one moment if the balancer decided nothing from the first line
-of the list to the last; the list is made again, which costs little, until that is so.
-
-A deployed site is complete even if no such moment is found: its state is saved together with every blob that
-the state refers to, whether or not the listing showed that blob.
+A deployed site is complete even without such a snapshot: its state is saved together with every blob that the
+state refers to, whether or not the listing showed that blob.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -61,9 +58,9 @@ Examples:
 def backup(session: Session, /, directory: Path, keep: int | None, force_prune: bool, verify: bool) -> int:
     """Back up every page of a running cluster.
 
-    Bytes that DIR has from an earlier backup are not fetched again. `dws restore` brings pages back, with
-    their times and types. A backup that is interrupted leaves the earlier ones as they are, and the same
-    command goes on where it ended.
+    Backups are incremental: content that DIR already has is not downloaded again. `dws restore` restores
+    pages with their modification times and content types. An interrupted backup does not affect earlier
+    backups; run the same command again to resume it.
 
     If a deployed site is incomplete, or if --keep finds that more than half of the pages are gone, no old
     backup is deleted and the exit code is 5.
@@ -123,7 +120,7 @@ def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
 
 
 def _set_damaged_aside(archive: WritableArchive) -> list[str]:
-    """Read every object; the digests of those that were damaged, and are fetched again if a page has them."""
+    """Verify every file in the archive, quarantine the damaged ones, and return their digests."""
     damaged = []
     digests = list(archive.digests())
     with output.ProgressBar("verify") as bar:
@@ -152,7 +149,7 @@ def _take(client: "Client", archive: WritableArchive) -> tuple[str, End]:
 
 
 def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[Entry]:
-    """Every page, once the archive has its bytes."""
+    """Save the content of every page to the archive, and yield the page's manifest entry."""
     records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
     blobs = SiteBlobs()
     for entry in _saved(client, archive, records, bar):
@@ -216,7 +213,7 @@ def _saved(
                 for data in get_together(client, group).values():
                     archive.add(data)
         for record in some:
-            # What is lacking still is large, or has changed since it was listed.
+            # Content that is still missing belongs to a large page, or to one changed since the listing.
             now = record if archive.has(record.digest.hex()) else _fetched(client, archive, record, bar)
             bar.shift_pages += 1
             if now is not None:
@@ -228,7 +225,7 @@ def _saved(
 def _fetched(
     client: "Client", archive: WritableArchive, listed: Record, bar: output.ProgressBar
 ) -> Record | None:
-    """The page as it is now, its bytes added to the archive; None if it was removed meanwhile."""
+    """Download a page's current version into the archive. Return its record, or None if it was removed."""
     path = archive.new_path()
     try:
         page = client.download(listed.name, path, on_progress=bar)

@@ -1,8 +1,4 @@
-"""status and why: what the balancer knows, and how it would choose.
-
-What lives here: the layout of both reports, and the watch that redraws the first.
-What must not: any figure that is not the balancer's own.
-"""
+"""The `dws status` and `dws why` commands. Every number that they show comes from the balancer."""
 
 import re
 import sys
@@ -39,13 +35,13 @@ if TYPE_CHECKING:
     from dws.nodes.client import Client
 
 _EVERY_S: Final = 1.0
-# A watch that waits for its timeout shows nothing new meanwhile: it asks again rather soon.
+# Short timeout for `--watch`, because the display is not updated while a request is waiting.
 _WATCH_TIMEOUT_S: Final = 2.0
-#: Pairs of servers that have a line of their own.
+#: Maximum number of partitioned server pairs to list. The rest are only counted.
 _PAIRS_SHOWN: Final = 10
-#: Hot pages that have a line of their own.
+#: Maximum number of hot pages to list. The rest are only counted.
 _HOT_SHOWN: Final = 5
-#: A balancer that follows is heard of each second.
+#: A follower balancer reports every second. After this much silence, the status shows when it was last seen.
 _SILENT_S: Final = 3.0
 
 
@@ -67,10 +63,11 @@ Examples:
 def status(session: Session, /, watch: bool) -> int:
     """Show the cluster's pages, copies and servers.
 
-    `free` is what uploads may still take: the disk's free space, or the rest of the quota, less the
-    share that stays free (free_reserve, 5 %).
+    The `free` column is the space available for uploads: the free disk space or the remaining quota, minus a
+    reserve (free_reserve, 5 % by default).
 
-    Exit code 4 if the balancer does not answer. The watch says so and goes on.
+    The exit code is 4 if the balancer does not respond. With --watch, the error is shown and the command
+    keeps retrying.
     """
     if watch:
         return Watch(session).run()
@@ -89,7 +86,7 @@ def _plain(told: ClusterStatus, relay: str) -> dict[str, Any]:
 
 
 def status_text(told: ClusterStatus, relay: str = "") -> str:
-    """The report of `dws status`. relay: of Client."""
+    """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
     copies = ", ".join(
         f"{output.pages_text(count)} with {label} {'copy' if label == '1' else 'copies'}"
         for label, count in zip(("no live", "1", "2", "3 or more"), told.page_copies, strict=True)
@@ -126,16 +123,17 @@ def status_text(told: ClusterStatus, relay: str = "") -> str:
 
 
 def _balancers_text(told: ClusterStatus) -> str:
-    """Of several, which leads and how the others do; empty if there is but one."""
+    """Describe the role and state of each balancer. Return "" if the cluster has a single balancer."""
     if told.log:
-        # The one that answers hears of no other, and leads until one that does takes over.
+        # Without the shared log, the responding balancer has no news of the others. It keeps acting as leader
+        # until a balancer that can reach the log takes over.
         return "state not known: " + ", ".join(each.name for each in told.balancers)
     here = {each.name for each in told.balancers if each.state != AWAY}
     return ", ".join(_balancer_text(each, each.name in here) for each in told.balancers)
 
 
 def _balancer_text(balancer: BalancerStatus, is_here: bool) -> str:
-    """is_here: whether one of this name is; it may have had another address before."""
+    """Describe one balancer. `is_here` is True if a balancer of that name is online, at any address."""
     heard = output.duration_text(balancer.heard_age_s)
     if balancer.state == AWAY:
         return f"{balancer.name} away{f' from {balancer.endpoint}' if is_here else ''} for {heard}"
@@ -145,7 +143,7 @@ def _balancer_text(balancer: BalancerStatus, is_here: bool) -> str:
 
 
 def _pairs_text(told: ClusterStatus) -> Iterator[str]:
-    """Servers that cannot talk, a line for each pair; of many the first ones."""
+    """Yield a line for each pair of servers that cannot reach each other, up to `_PAIRS_SHOWN`."""
     for pair in told.pairs[:_PAIRS_SHOWN]:
         for_text = output.duration_text(pair.age_s)
         yield output.printable(f"{pair.server} gets no answer from {pair.other} for {for_text}: a firewall?")
@@ -154,7 +152,7 @@ def _pairs_text(told: ClusterStatus) -> Iterator[str]:
 
 
 def _repair_text(told: ClusterStatus) -> str:
-    """Copies wanted and not there, and how fast they come; empty if there is nothing to tell."""
+    """Describe the missing replicas and the progress of their repair. Return "" if there is no news."""
     repair = told.repair
     parts = []
     if repair.missing:
@@ -178,7 +176,7 @@ def _repair_text(told: ClusterStatus) -> str:
 
 
 def _separation_text(told: SeparationStatus) -> str:
-    """Copies that lie too near, and how fast they are moved; empty if there is nothing to tell."""
+    """Describe the progress of moving replicas into separate failure domains. Return "" if there is none."""
     if not told.too_near:
         moved = f"copies lie apart, {output.pages_text(told.copied)} moved since the balancer's start"
         return moved if told.copied else ""
@@ -194,7 +192,7 @@ def _separation_text(told: SeparationStatus) -> str:
 
 
 def _hot_text(told: ClusterStatus) -> Iterator[str]:
-    """A line for each hot page; of many the most visited."""
+    """Yield a line for each of the most visited hot pages."""
     for page in sorted(told.hot, key=lambda page: -page.visits)[:_HOT_SHOWN]:
         visits = output.counted(page.visits, "visit")
         yield f"{output.printable(page.name)}: {visits} a period, {page.copies} of {page.wanted} copies"
@@ -203,7 +201,7 @@ def _hot_text(told: ClusterStatus) -> Iterator[str]:
 
 
 def rebalance_text(told: RebalanceStatus) -> str:
-    """How far pages are spread; empty if nobody has asked for that."""
+    """Describe the progress of a rebalance. Return "" if none was started."""
     if not (told.running or told.text):
         return ""
     parts = [f"{output.pages_text(told.copied)}, {output.bytes_text(told.copied_bytes)} copied"]
@@ -235,7 +233,7 @@ def _note(server: ServerStatus) -> str:
 
 
 def _table_with_places(places: list[str], headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """With a last column for each row's place, unless that is one and the same host for all."""
+    """Format a table, adding a "place" column unless all rows are on one host with no configured place."""
     if len(set(places)) <= 1 and not any(map(is_said, places)):
         return output.table(headings, rows)
     placed = ((*row, place or "-") for row, place in zip(rows, places, strict=True))
@@ -243,7 +241,7 @@ def _table_with_places(places: list[str], headings: Sequence[str], rows: Iterabl
 
 
 def _servers(servers: list[ServerStatus]) -> str:
-    """One line a server; --json has the rest of the figures."""
+    """Format a table with one row per web server. The remaining statistics are only in `--json`."""
     servers = sorted(servers, key=_by_name)
     return _table_with_places(
         [server.place for server in servers],
@@ -274,7 +272,7 @@ def _servers(servers: list[ServerStatus]) -> str:
 
 
 def _apps(apps: list[App]) -> str:
-    """One line for all processes of a name; --json has each."""
+    """Format a table with one row per app, summed over its processes. `--json` lists each process."""
     return output.table(
         (
             "app", "prefix", "name", ">processes", "state", ">busy", ">served", ">failed", ">mean", ">p99",
@@ -318,12 +316,12 @@ def _app_note(app: App) -> str:
 
 
 def _by_name(server: ServerStatus) -> list[tuple[int, str]]:
-    """web-10 comes after web-9."""
+    """Return a natural sort key for a server's name, so that web-10 comes after web-9."""
     return [(int(part), "") if part.isdecimal() else (0, part) for part in re.split(r"(\d+)", server.name)]
 
 
 class Watch:
-    """Asks every second and shows the answer; where none comes, says since when, over the last one."""
+    """The loop of `dws status --watch`. If a poll fails, it shows the error above the last known status."""
 
     def __init__(self, session: Session, clock: Callable[[], float] = time.monotonic) -> None:
         self._session = session
@@ -333,8 +331,8 @@ class Watch:
         self._begun = clock()
 
     def run(self) -> int:
-        """Until Ctrl-C."""
-        # On a terminal, one screen that changes; otherwise one report after the other.
+        """Show the status every second until the user presses Ctrl-C."""
+        # A terminal is redrawn in place. Otherwise, reports are printed one after another.
         if sys.stdout.isatty() and not self._session.json:
             from rich.console import Console
             from rich.live import Live
@@ -347,12 +345,12 @@ class Watch:
     def _loop(self, show: Callable[[str], None]) -> int:
         timeout_s = self._session.timeout_s or _WATCH_TIMEOUT_S
         while True:
-            # The watch says itself when it has lost touch.
+            # Disable the client's own warning, because the report already shows a lost connection.
             with self._session.client(timeout_s=timeout_s, on_silence=None) as client:
                 self._show_until_key_changes(client, show)
 
     def _show_until_key_changes(self, client: "Client", show: Callable[[str], None]) -> None:
-        """Show reports until one fails and the key's file has a new key, as after `dws keys rotate`."""
+        """Show reports until a poll fails and the key file has a new key, as after `dws keys rotate`."""
         while True:
             asked_at, answered_at = self._clock(), self._answered_at
             show(self.report(client))
@@ -363,7 +361,7 @@ class Watch:
             time.sleep(max(0.0, asked_at + _EVERY_S - self._clock()))
 
     def report(self, client: "Client") -> str:
-        """The next thing to show."""
+        """Poll the balancer once, and return the status or the error as text to display."""
         try:
             self._last = client.status()
             self._answered_at = self._clock()
@@ -409,11 +407,13 @@ Examples:
 def why(session: Session, /, name: str) -> None:
     """Show which server would serve a page, and why.
 
-    The download load is rtt + (waiting + assigned) × service time / workers; among the page's live holders
-    the policy least-load chooses the one with the least, where an rtt under 10 ms counts as none, and of idle
-    ones the one that has been idle longest. Waiting and assigned are what should be left of them by now. The
-    upload load decides where new pages go. With --place the nearest holder goes first, unless it is much
-    busier (near_s).
+    A server's download load is rtt + (waiting + assigned) × service time / workers. `waiting` and `assigned`
+    are estimates of how many of those requests are still unfinished. An rtt below 10 ms counts as zero.
+
+    The least-load policy picks the server with the lowest load among the live servers that store the page. If
+    several are idle, it picks the one that has been idle longest. With --place, the nearest server is
+    preferred unless it is much busier (see the near_s setting). The upload load decides where new pages are
+    stored.
     """
     check_name(name)
     others = candidates(name) + candidates(f"{name}/")

@@ -1,4 +1,4 @@
-"""completion: the script that makes a shell complete `dws`."""
+"""The `dws completion` command, which prints a shell completion script."""
 
 import click
 from click.shell_completion import get_completion_class

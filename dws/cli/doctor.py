@@ -1,7 +1,6 @@
-"""doctor: each problem of the cluster, and what to do next.
+"""The `dws doctor` command: probe the cluster from this host, and print each problem with its remedy.
 
-What lives here: looking at the cluster from here, and the layout of what was
-found. What must not: the rules (dws/client/diagnosis.py).
+The rules that turn the observations into findings are in `dws.diagnostics.doctor`.
 """
 
 import email.utils
@@ -25,14 +24,14 @@ from dws.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
-#: Between two looks: a server that is refused says hello again each second.
+#: Pause between the two status requests. A rejected server retries every second, so this covers a retry.
 _BETWEEN_S: Final = 1.5
 _SERVER_S: Final = 2.0
 _HTTP_S: Final = 2.0
 _HANDSHAKE_S: Final = 1.0
-#: Servers that are asked though they count as dead: most take all of _SERVER_S.
+#: Maximum number of dead servers to probe, most recently seen first. Most take the whole timeout.
 _DEAD_MAX: Final = 5
-#: Of apps, that are looked at for pages: each takes a request.
+#: Maximum number of app prefixes to check for hidden pages. Each check costs one request.
 _PREFIXES_MAX: Final = 100
 
 
@@ -50,10 +49,10 @@ Exit codes: 0 healthy, 1 problems, 4 the balancer does not answer.
 @client_options
 @pass_session
 def doctor(session: Session, /) -> int:
-    """Look at the whole cluster, and say what is wrong and what to do about it.
+    """Check the cluster for problems and suggest how to fix them.
 
-    Asks the balancer twice, and each web server and its HTTP endpoint once, from here. Reads the
-    `_headers` and `_redirects` of sites.
+    Requests the status from the balancer twice, and connects from this host to each web server and its HTTP
+    endpoint. Also checks the `_headers` and `_redirects` files of sites.
     """
     with session.client() as client:
         first = client.status()
@@ -78,14 +77,14 @@ def doctor(session: Session, /) -> int:
 
 
 def _hidden_pages(client: "Client", told: ClusterStatus) -> dict[str, str]:
-    """Prefix of an app → a page below it. At the root pages go first, and so none is hidden."""
+    """Map each app prefix to one page that the app hides. An app at `/` hides none: pages take precedence."""
     prefixes = {app.prefix for app in told.apps if app.state != DEAD} - {"/"}
     pages = {prefix: next(client.list(prefix), None) for prefix in sorted(prefixes)[:_PREFIXES_MAX]}
     return {prefix: page.name for prefix, page in pages.items() if page is not None}
 
 
 def _of_sites(session: Session, told: ClusterStatus) -> list[Finding]:
-    """A cluster that cannot list its pages needs the other findings most of all."""
+    """Check sites, app reservations and releases. A failure becomes a notice, so other findings survive."""
     if told.log or not told.pages:
         return []
     sites = session.settings.get("sites")
@@ -104,7 +103,7 @@ def _of_sites(session: Session, told: ClusterStatus) -> list[Finding]:
 def _ask_servers(session: Session, told: ClusterStatus) -> dict[int, Answer]:
     known = [server for server in told.servers if server.endpoint]
     others = [server for server in known if server.state != DEAD]
-    # At an endpoint that another server has now, that one would answer.
+    # Skip a dead server if a live one now uses its endpoint, because the live one would reply.
     taken = {server.endpoint for server in others}
     dead = [server for server in known if server.endpoint not in taken]
     dead.sort(key=lambda server: server.last_beat_age_s)
@@ -132,7 +131,10 @@ def _ask(session: Session, client: "Client", server: ServerStatus) -> Answer:
 
 
 def _clock_s(counters: Mapping[str, float], asked_at: float) -> float | None:
-    """How far the clock of a node that has just answered is ahead at least: a slow answer adds nothing."""
+    """Return how many seconds a node's clock is ahead of the local clock, or None if it is not reported.
+
+    The result is negative if the node is behind. Request latency never counts as clock skew.
+    """
     if (clock_ms := counters.get("process clock ms")) is None:
         return None
     theirs = clock_ms / 1000
@@ -140,7 +142,10 @@ def _clock_s(counters: Mapping[str, float], asked_at: float) -> float | None:
 
 
 def _ask_http(url: str, answer: Answer) -> None:
-    """Whatever it answers, it is there; and its Date tells the clock of a release that tells no other."""
+    """Probe an HTTP endpoint and record the result in `probe`. Any response counts as reachable.
+
+    The Date header supplies the clock of older servers that do not report it in their counters.
+    """
     try:
         with closing(_connection(url)) as connection:
             connection.request("HEAD", "/")
@@ -157,8 +162,11 @@ def _ask_http(url: str, answer: Answer) -> None:
 
 
 def _connection(url: str) -> http.client.HTTPConnection:
-    """By HTTPS the certificate that is shown is trusted, since Python tells the dates of no other. Who has
-    signed it, and for which name, is for browsers to judge: nothing secret is sent."""
+    """Return an HTTP or HTTPS connection to `url` that trusts the certificate the server presents.
+
+    Python exposes the validity dates only of trusted certificates. The issuer and host name are not checked,
+    which is safe because nothing secret is sent.
+    """
     parts = urlsplit(url)
     host = parts.hostname or ""
     if parts.scheme != "https":

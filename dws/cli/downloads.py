@@ -1,8 +1,6 @@
-"""get: pages into files, or to standard output.
+"""The `dws get` command, which downloads pages to files or to standard output.
 
-What lives here: where each page is written, and that a file appears whole or not
-at all: it is written under a temporary name and renamed. What must not: the
-check of digests, which the client does before it hands out a byte's end.
+Files appear atomically: each is written under a temporary name, and renamed once its digest is verified.
 """
 
 import os
@@ -27,17 +25,17 @@ from dws.messages import Record
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
-#: In the year 2446 the times of ext4 end.
+#: The largest timestamp that ext4 can store, in the year 2446.
 _LATEST: Final = 15_032_385_535.0
 
 
 class Wanted(NamedTuple):
-    """A page and the file it goes to; size -1 is not known."""
+    """A page to download and its target file. `size` is -1 if it is unknown."""
 
     name: str
     size: int
     target: Path
-    modified: float = 0.0  # what the file's time becomes, if it is known
+    modified: float = 0.0  # modification time to set on the file; 0 if unknown
 
 
 @click.command(
@@ -60,14 +58,15 @@ Examples:
 def get(
     session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool
 ) -> int:
-    """Read pages into files or to standard output.
+    """Download pages to files or to standard output.
 
-    Each comes from the least loaded of its servers. A page goes to a file of its name's last segment, unless
-    -o says otherwise. A file that exists is replaced whole, once its page has arrived and its digest is
-    right. With -r files keep the time that their pages have.
+    Each page is read from the least loaded server that stores it. By default, the file is named after the
+    last segment of the page name. An existing file is replaced atomically, after the download is complete and
+    its checksum is verified. With -r, files get the modification time of their pages.
 
-    Pages that cannot be files there are listed, and nothing is written: names that are too long, and a page
-    /a beside /a/b, which would be a file and a directory of one name. --skip-unfit writes the others.
+    If some pages cannot be saved as files, they are listed and nothing is written. This happens if a name is
+    too long, or if both /a and /a/b exist, so that `a` would be both a file and a directory. Use --skip-unfit
+    to download the other pages.
     """
     for name in names:
         trees.check_name_or_prefix(name, recursive)
@@ -105,7 +104,7 @@ def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None
 
 
 def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[Wanted]:
-    """Each page to a file of its last segment in the directory `to`; a single one may name its file."""
+    """Map each page to a file in the directory `to`. For a single page, `to` may be the file itself."""
     names = list(dict.fromkeys(names))
     if len(names) == 1 and to is not None and not to.endswith("/") and not Path(to).is_dir():
         return [Wanted(names[0], -1, Path(to))]
@@ -118,7 +117,7 @@ def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[Wante
 
 
 def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool) -> list[Wanted]:
-    """Every page within the prefixes, to its path below the directory."""
+    """Map every page under the prefixes to its path under `directory`."""
     pages: dict[tuple[str, str], Record] = {}
     for prefix in prefixes:
         for record in pages_within(client, prefix):
@@ -135,7 +134,7 @@ def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit
 
 
 def _write_all(client: "Client", wanted: Sequence[Wanted], bar: output.ProgressBar) -> list[str]:
-    """Writes all; returns the names of pages that are not there, or no more."""
+    """Download the pages to their files, and return the names of the pages that do not exist."""
     missing: list[str] = []
     for group in grouped_by_size(wanted):
         if len(group) > 1 and (pages := get_together(client, group, bar)):
@@ -158,17 +157,17 @@ def _write_all(client: "Client", wanted: Sequence[Wanted], bar: output.ProgressB
 
 @contextmanager
 def whole_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
-    """A file that takes the target's name when the block ends, and vanishes if it fails.
+    """Open a temporary file that replaces `target` if the block succeeds, and is deleted if it fails.
 
-    modified: the file's time, unless it is out of range: an upload may give any time.
+    The file's modification time is set to `modified` if that is in range; an upload can specify any time.
     """
     target.parent.mkdir(parents=True, exist_ok=True)
     if target.exists() and not target.is_file():
-        # A device or a pipe is written to; to rename over it would replace it with a file.
+        # Write directly to a device or pipe. Renaming would replace it with a regular file.
         with target.open("wb") as file:
             yield file
         return
-    # Not tempfile: a downloaded page is as readable as any file that its reader makes.
+    # tempfile would create the file with mode 0600, but a download should follow the user's umask.
     partial = target.parent / f".dws-{secrets.token_hex(8)}.part"
     try:
         with partial.open("xb") as file:
@@ -194,7 +193,7 @@ def _to_stdout(client: "Client", names: Sequence[str]) -> int:
 
 
 class TerminalWarner(BufferedIOBase):
-    """Passes bytes on to a terminal, with a warning if the first ones are no text."""
+    """A stream that writes to a terminal, and prints a warning if the data starts with binary content."""
 
     def __init__(self, terminal: IO[bytes]) -> None:
         self._terminal = terminal

@@ -1,9 +1,4 @@
-"""Exit codes, and how an exception becomes one.
-
-What lives here: the table of codes, the line `dws: error: …` for each kind of
-exception, and `guarded`, which runs a program under both. What must not: the
-commands. run_cluster.py ends by the same table.
-"""
+"""Exit codes and error messages for `dws` and run_cluster.py, and their mapping from exceptions."""
 
 import os
 import sys
@@ -63,7 +58,7 @@ _HINTS: Final[dict[type[BaseException], str]] = {
 
 
 def code_of(error: BaseException) -> int:
-    """The exit code for an exception: that of its nearest base in the table, else 1."""
+    """Return the exit code for an exception: the code of its nearest base class in `_CODES`, or 1."""
     for kind in type(error).__mro__:
         if kind in _CODES:
             return _CODES[kind]
@@ -71,7 +66,7 @@ def code_of(error: BaseException) -> int:
 
 
 def line_of(error: BaseException) -> str:
-    """What failed, where, and what to do next; without the program's name."""
+    """Return the error message for an exception, with a hint if there is one, without the program name."""
     if isinstance(error, click.ClickException):
         context = getattr(error, "ctx", None)
         see = f"; see `{context.command_path} --help`" if context else ""
@@ -85,14 +80,14 @@ def line_of(error: BaseException) -> str:
 
 
 def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
-    """Run, and turn whatever it raises into one line on stderr and an exit code."""
+    """Call `run` and return its exit code. An exception becomes a message on stderr and an exit code."""
     try:
         code = run()
-        # What is still buffered may find the pipe closed: better here than at the interpreter's end.
+        # Flush now, so that a closed pipe is handled here and not during interpreter shutdown.
         sys.stdout.flush()
         return code or OK
     except BrokenPipeError:
-        # The reader has what it wanted. The interpreter flushes stdout once more at its end: into nothing.
+        # The reader closed the pipe. Python flushes stdout again at exit, so redirect it to /dev/null.
         _silence_stdout()
         return FAILED
     except (KeyboardInterrupt, click.Abort) as error:
@@ -118,4 +113,4 @@ def _silence_stdout() -> None:
         os.dup2(nowhere, sys.stdout.fileno())
         os.close(nowhere)
     except (OSError, ValueError):
-        pass  # stdout is no file, or closed: nothing will be flushed into it
+        pass  # stdout is closed or is not a real file, so the final flush cannot fail

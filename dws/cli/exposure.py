@@ -1,11 +1,8 @@
-"""What a put publishes that may not be meant for visitors: hidden files, and secrets.
+"""Warnings about hidden files and likely secrets that a put or deploy is about to publish.
 
-What lives here: which files these are, the warnings, and the question. What must not: leaving anything out
-unasked. Programs rely on hidden files being stored, as of a repository for `git clone`, and on not being
-asked.
-
-Secrets are known by their usual names, and only files of such names are opened: this catches slips, and is
-no scanner.
+No file is skipped automatically: scripts rely on hidden files being stored (for example, a repository for
+`git clone`) and on not being prompted. Secrets are recognized by their usual file names, and only such files
+are opened. This catches mistakes; it is not a secret scanner.
 """
 
 import errno
@@ -21,16 +18,16 @@ from dws.cli import output, site_checks
 from dws.limits import KIB
 from dws.nodes.trees import PlannedFile
 
-#: --no-hidden, as patterns of --exclude.
+#: The --exclude patterns that --no-hidden stands for.
 HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
 
 _HIDDEN: Final = re.compile(r"/\.(?!well-known(/|\Z))[^/]*/?")
 _SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)")
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b")
-#: Certificates, public keys and slides have such names too: what is in the file decides.
+#: Names that may be private keys. Certificates, public keys and slides also match, so the content decides.
 _KEY_NAME: Final = re.compile(r"^id_|(key|_rsa|_ecdsa|_ed25519|\.pem|\.ppk|\.asc)(\.(bak|old|txt)|~)?\Z")
 _KEY: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY|PuTTY-User-Key-File-")
-#: A chain of certificates may stand before the key.
+#: How much of a file is searched for a private key. A certificate chain may precede the key.
 _KEY_WITHIN_BYTES: Final = 64 * KIB
 _NAMED_MAX: Final = 10
 _UNDOING: Final = {"put": "dws rm removes what is stored", "deploy": "with --grace 0 it is served no more"}
@@ -39,9 +36,9 @@ _UNDOING: Final = {"put": "dws rm removes what is stored", "deploy": "with --gra
 def review(
     plan: Sequence[PlannedFile], to: str, sites: Mapping[str, str], *, may_ask: bool, command: str = "put"
 ) -> bool:
-    """Warn of faulty rules and of what is hidden or secret; ask about secrets if somebody is there.
+    """Warn about invalid site rules, hidden files and likely secrets, and return True to proceed.
 
-    Returns whether to go on. sites: the setting, host → prefix.
+    An interactive user must confirm secrets if `may_ask` is set. `sites` maps host names to site prefixes.
     """
     for finding in site_checks.check_files(plan, sites):
         output.warn(site_checks.as_line(finding))
@@ -61,24 +58,26 @@ def review(
 
 
 def warn_of_kept(names: Iterable[str], to: str) -> None:
-    """Of pages that --delete spares: with --no-hidden one might think that the hidden ones are gone."""
+    """Warn about hidden pages that --delete keeps, since users may expect --no-hidden to remove them."""
     if hidden := _hidden(names, to):
         output.warn(f"hidden pages that were stored before stay: {_listed(hidden)}; dws rm -r removes them")
 
 
 def is_attended() -> bool:
-    """Whether a question would be seen and answered. Scripts inherit a terminal too, so more is wanted than
-    of commands that refuse without one: nothing is redirected, and this is no job in the background."""
+    """Return True if a user can answer a prompt: no stream is redirected, and this is a foreground job.
+
+    Scripts inherit the terminal too, so checking only that stdin is a terminal would make them hang.
+    """
     if not all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
         return False
     try:
         return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
     except OSError as error:
-        return error.errno == errno.ENOTTY  # not the controlling terminal, so reading it stops no job
+        return error.errno == errno.ENOTTY  # not the controlling terminal, so a read cannot suspend the job
 
 
 def _hidden(names: Iterable[str], to: str) -> list[str]:
-    """A directory stands for all that is in it. A dot in `to` is the user's own."""
+    """Return the hidden files and topmost hidden directories in `names`, ignoring dots in the prefix `to`."""
     start = len(to.rstrip("/"))
     return sorted({name[: found.end()] for name in names if (found := _HIDDEN.search(name, start))})
 

@@ -1,4 +1,4 @@
-"""Many pages at once, in bounded memory: small ones by the hundred, large ones each alone."""
+"""Batching of pages for transfers with limited memory: small pages in groups, large pages one by one."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
@@ -14,7 +14,7 @@ _GROUP_BYTES: Final = 16 * MIB
 
 
 class Sized(Protocol):
-    """A page of which it is known how large it is; size -1: it is not."""
+    """A page with a name and a size in bytes. The size is -1 if it is unknown."""
 
     @property
     def name(self) -> str: ...
@@ -26,7 +26,7 @@ _Page = TypeVar("_Page", bound=Sized)
 
 
 def grouped_by_size(pages: Iterable[_Page]) -> Iterator[list[_Page]]:
-    """Runs of small pages, and each large page or page of unknown size alone."""
+    """Yield batches of consecutive small pages. A page of large or unknown size is a batch of its own."""
     group: list[_Page] = []
     total = 0
     for page in pages:
@@ -46,7 +46,7 @@ def grouped_by_size(pages: Iterable[_Page]) -> Iterator[list[_Page]]:
 def get_together(
     client: "Client", group: Sequence[Sized], on_progress: "Callable[[Progress], None] | None" = None
 ) -> dict[str, bytes]:
-    """The pages of a group; nothing if one was removed meanwhile, so that each is tried alone."""
+    """Download a batch of pages. Return {} if any is missing, so the caller can fetch them one by one."""
     try:
         return client.get_many([page.name for page in group], on_progress)
     except NotFound:

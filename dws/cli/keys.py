@@ -1,7 +1,4 @@
-"""keys: the file of keys that a cluster's nodes share, and the line that a client gets.
-
-What lives here: the commands. What must not: what a key is (dws/nodes/keys.py), and who may do what.
-"""
+"""The `dws keys` commands, which create and rotate the cluster's keys file and print client keys."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -27,9 +24,9 @@ Examples:
 """
 )
 def keys() -> None:
-    """Make and show the keys of a cluster.
+    """Create, show and rotate the keys of a cluster.
 
-    A cluster with keys answers only those who have one, and all that they say is encrypted.
+    A cluster with keys accepts only nodes and clients that have a key, and encrypts their connections.
     """
 
 
@@ -37,9 +34,10 @@ def keys() -> None:
 @click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @pass_session
 def init(session: Session, /, file: Path | None) -> None:
-    """Make the keys of a new cluster, in FILE; by default in the one that the settings name.
+    """Create the keys file for a new cluster.
 
-    Every node of the cluster needs this file. Whoever has it can do everything.
+    FILE defaults to DWS_KEYS or `keys` in dws.toml. Every node needs this file. Keep it secret: it grants
+    full access to the cluster.
     """
     from dws.nodes.keys import ClusterKeys
 
@@ -64,9 +62,9 @@ Examples:
 @keys_option
 @pass_session
 def show(session: Session, /, role: str) -> None:
-    """Print the key of a client: one that reads, one that also writes, or one that may do all.
+    """Print the client key for a role: read-only, read and write, or full access.
 
-    A client takes it by DWS_KEY, by `key` in dws.toml, or from a file by --key.
+    Give the key to a client in DWS_KEY, as `key` in dws.toml, or in a file passed with --key.
     """
     from dws.nodes.keys import ClusterKeys
 
@@ -92,10 +90,10 @@ Examples:
 @keys_option
 @pass_session
 def rotate(session: Session, /, for_s: float) -> None:
-    """Add new keys to the nodes' file, and let the old ones end after a while.
+    """Add new keys to the keys file, and set the old keys to expire.
 
-    Copy the file to all hosts in the first half of that time: nodes read it again by themselves. Then give
-    the clients their new keys.
+    Copy the file to all hosts within the first half of the --for period; nodes reload it automatically. Then
+    give the clients their new keys.
     """
     from dws.nodes.keys import ClusterKeys
 

@@ -1,10 +1,7 @@
-"""node drain, pause, resume, forget: a web server is emptied, away for a while, kept after all, or given up.
-Apps are drained and resumed as well, and balancers forgotten.
+"""The `dws node` commands: drain, pause, resume and forget.
 
-What lives here: the commands, and the progress of a drain. What must not: when a
-server or an app is safe to stop, which the balancer says.
-
-A drain is the balancer's, not this command's: it goes on when the command ends.
+All four apply to web servers. Apps can also be drained and resumed, and balancers can be forgotten. The
+balancer performs a drain and decides when a node is safe to stop, so a drain continues if the command exits.
 """
 
 import json
@@ -24,7 +21,7 @@ from dws.messages import DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
 
 _EVERY_S: Final = 0.5
 _PAUSE_MAX_S: Final = 86_400
-#: A balancer that has started hears of all apps within this time.
+#: After the balancer starts, all running apps register with it within this time.
 _APPS_HEARD_S: Final = 5.0
 
 _number_option = click.option(
@@ -44,7 +41,7 @@ Examples:
 """
 )
 def node() -> None:
-    """Take a node out of service, bring it back, or give it up."""
+    """Drain, pause, resume or remove a node."""
 
 
 @node.command(
@@ -63,13 +60,13 @@ Examples:
 @client_options
 @pass_session
 def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> int:
-    """Copy everything off a web server, then say that it is safe to stop.
+    """Drain a web server or app, and wait until it is safe to stop.
 
-    It serves its pages meanwhile, and gets no new ones. An app gets no new requests, and is safe to stop when
-    it has answered those that it has.
+    A draining server keeps serving its pages while they are copied to other servers, and gets no new pages. A
+    draining app gets no new requests, and is safe to stop once it has finished the current ones.
 
-    Ctrl-C ends the waiting, not the drain: the same command again waits on, and `dws node resume` takes it
-    back. Exit code 1 if the server or app dies before.
+    Ctrl-C stops waiting, but the drain continues. Run the command again to keep waiting, or `dws node resume`
+    to cancel the drain. The exit code is 1 if the server or app dies before the drain is complete.
     """
     with session.client() as client:
         begun = client.drain(name, number or 0)
@@ -77,7 +74,7 @@ def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> 
             _tell(session, begun, f"{begun.name} is being drained; `dws status` shows what is left")
             return exits.OK
         try:
-            # Numbers are those of web servers.
+            # Only web servers have a number.
             return (_Drain if begun.number else _AppDrain)(session, begun).wait(client.status)
         except KeyboardInterrupt:
             output.say(f"the drain of {begun.name} goes on; `dws node resume {begun.name}` takes it back")
@@ -85,7 +82,7 @@ def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> 
 
 
 class _Drain:
-    """Looks twice a second how much is left to move."""
+    """Polls the balancer and shows the progress of a web server's drain until it is complete."""
 
     def __init__(self, session: Session, begun: Maintained) -> None:
         self._session = session
@@ -97,7 +94,7 @@ class _Drain:
             try:
                 told = status()
             except (Unreachable, TimedOut) as error:
-                # A balancer that starts again goes on with it.
+                # The drain continues after a balancer restart.
                 self._line.show(f"still trying: {error}")
                 continue
             if self._is_over(told):
@@ -105,7 +102,7 @@ class _Drain:
             time.sleep(_EVERY_S)
 
     def _is_over(self, told: ClusterStatus) -> bool:
-        """Shows how far it is. Raises Refused if it cannot end."""
+        """Show the progress, and return True if the drain is complete. Raise Refused if it cannot be."""
         server = next((each for each in told.servers if each.number == self._begun.number), None)
         if server is None or not server.draining:
             raise Refused(f"the drain of {self._begun.name} was taken back, or it was forgotten")
@@ -140,7 +137,7 @@ class _Drain:
 
 
 class _AppDrain(_Drain):
-    """Looks how many requests an app has left."""
+    """Polls the balancer until a draining app has finished all its requests."""
 
     def _is_over(self, told: ClusterStatus) -> bool:
         name = output.printable(self._begun.name)
@@ -193,10 +190,11 @@ Examples:
 @client_options
 @pass_session
 def pause(session: Session, /, name: str, for_s: float, number: int | None) -> None:
-    """Let a web server be away, for a reboot say, without its pages being copied elsewhere.
+    """Let a web server go offline without re-replicating its pages.
 
-    Readers go to the other copies at once. Until it is back its pages have a copy less. The pause ends with
-    its time, by `dws node resume`, or when the balancer starts again.
+    Use this for a reboot. Reads switch to the other copies immediately, and the server's pages have one copy
+    fewer until it is back. The pause ends when its time is up, on `dws node resume`, or when the balancer
+    restarts.
     """
     with session.client() as client:
         told = client.pause(name, number or 0, for_s=for_s)
@@ -210,8 +208,10 @@ def pause(session: Session, /, name: str, for_s: float, number: int | None) -> N
 @client_options
 @pass_session
 def resume(session: Session, /, name: str, number: int | None) -> None:
-    """Take a drain back: the server's copies count, and it gets new pages again; an app gets requests again.
-    Ends a pause, too."""
+    """Cancel a drain or a pause.
+
+    A web server gets new pages again, and its copies count as replicas again. An app gets requests again.
+    """
     with session.client() as client:
         told = client.resume(name, number or 0)
     _tell(session, told, f"{told.name} is {told.state}, and not drained")
@@ -232,10 +232,11 @@ Examples:
 @client_options
 @pass_session
 def forget(session: Session, /, name: str, force: bool, number: int | None) -> None:
-    """Give up a dead web server, or a balancer that is away: the cluster waits for it no more.
+    """Remove a dead web server or an offline balancer from the cluster.
 
-    If it comes back all the same a web server joins as a new one, with what it holds, and a balancer follows
-    again. A balancer that has a web server's name is named by its address.
+    If a forgotten web server comes back, it joins as a new server with the pages that it has. A forgotten
+    balancer rejoins as a follower. If a balancer has the same name as a web server, specify it by its
+    address.
     """
     with session.client() as client:
         told = client.forget(name, number or 0, force=force)

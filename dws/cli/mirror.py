@@ -1,11 +1,7 @@
-"""put --delete: the pages below a prefix become what one directory is.
+"""`dws put --delete`, which makes the pages under a prefix mirror a local directory.
 
-What lives here: which pages have no file any more, what a dry run shows, the question
-before anything is removed. What must not: which page each file becomes
-(dws/nodes/trees.py), and storing (uploads.py).
-
-Only what was below the prefix when it was compared is removed, and only in the version
-that it had then: what others store meanwhile stays.
+A page is removed only if it still has the version that it had during the comparison, so pages that other
+clients store in the meantime are kept.
 """
 
 from collections.abc import Container, Iterator, Sequence
@@ -25,7 +21,7 @@ from dws.nodes.trees import PlannedFile
 
 
 def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, asks: bool) -> None:
-    """Raise UsageError where --delete might remove what nobody meant."""
+    """Raise UsageError for arguments with which --delete could remove pages by accident."""
     if len(paths) != 1 or not Path(paths[0]).is_dir():
         raise click.UsageError("--delete has pages become what one directory is: name one that is there")
     if to is None:
@@ -39,12 +35,12 @@ def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, 
 
 
 class Difference(NamedTuple):
-    """Between the files that are to be stored and the pages below the prefix."""
+    """The difference between the local files to store and the pages under a prefix."""
 
     prefix: str
     plan: Sequence[PlannedFile]
     there: dict[str, Record]
-    """Those of `plan`, and those that are left out of it and stay."""
+    """The stored pages that are kept, by name: those in `plan`, and those matched by an exclude pattern."""
     surplus: list[Record]
 
     def confirm(self) -> bool:
@@ -57,10 +53,9 @@ class Difference(NamedTuple):
         return False
 
     def remove(self, session: Session, names: Container[str], warning_start: str) -> int:
-        """Remove the surplus pages that are among `names`, and return their number.
+        """Remove the stored pages in `names` that have no local file, and return how many were removed.
 
-        Args:
-            warning_start: the first words of the warning after a failure, which say what was stored.
+        `warning_start` begins the warning that is printed after a failure, and says which files were stored.
         """
         versions = {record.name: record.version for record in self.surplus if record.name in names}
         if not versions:
@@ -103,8 +98,10 @@ class Difference(NamedTuple):
 def compare(
     session: Session, plan: Sequence[PlannedFile], directory: str, to: str, exclude: Sequence[str]
 ) -> Difference:
-    """What would change below the prefix. DwsError if all of it would go, since the directory has no file: a
-    disk that is not mounted looks the same."""
+    """Compare the local files in `plan` with the pages under the prefix `to`.
+
+    Raise DwsError instead of removing pages if the directory has no files: it may be an unmounted disk.
+    """
     prefix = to.rstrip("/") + "/"
     planned, excluded = {page.name for page in plan}, Excluded(exclude)
     there, surplus = {}, []
@@ -123,7 +120,7 @@ def compare(
 
 
 def _is_same(record: Record | None, path: Path, size: int) -> bool:
-    """Whether the page has the file's bytes."""
+    """Return True if the page exists and has the same content as the file."""
     if record is None or record.size != size:
         return False
     digest: bytes = blake3().update_mmap(path).digest()

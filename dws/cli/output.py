@@ -1,11 +1,7 @@
-"""How data, progress and warnings are printed.
+"""Formatting and printing of tables, JSON, sizes, times, warnings and progress.
 
-What lives here: tables of text, JSON, sizes and times for people, the progress
-bar. What must not: what is in them. Data go to stdout, all else to stderr.
-
-Text that comes from the cluster is escaped where it is not printable, so that no
-page name moves a terminal's cursor. JSON is ASCII with escapes: whole and valid
-in any locale.
+Data goes to stdout, and everything else to stderr. Unprintable characters from the cluster are escaped, so a
+page name cannot send control sequences to the terminal. JSON is pure ASCII, so it is valid in any locale.
 """
 
 import sys
@@ -24,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def say(text: str) -> None:
-    """A line for the person at the terminal, not part of the data."""
+    """Print a message for the user to stderr."""
     click.echo(text, err=True)
 
 
@@ -33,7 +29,7 @@ def warn(text: str) -> None:
 
 
 def report_missing(names: Sequence[str]) -> int:
-    """A line for each page that is not there; the exit code for them."""
+    """Print an error for each missing page. Return exit code 3 if there are any, and 0 otherwise."""
     for name in names:
         say(f"dws: error: {printable(name)}: there is no such page")
     return exits.NOT_FOUND if names else exits.OK
@@ -44,17 +40,17 @@ def data(text: str) -> None:
 
 
 def emit_json(value: Any) -> None:
-    """One JSON document, indented on a terminal, one line otherwise."""
+    """Print a JSON document: indented on a terminal, and on one line otherwise."""
     click.echo(_json(value, indent=2 if sys.stdout.isatty() else None))
 
 
 def emit_json_line(value: Any) -> None:
-    """One of many JSON documents, a line each, as they come."""
+    """Print a JSON document on one line, as part of a JSON Lines stream."""
     click.echo(_json(value))
 
 
 def emit_json_list(values: Iterable[Any]) -> None:
-    """A JSON array of any length, one element a line, printed as its elements come."""
+    """Print a JSON array incrementally, one element per line, without holding it in memory."""
     separator = "["
     for value in values:
         click.echo(separator)
@@ -64,18 +60,18 @@ def emit_json_list(values: Iterable[Any]) -> None:
 
 
 def _json(value: Any, indent: int | None = None) -> str:
-    import json  # most commands print none
+    import json  # imported late, because most commands print no JSON
 
     return json.dumps(value, indent=indent)
 
 
 def printable(text: str) -> str:
-    """The text with whatever is not printable escaped."""
+    """Return `text` with its unprintable characters escaped."""
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def bytes_text(count: float) -> str:
-    """1,536 → `1.5 KiB`."""
+    """Format a byte count with a binary unit, such as `1.5 KiB` for 1536."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if count < 1024:
             return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
@@ -84,7 +80,7 @@ def bytes_text(count: float) -> str:
 
 
 def counted(count: int, thing: str) -> str:
-    """`1 page`, `2 pages`, `2 copies`: a noun ends in a consonant and y, or takes an s."""
+    """Format a count with a noun: `1 page`, `2 pages`, `2 copies`. A final "y" always becomes "ies"."""
     many = f"{thing[:-1]}ies" if thing.endswith("y") else f"{thing}s"
     return f"{count:,} {thing if count == 1 else many}"
 
@@ -94,17 +90,17 @@ def pages_text(count: int) -> str:
 
 
 def time_text(seconds: float) -> str:
-    """A wall clock time in UTC; `-` if there is none."""
+    """Format a Unix timestamp in UTC. Return `-` for 0, and `?` if it is out of range."""
     if not seconds:
         return "-"
     try:
         return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
     except (OverflowError, ValueError, OSError):
-        return "?"  # an upload may give any time
+        return "?"  # an upload can specify any time
 
 
 def duration_text(seconds: float) -> str:
-    """0.00042 → `420 µs`, 93784 → `1 d 2 h`."""
+    """Format a duration for display, such as `420 µs` for 0.00042 and `1 d 2 h` for 93784."""
     if seconds < 0.001:
         return f"{seconds * 1_000_000:.0f} µs"
     if seconds < 1:
@@ -119,7 +115,7 @@ def duration_text(seconds: float) -> str:
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Columns of text, two spaces apart; a heading that starts with `>` aligns to the right."""
+    """Format a text table. A column whose heading starts with `>` is right-aligned."""
     right = [heading.startswith(">") for heading in headings]
     lines = [[heading.lstrip(">") for heading in headings], *(list(map(printable, row)) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
@@ -133,13 +129,13 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 class ProgressBar:
-    """Shows the client's Progress on a terminal; on anything else, nothing.
+    """A progress bar on stderr, usable as a client's `on_progress` callback. It is shown only on a terminal.
 
-    `shift` is added to what the client tells, for work that takes several calls.
+    For work that takes several client calls, `shift_pages` and `shift_bytes` count the work already done, and
+    `pages` and `total_bytes` replace the totals that each call reports.
     """
 
     def __init__(self, label: str, *, pages: int | None = None, total_bytes: int | None = None) -> None:
-        """`pages` and `total_bytes` stand for what the client tells, if it is only asked for parts."""
         self._label = label
         self._pages = pages
         self._bytes = total_bytes
@@ -159,7 +155,7 @@ class ProgressBar:
             self._bar.stop()
 
     def __call__(self, told: "Progress") -> None:
-        """Takes what the client tells of a put or a download."""
+        """Update the bar with the progress of an upload or download."""
         copies = f"; copies {told.copies_stored}/{told.copies}" if told.copies else ""
         pages, size = self.shift_pages + told.pages_done, self.shift_bytes + told.bytes_done
         self.show(pages, size, pages=self._pages or told.pages, total_bytes=told.bytes, note=copies)
@@ -176,20 +172,20 @@ class ProgressBar:
 
 
 def left_text(pages: int, bytes_done: int, total_bytes: int | None, bytes_s: float | None) -> str:
-    """What a long call has yet to do, as far as that is known."""
+    """Describe the remaining pages, bytes and time of a transfer, as far as they are known."""
     speed = f" at {bytes_text(bytes_s)}/s" if bytes_s else ""
     if total_bytes is None:
         return f"{bytes_text(bytes_done)} so far{speed}"
     left = max(0, total_bytes - bytes_done)
     if not left:
-        # All is sent, and servers have yet to say that they have it on disk.
+        # All bytes were sent, but the servers have not yet confirmed that they are on disk.
         return f"{pages_text(pages)} left"
     time = f", {duration_text(max(1, round(left / bytes_s)))}" if bytes_s else ""
     return f"{pages_text(pages)}, {bytes_text(left)}{time} left{speed}"
 
 
 class StatusLine:
-    """How far something is: on a terminal one line that changes, else a line for each change."""
+    """A progress line on stderr. It is overwritten on a terminal; elsewhere, each change is a new line."""
 
     def __init__(self) -> None:
         self._line = ""
@@ -197,7 +193,7 @@ class StatusLine:
     def show(self, line: str) -> None:
         if line != self._line:
             if sys.stderr.isatty():
-                # A line that wraps could not be written over.
+                # Truncate the line, because a wrapped line cannot be overwritten.
                 width = _width()
                 print(f"{line[:width]:<{width}}", end="\r", file=sys.stderr, flush=True)
             else:
@@ -230,6 +226,6 @@ def _bar() -> "Bar":
 
 
 def grouped(items: Sequence[Any], size: int) -> Iterator[Sequence[Any]]:
-    """The items in runs of at most `size`."""
+    """Yield consecutive slices of `items`, each with at most `size` elements."""
     for start in range(0, len(items), size):
         yield items[start : start + size]

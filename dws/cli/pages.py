@@ -1,8 +1,4 @@
-"""ls, stat and rm: the commands on pages that are there.
-
-What lives here: flags, and how records are printed. What must not: the ways of
-bytes, up (uploads.py) and down (downloads.py).
-"""
+"""The `dws ls`, `dws stat` and `dws rm` commands."""
 
 import sys
 from collections.abc import Iterable, Iterator
@@ -22,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def plain_record(record: "Record") -> dict[str, Any]:
-    """A page as --json prints it."""
+    """Return a page's metadata in the form that `--json` prints."""
     return {
         "name": record.name,
         "version": format_version(record.version),
@@ -36,8 +32,8 @@ def plain_record(record: "Record") -> dict[str, Any]:
 
 
 def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> "Iterator[Record]":
-    """The page of that name, if there is one, and all below it. Those of releases only if asked for."""
-    # Late: the help loads no msgspec.
+    """Yield the page named `prefix`, if any, and all pages under it. Release data is skipped by default."""
+    # Imported late, so that `--help` does not load msgspec.
     from dws.cli import released
 
     stem = prefix.rstrip("/")
@@ -67,7 +63,7 @@ Examples:
 @client_options
 @pass_session
 def ls(session: Session, /, prefix: str, long: bool) -> None:
-    """List pages, in order of their names."""
+    """List pages, sorted by name."""
     from dws.cli import released
 
     trees.check_name_or_prefix(prefix, is_prefix=True)
@@ -101,9 +97,10 @@ Examples:
 @client_options
 @pass_session
 def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
-    """Show versions, digests and holders of pages.
+    """Show the metadata of pages and the servers that store them.
 
-    `copies` counts holders that live. Exit code 3 if a page is missing; the others are shown.
+    `copies` counts only copies on live servers. If a page does not exist, the others are still shown and the
+    exit code is 3.
     """
     from dws.cli import released
 
@@ -129,12 +126,12 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
 
 
 def has_terminal() -> bool:
-    """Whether there is somebody to ask."""
+    """Return True if stdin is a terminal, so that the user can be prompted."""
     return sys.stdin.isatty()
 
 
 def _all_within(client: "Client", prefixes: Iterable[str], with_releases: bool = True) -> list[str]:
-    """The names of all pages within these prefixes, each once."""
+    """Return the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
     names = {each.name: None for prefix in prefixes for each in pages_within(client, prefix, with_releases)}
     if not names:
         raise NotFound(f"no page is within {', '.join(prefixes)}")
@@ -193,8 +190,8 @@ Examples:
 def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, yes: bool) -> int:
     """Remove pages.
 
-    Up to 1,000 of them vanish in one decision. Names that are not there are reported, with exit code 3; the
-    others are removed. What `dws deploy` has stored stays, unless --releases is said.
+    Up to 1,000 pages are removed atomically. If a page does not exist, it is reported, the others are still
+    removed, and the exit code is 3. Releases created by `dws deploy` are kept unless you pass --releases.
     """
     from dws.cli import released
 
@@ -207,7 +204,8 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
         raise click.UsageError("rm -r asks first, and there is no terminal to ask on: say --yes")
     with session.client() as client:
         if recursive:
-            # Ordinary pages go while a release still hides them, and a release's state before its files.
+            # Remove ordinary pages first, while a release still hides them. Then remove each site's release
+            # state before the files that it refers to.
             found = _all_within(client, names, with_releases)
             found.sort(key=lambda name: (is_in_releases(name), not released.is_state(name)))
             count = output.pages_text(len(found))

@@ -1,7 +1,7 @@
 """Find the pages that a put must replace or remove before it stores its `_headers` files.
 
-`_headers` files are normally stored first (dws/nodes/write_order.py). If a new version drops a password, that
-would expose the old content of the pages that the same command is about to replace or remove.
+`_headers` files are normally stored first (see `dws.sdk.write_order`). If a new version drops a password,
+that would expose the old content of the pages that the same command is about to replace or remove.
 """
 
 from collections.abc import Collection, Sequence
@@ -58,8 +58,8 @@ def _read_file(file: PlannedFile) -> Passwords:
 def _read_stored(client: "Client", names: Collection[str]) -> Guard:
     """Return the passwords of those `_headers` pages that exist.
 
-    As at a gateway, a page that is too large or unreadable closes its folder. It does not fail the put, which
-    may be the one that repairs it.
+    As at a gateway, a page that is too large or unreadable blocks access to its folder. It does not fail the
+    put, which may be the one that repairs it.
     """
     pages = [page for page in client.stat(sorted(names)) if page]
     passwords = {page.record.name: Passwords.closed("it cannot be read") for page in pages}

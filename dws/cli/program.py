@@ -1,8 +1,4 @@
-"""The group `dws`: its commands, found when they are called, and its way to end.
-
-What lives here: the list of commands, global options, and the conversion of
-every exception into an exit code. What must not: any command's work.
-"""
+"""The top-level `dws` command group, with its global options and lazily loaded subcommands."""
 
 import sys
 from collections.abc import Sequence
@@ -19,8 +15,8 @@ from patterns.zeromq import interrupts
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-# Command → module below dws.cli, which has it by its name, and what its help begins with, which is told of
-# all commands without loading one. The order is that of --help.
+# Maps each command to its module in dws.cli and the first paragraph of its help. The summary is repeated here
+# so that `dws --help` need not import any command. Commands are listed in this order.
 COMMANDS: Final = {
     "put": ("uploads", "Store files and directories as pages."),
     "get": ("downloads", "Read pages into files or to standard output."),
@@ -50,16 +46,17 @@ COMMANDS: Final = {
     "completion": ("completion", "Print a shell's completion script."),
 }
 
-#: Commands that run until they are told to stop.
+#: Commands that run until they are stopped.
 _LONG_LIVED: Final = ("serve", "cluster")
-#: Flags that are here for the commands that have them.
+#: Global options that are valid only with a subcommand that also has them.
 _COMMANDS_OWN: Final = ("timeout_s", "json")
 
 _EXIT_CODES = "\n".join(f"  {code:>3}  {meaning}" for code, meaning in exits.MEANINGS.items())
 
 
 class _Outline(click.Group):
-    """All commands by what is told of them, in their order. None of them does anything."""
+    """A group of placeholder commands that have only a summary, for listing commands without importing them.
+    """
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)
@@ -69,7 +66,7 @@ _OUTLINE: Final = _Outline(commands=[click.Command(name, help=told) for name, (_
 
 
 class Program(click.Group):
-    """Loads a command's module when the command is wanted; ends with the codes of exits.py."""
+    """A click group that imports each subcommand on first use, and exits with a code from exits.py."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -95,10 +92,10 @@ class Program(click.Group):
         return commands + click.Command.shell_complete(self, ctx, incomplete)
 
     def main(self, args: Sequence[str] | None = None, *_: Any, **extra: Any) -> NoReturn:
-        """`extra` goes to click: the tests pass `obj`, a Session with a client of their own."""
+        """Run the command line and exit. `extra` is passed to click; tests use it to inject a Session."""
         extra |= {"prog_name": "dws", "complete_var": "_DWS_COMPLETE", "standalone_mode": False}
         for stream in (sys.stdout, sys.stderr):
-            # A name may hold what the terminal's encoding does not have.
+            # A page name may contain characters that the terminal's encoding lacks.
             if reconfigure := getattr(stream, "reconfigure", None):
                 reconfigure(errors="backslashreplace")
 
@@ -135,7 +132,7 @@ def program(ctx: click.Context) -> int | None:
     """Store pages on several web servers, and read them from the least loaded one."""
     ctx.ensure_object(Session)
     if ctx.invoked_subcommand not in _LONG_LIVED:
-        # These take signals themselves, once they are up; until then one ends them at once.
+        # Long-lived commands install their own signal handlers; until then, a signal ends them immediately.
         ctx.with_resource(interrupts.raised())
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help(), err=True)
@@ -145,7 +142,7 @@ def program(ctx: click.Context) -> int | None:
 
 
 def _check_taken(ctx: click.Context, name: str) -> None:
-    """A command's flag may come before it. One that it does not have is as wrong there as behind it."""
+    """Raise NoSuchOption if --timeout or --json precedes a subcommand that does not accept it."""
     command = program.get_command(ctx, name)
     if command is None or isinstance(command, click.Group):
         return

@@ -1,10 +1,7 @@
-"""rebalance: pages are spread over the servers, those that were added later included.
+"""The `dws rebalance` command, which spreads pages evenly over the web servers.
 
-What lives here: the command, and its progress. What must not: what goes where, and
-when it is done, which the balancer says.
-
-It is the balancer's, not this command's: it goes on when the command ends. A balancer
-that starts again knows nothing of it, so a command that waits begins it again.
+The balancer performs the rebalance, so it continues if the command exits. A restarted balancer forgets the
+rebalance, so a waiting command starts it again.
 """
 
 import time
@@ -38,13 +35,15 @@ Examples:
 @client_options
 @pass_session
 def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
-    """Spread pages over all web servers, as after some were added.
+    """Spread pages evenly over all web servers.
 
-    A server's fair share is the mean, unless copies that lie apart ask for more or less: the only server of
-    one of two regions holds every page.
+    Use this after adding servers. Each server's target is the average amount of data, unless keeping copies
+    in separate failure domains requires more or less. For example, with two regions, a server that is alone
+    in its region stores every page.
 
-    Each page gets its new copy before an old one is dropped, repair goes first, and no more is copied at a
-    time than in a repair. Ctrl-C ends the waiting, not the work; `dws rebalance --stop` does that.
+    A new copy is created before an old one is deleted. Repairs take priority, and a rebalance uses the same
+    limits on concurrent copies. Ctrl-C stops waiting, but the rebalance continues until `dws rebalance
+    --stop`.
     """
     with session.client() as client:
         told = client.rebalance(stop=stop)

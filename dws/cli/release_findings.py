@@ -13,7 +13,7 @@ from dws.nodes.release_check import check_site
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
-#: The check starts on no further site after this time.
+#: Time limit for the whole check. Sites that are not reached by then are skipped, with a notice.
 _CHECK_MAX_S: Final = 30.0
 _REPAIR: Final = (
     "restore the site from a backup, or deploy it again; `dws deploy --keep 1 --grace 0` also drops"

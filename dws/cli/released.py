@@ -1,7 +1,7 @@
-"""What the commands on ordinary pages have to know of released sites.
+"""Helpers that make the commands for ordinary pages aware of deployed sites.
 
-Guarantees: none of them changes the pages that releases consist of unless it is told to, and each says so
-where visitors will not see what it did.
+These commands never modify the pages that store releases unless explicitly requested, and they warn when an
+active release hides a change from visitors.
 """
 
 import time
@@ -19,13 +19,14 @@ if TYPE_CHECKING:
     from dws.messages import Record
     from dws.nodes.client import Client
 
-#: Of the folders that a command touches, so many are looked at, the highest first.
+#: Maximum number of parent folders that a command checks for releases. The shortest paths are preferred.
 _FOLDERS_MAX: Final = 1000
-#: Parts of a listing in which sites are searched.
+#: Maximum number of listing requests in a search for all sites.
 _LISTINGS_MAX: Final = 200
 
 
 def check_ordinary(names: Iterable[str]) -> None:
+    """Raise BadName if any of the names is inside a folder that stores a site's releases."""
     if name := next(filter(is_in_releases, names), None):
         raise BadName(
             f"page name {name[:80]!r}: {RELEASES_FOLDER} holds a site's releases; `dws deploy` adds one, and"
@@ -42,12 +43,12 @@ def is_state(name: str) -> bool:
 
 
 def site_text(name: str) -> str:
-    """For people: a site, or the one among whose releases this page lies."""
+    """Return a site's prefix for display. `name` is the site, or a page in its releases folder."""
     return f"{output.printable(site_of(name))}/"
 
 
 def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
-    """It says whose were left out."""
+    """Yield the records that are not release data, and print a note for each site that is skipped."""
     for record in records:
         if not is_in_releases(record.name):
             yield record
@@ -59,7 +60,7 @@ def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
 
 
 def warn_if_unseen(client: "Client", names: Iterable[str]) -> None:
-    """After these pages were stored or removed, so it raises nothing."""
+    """Warn if an active release hides these changed pages from visitors. Errors become warnings."""
     try:
         for site, state in _deployed(client, _states_above(client, names)):
             output.warn(
@@ -74,7 +75,10 @@ def warn_if_unseen(client: "Client", names: Iterable[str]) -> None:
 
 
 def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new: bool) -> None:
-    """After these files were deployed, so it raises nothing. Of a site above only a new one is told."""
+    """Warn after a deploy if one site is nested in another and hides its files. Errors become warnings.
+
+    An enclosing site is reported only on the first deploy of `site` (`is_new`).
+    """
     try:
         for other, _ in _deployed(client, _states_above(client, names)):
             outer, inner = sorted((site, other), key=len)
@@ -88,7 +92,7 @@ def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new:
 
 
 def tell_if_unseen(client: "Client", names: Iterable[str]) -> None:
-    """Before these pages are read. A state that cannot be read does not keep them from that."""
+    """Print a note if visitors get a release instead of these pages. An unreadable state only warns."""
     states = _states_above(client, names)
     try:
         for site, state in _deployed(client, states):
@@ -101,8 +105,10 @@ def tell_if_unseen(client: "Client", names: Iterable[str]) -> None:
 
 
 def as_shown(client: "Client", name: str, others: Sequence[str]) -> str:
-    """The page that visitors get for this name. Raises NotFound if a release lacks it, and names the first of
-    the `others` that it has."""
+    """Return the name of the stored page that visitors get when they request `name`.
+
+    Raise NotFound if the site's release lacks the file. The error suggests the first of `others` that exists.
+    """
     nearest = next(_deployed(client, _states_above(client, [name, *others])), None)
     if nearest is None:
         return name
@@ -131,7 +137,7 @@ def _stored_as(client: "Client", site: str, state: State, release: Release, name
 
 
 def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
-    """The names of those that there are, the nearest first."""
+    """Return the names of the release state pages in the parent folders of `names`, deepest first."""
     folders = set()
     for name in filterfalse(is_in_releases, names):
         while name and (name := name.rpartition("/")[0]) not in folders:
@@ -141,14 +147,14 @@ def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
 
 
 def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, State]]:
-    """The sites among these that show a deployed release."""
+    """Yield the prefix and state of each site in `states` that currently serves a deployed release."""
     for name in states:
         if (state := read_state(client.get(name))).hides_pages:
             yield site_of(name), state
 
 
 def all_sites(client: "Client") -> tuple[str, ...]:
-    """The prefixes of those with releases; none if there are too many pages to tell."""
+    """Return the prefixes of all sites that have releases, or () if there are too many pages to search."""
     folders: list[str] = []
     after = ""
     for _ in range(_LISTINGS_MAX):

@@ -1,8 +1,4 @@
-"""deploy, releases, release and rollback: a site that changes at one moment, and back.
-
-What lives here: flags and reports. What must not: how a deploy goes (dws/nodes/deploying.py), and which
-releases are shown and kept (dws/releases.py).
-"""
+"""The `dws deploy`, `releases`, `release` and `rollback` commands, which switch whole sites atomically."""
 
 import getpass
 import os
@@ -34,7 +30,7 @@ def _grace_seconds(context: click.Context, parameter: click.Parameter, text: str
     if text is None:
         return None
     seconds = times.seconds_up_to(GRACE_MAX_S, "365d", least_s=0)(context, parameter, text)
-    return seconds and times.keep_seconds(context, parameter, text)  # only 0 needs no unit
+    return seconds and times.keep_seconds(context, parameter, text)  # a unit is required, except for 0
 
 
 @click.command(
@@ -67,13 +63,14 @@ def deploy(
     session: Session, /, directory: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool,
 ) -> int:  # fmt: skip
-    """Make a directory the next release of a site.
+    """Deploy a directory as a new release of a site.
 
-    Only new bytes are sent. Visitors see the old release until all of the new one is stored, also if this is
-    interrupted. Deploys to one site wait for each other. Files are chosen and checked as by `dws put`.
+    Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
+    the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
+    in `dws put`.
 
-    Pages that were put below SITE become its first release, and stay where they are. A put into a released
-    site is stored, but visitors do not see it while a deployed release is shown.
+    Pages previously stored under SITE with `dws put` stay in place and become its first release. Later puts
+    into the site are stored, but visitors do not see them while a deployed release is active.
     """
     site = checked_site(to)
     if no_hidden:
@@ -101,7 +98,7 @@ def deploy(
 
 
 def _report(session: Session, site: str, state: State, new: Release | None, run: Deploy) -> None:
-    """new: None if the shown release has these files."""
+    """Print the result of a deploy. `new` is None if the active release already has the same files."""
     made = new or state.current
     assert made is not None
     told = _plain(session, site, state, made)
@@ -159,9 +156,9 @@ def releases(session: Session, /, prefix: str) -> None:
 @client_options
 @pass_session
 def release(session: Session, /, words: tuple[str, ...]) -> None:
-    """Show a preview, or another release, to everybody.
+    """Activate a preview or another release of a site.
 
-    SITE can be left out where the cluster has only one with releases, but not with --gateway.
+    SITE is optional if only one site in the cluster has releases. It is always required with --gateway.
     """
     prefixes, last = words[:-1], words[-1]
     if not (last.isdecimal() and int(last)):
@@ -189,9 +186,10 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
 @client_options
 @pass_session
 def rollback(session: Session, /, prefix: str, number: int | None, grace_s: float | None) -> None:
-    """Show an earlier release of a site again.
+    """Roll a site back to an earlier release.
 
-    Without N it is the one that the shown release replaced. It waits for no deploy.
+    N defaults to the release that was active before the current one. A rollback does not wait for a running
+    deploy.
     """
     _show(session, checked_site(prefix), number, is_rollback=True, grace_s=grace_s)
 
@@ -201,7 +199,7 @@ def _show(
 ) -> None:
     with _link(session, site) as link:
         before = _released(link, site)
-        # Chosen once, so that a step that is repeated does not go further back.
+        # Resolve the number once, so that a retried request does not roll back further.
         number = before.kept_release(number or before.rolled_back(None, time.time()).shown).number
         take(link, Show(number, is_rollback, grace_s))
     if session.json:
@@ -213,7 +211,7 @@ def _show(
 @contextmanager
 def _link(session: Session, site: str, known: Mapping[bytes, bytes] | None = None) -> Iterator[Link]:
     if session.gateway:
-        from dws.nodes.gateway_link import GatewayLink  # late: loading TLS would slow down a rollback
+        from dws.nodes.gateway_link import GatewayLink  # late import: loading TLS would slow a rollback
 
         token = session.settings.get("token")
         yield GatewayLink(session.gateway, site, token, session.timeout_s or _GATEWAY_TIMEOUT_S)
@@ -230,7 +228,7 @@ def _released(link: Link, site: str) -> State:
 
 
 def _plain(session: Session, site: str, state: State, release: Release) -> dict[str, Any]:
-    """As --json prints it."""
+    """Return a release in the form that `--json` prints."""
     standing = "shown" if release.number == state.shown else "earlier" if release.shown_at else "preview"
     return {
         "release": release.number, "state": standing, "made": release.made_at, "by": release.by,
@@ -253,12 +251,13 @@ def _in_place_of(number: int) -> str:
 
 
 def _site_url(session: Session) -> str:
-    """Where visitors come, if the settings say."""
+    """Return the site's public base URL from --gateway or the settings, or "" if there is none."""
     return session.gateway or str(next(iter(session.settings.of("gateway").get("serve.public_url")), ""))
 
 
 def _preview_address(session: Session, site: str, release: Release) -> str:
-    """The cluster does not know its gateways: without one, at a web server; without that, the path alone."""
+    """Return a release's preview URL. The cluster does not know its gateways, so without a configured URL
+    this falls back to a web server's HTTP endpoint, and then to the bare path."""
     urls = [_site_url(session)]
     if not any(urls):
         with session.client() as client:
@@ -269,6 +268,6 @@ def _preview_address(session: Session, site: str, release: Release) -> str:
 def _user() -> str:
     try:
         name = getpass.getuser()
-    except (KeyError, OSError):  # as in containers, whose user may have no name
+    except (KeyError, OSError):  # in a container, the user may have no name
         name = str(os.getuid())
     return output.printable(f"{name}@{socket.gethostname()}")[:BY_MAX_CHARS]
