@@ -17,7 +17,7 @@ import click
 from msgspec import structs
 
 from dws.cli import exits, output, released
-from dws.cli.groups import get_together, grouped_by_size
+from dws.cli.groups import get_batch, grouped_by_size
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.errors import DwsError, IntegrityError, NotFound, Refused
 from dws.limits import BATCH_MAX_PAGES
@@ -39,9 +39,9 @@ _STATE_RETRIES_MAX = 10
 @click.command(
     epilog="""\b
 Examples:
-  dws backup /srv/backup               all pages; only what is new is fetched
-  dws backup /srv/backup --keep 30     … and delete all but the newest 30 backups
-  dws backup /srv/backup --verify      read what is there first, and fetch damaged bytes again
+  dws backup /srv/backup               back up all pages, downloading only new content
+  dws backup /srv/backup --keep 30     also delete all but the newest 30 backups
+  dws backup /srv/backup --verify      check the existing data first, and replace damaged files
 """
 )
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
@@ -51,7 +51,7 @@ Examples:
     is_flag=True,
     help="With --keep: delete old backups even if the new one has lost most pages or has an incomplete site.",
 )
-@click.option("--verify", is_flag=True, help="Check every byte that is there before.")
+@click.option("--verify", is_flag=True, help="First verify the checksums of all data already in DIR.")
 @json_option
 @client_options
 @pass_session
@@ -68,8 +68,8 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
     if force_prune and not keep:
         raise click.UsageError("--force-prune requires --keep")
     with writable(directory) as archive, session.client() as client:
-        damaged = _set_damaged_aside(archive) if verify else []
-        name, end = _take(client, archive)
+        damaged = _quarantine_damaged(archive) if verify else []
+        name, end = _create_backup(client, archive)
         lost = [digest for digest in damaged if not archive.has(digest)]
         incomplete = list(check_backup(archive, name, lambda state: True))
         loss = _loss_since_baseline(archive, name)
@@ -95,9 +95,9 @@ def backup(session: Session, /, directory: Path, keep: int | None, force_prune: 
         if deleted:
             output.data(f"deleted {output.counted(deleted, 'older backup')}")
     if not end.one_moment:
-        output.warn("pages changed all the while: of one put, some may be from before it and some from after")
+        output.warn("pages kept changing during the backup, so it may contain only part of a multi-page put")
     if lost:
-        output.warn(f"of the damaged bytes no page has {len(lost):,} any more: older backups lack them")
+        output.warn(f"cannot replace {len(lost):,} damaged files from the cluster: older backups lack them")
     for site, reason in incomplete:
         output.warn(f"site {released.site_text(site)} is incomplete in backup {name}: {reason}")
     if keep and loss:
@@ -119,7 +119,7 @@ def _loss_since_baseline(archive: WritableArchive, name: str) -> str:
         return f"backup {name} cannot be compared with the earlier backups: {error}"
 
 
-def _set_damaged_aside(archive: WritableArchive) -> list[str]:
+def _quarantine_damaged(archive: WritableArchive) -> list[str]:
     """Verify every file in the archive, quarantine the damaged ones, and return their digests."""
     damaged = []
     digests = list(archive.digests())
@@ -134,7 +134,7 @@ def _set_damaged_aside(archive: WritableArchive) -> list[str]:
     return damaged
 
 
-def _take(client: "Client", archive: WritableArchive) -> tuple[str, End]:
+def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, End]:
     rounds = 0
     while True:
         rounds += 1
@@ -152,7 +152,7 @@ def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar
     """Save the content of every page to the archive, and yield the page's manifest entry."""
     records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
     blobs = SiteBlobs()
-    for entry in _saved(client, archive, records, bar):
+    for entry in _save_pages(client, archive, records, bar):
         if blobs.add(entry):
             yield from _rest_of_site(client, archive, blobs, entry, bar)
         else:
@@ -170,7 +170,7 @@ def _rest_of_site(
         if (yield from _missed_blobs(client, archive, blobs, state, bar)):
             break
         [page] = client.stat([state.name])
-        record = _fetched(client, archive, page.record, bar) if page else None
+        record = _download(client, archive, page.record, bar) if page else None
         if record is None:
             return  # the site was removed
         if record.digest.hex() == state.digest:
@@ -194,27 +194,27 @@ def _missed_blobs(
         wanted, count = sorted(missing), len(blobs.digests)
         pages = zip(wanted, client.stat(blob_name(blobs.site, digest) for digest in wanted), strict=True)
         records = (page.record for digest, page in pages if page and page.record.digest == digest)
-        for entry in _saved(client, archive, records, bar):
+        for entry in _save_pages(client, archive, records, bar):
             blobs.add(entry)
             yield entry
         if len(blobs.digests) == count:
             return False
 
 
-def _saved(
+def _save_pages(
     client: "Client", archive: WritableArchive, listed: Iterable[Record], bar: output.ProgressBar
 ) -> Iterator[Entry]:
     """Add the bytes of these pages to the archive, and yield the entry of each page that still exists."""
     records = iter(listed)
-    while some := list(islice(records, BATCH_MAX_PAGES)):
-        lacking = {record.digest: record for record in some if not archive.has(record.digest.hex())}
+    while batch := list(islice(records, BATCH_MAX_PAGES)):
+        lacking = {record.digest: record for record in batch if not archive.has(record.digest.hex())}
         for group in grouped_by_size(lacking.values()):
             if len(group) > 1:
-                for data in get_together(client, group).values():
+                for data in get_batch(client, group).values():
                     archive.add(data)
-        for record in some:
+        for record in batch:
             # Content that is still missing belongs to a large page, or to one changed since the listing.
-            now = record if archive.has(record.digest.hex()) else _fetched(client, archive, record, bar)
+            now = record if archive.has(record.digest.hex()) else _download(client, archive, record, bar)
             bar.shift_pages += 1
             if now is not None:
                 bar.shift_bytes += now.size
@@ -222,7 +222,7 @@ def _saved(
         bar.show(bar.shift_pages, bar.shift_bytes, pages=bar.shift_pages)
 
 
-def _fetched(
+def _download(
     client: "Client", archive: WritableArchive, listed: Record, bar: output.ProgressBar
 ) -> Record | None:
     """Download a page's current version into the archive. Return its record, or None if it was removed."""

@@ -34,7 +34,7 @@ from dws.places import is_said
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
-_EVERY_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
 # Short timeout for `--watch`, because the display is not updated while a request is waiting.
 _WATCH_TIMEOUT_S: Final = 2.0
 #: Maximum number of partitioned server pairs to list. The rest are only counted.
@@ -45,9 +45,6 @@ _HOT_SHOWN: Final = 5
 _SILENT_S: Final = 3.0
 
 
-# -- status ------------------------------------------------------------------------------------
-
-
 @click.command(
     epilog="""\b
 Examples:
@@ -56,7 +53,7 @@ Examples:
   dws status --json | jq '.servers[] | {name, state, pages}'
 """
 )
-@click.option("-w", "--watch", is_flag=True, help="Go on, every second; with --json a line each.")
+@click.option("-w", "--watch", is_flag=True, help="Refresh every second. With --json, print a line each time.")
 @json_option
 @client_options
 @pass_session
@@ -70,66 +67,66 @@ def status(session: Session, /, watch: bool) -> int:
     keeps retrying.
     """
     if watch:
-        return Watch(session).run()
+        return StatusWatch(session).run()
     with session.client() as client:
-        told, relay = client.status(), client.relay
+        status, relay = client.status(), client.relay
     if session.json:
-        output.emit_json(_plain(told, relay))
+        output.emit_json(_status_json(status, relay))
     else:
-        output.data(status_text(told, relay))
+        output.data(status_text(status, relay))
     return exits.OK
 
 
-def _plain(told: ClusterStatus, relay: str) -> dict[str, Any]:
-    plain: dict[str, Any] = to_plain(told)
+def _status_json(status: ClusterStatus, relay: str) -> dict[str, Any]:
+    plain: dict[str, Any] = to_plain(status)
     return plain | {"relay": relay}
 
 
-def status_text(told: ClusterStatus, relay: str = "") -> str:
+def status_text(status: ClusterStatus, relay: str = "") -> str:
     """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
     copies = ", ".join(
         f"{output.pages_text(count)} with {label} {'copy' if label == '1' else 'copies'}"
-        for label, count in zip(("no live", "1", "2", "3 or more"), told.page_copies, strict=True)
+        for label, count in zip(("no live", "1", "2", "3 or more"), status.page_copies, strict=True)
         if count
     )
-    states = [server.state for server in told.servers]
-    apps = apps_of(told.apps)
+    states = [server.state for server in status.servers]
+    apps = apps_of(status.apps)
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
     return "\n".join(
         (
-            f"cluster   {told.cluster.hex() or 'none yet'}, epoch {told.epoch}, decision {told.decision:,},"
-            f" up {output.duration_text(told.uptime_s)}",
-            f"pages     {output.pages_text(told.pages)}, {output.bytes_text(told.bytes_visible)}"
+            f"cluster   {status.cluster.hex() or 'none yet'}, epoch {status.epoch}, decision {status.decision:,},"
+            f" up {output.duration_text(status.uptime_s)}",
+            f"pages     {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
             + (f": {copies}" if copies else ""),
-            f"work      policy {told.policy}, {told.lookups:,} lookups, {told.open_batches:,} uploads open,"
-            f" {told.garbage:,} records to drop",
+            f"work      policy {status.policy}, {status.lookups:,} lookups, {status.open_batches:,} uploads open,"
+            f" {status.garbage:,} records to drop",
             f"servers   {summary}",
-            *([f"balancers {balancers}"] if (balancers := _balancers_text(told)) else []),
-            *([f"relay     {relay_text(told.balancers, relay)}"] if relay else []),
-            *([f"log       {told.log}"] if told.log else []),
-            *(f"silence   {pair}" for pair in _pairs_text(told)),
-            *([f"repair    {repair}"] if (repair := _repair_text(told)) else []),
-            *([f"rebalance {spread}"] if (spread := rebalance_text(told.rebalance)) else []),
-            *([f"places    {apart}"] if (apart := _separation_text(told.separation)) else []),
-            *(f"hot       {page}" for page in _hot_text(told)),
+            *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
+            *([f"relay     {relay_text(status.balancers, relay)}"] if relay else []),
+            *([f"log       {status.log}"] if status.log else []),
+            *(f"silence   {pair}" for pair in _pairs_text(status)),
+            *([f"repair    {repair}"] if (repair := _repair_text(status)) else []),
+            *([f"rebalance {spread}"] if (spread := rebalance_text(status.rebalance)) else []),
+            *([f"places    {apart}"] if (apart := _separation_text(status.separation)) else []),
+            *(f"hot       {page}" for page in _hot_text(status)),
             "",
-            *([_servers(told.servers)] if told.servers else ["no web server has joined yet"]),
+            *([_servers(status.servers)] if status.servers else ["no web server has joined yet"]),
             *(["", _apps(apps)] if apps else []),
-            *(f"refused   {server.name}: {server.text}" for server in told.refused),
-            *(f"note      {server.name}: {note}" for server in told.servers if (note := _note(server))),
+            *(f"refused   {server.name}: {server.text}" for server in status.refused),
+            *(f"note      {server.name}: {note}" for server in status.servers if (note := _note(server))),
             *(f"note      {output.printable(app.name)}: {note}" for app in apps if (note := _app_note(app))),
         )
     )
 
 
-def _balancers_text(told: ClusterStatus) -> str:
+def _balancers_text(status: ClusterStatus) -> str:
     """Describe the role and state of each balancer. Return "" if the cluster has a single balancer."""
-    if told.log:
+    if status.log:
         # Without the shared log, the responding balancer has no news of the others. It keeps acting as leader
         # until a balancer that can reach the log takes over.
-        return "state not known: " + ", ".join(each.name for each in told.balancers)
-    here = {each.name for each in told.balancers if each.state != AWAY}
-    return ", ".join(_balancer_text(each, each.name in here) for each in told.balancers)
+        return "state unknown: " + ", ".join(each.name for each in status.balancers)
+    here = {each.name for each in status.balancers if each.state != AWAY}
+    return ", ".join(_balancer_text(each, each.name in here) for each in status.balancers)
 
 
 def _balancer_text(balancer: BalancerStatus, is_here: bool) -> str:
@@ -138,97 +135,97 @@ def _balancer_text(balancer: BalancerStatus, is_here: bool) -> str:
     if balancer.state == AWAY:
         return f"{balancer.name} away{f' from {balancer.endpoint}' if is_here else ''} for {heard}"
     behind = f" {balancer.behind:,} entries behind" if balancer.behind else ""
-    silent = f", last heard of {heard} ago" if balancer.heard_age_s > _SILENT_S else ""
+    silent = f", last seen {heard} ago" if balancer.heard_age_s > _SILENT_S else ""
     return f"{balancer.name} {balancer.state}{behind}{silent}"
 
 
-def _pairs_text(told: ClusterStatus) -> Iterator[str]:
+def _pairs_text(status: ClusterStatus) -> Iterator[str]:
     """Yield a line for each pair of servers that cannot reach each other, up to `_PAIRS_SHOWN`."""
-    for pair in told.pairs[:_PAIRS_SHOWN]:
+    for pair in status.pairs[:_PAIRS_SHOWN]:
         for_text = output.duration_text(pair.age_s)
-        yield output.printable(f"{pair.server} gets no answer from {pair.other} for {for_text}: a firewall?")
-    if len(told.pairs) > _PAIRS_SHOWN:
-        yield f"and {output.counted(len(told.pairs) - _PAIRS_SHOWN, 'pair')} more"
+        yield output.printable(f"{pair.server} cannot reach {pair.other} for {for_text}; check firewalls")
+    if len(status.pairs) > _PAIRS_SHOWN:
+        yield f"and {output.counted(len(status.pairs) - _PAIRS_SHOWN, 'pair')} more"
 
 
-def _repair_text(told: ClusterStatus) -> str:
+def _repair_text(status: ClusterStatus) -> str:
     """Describe the missing replicas and the progress of their repair. Return "" if there is no news."""
-    repair = told.repair
+    repair = status.repair
     parts = []
     if repair.missing:
         parts.append(
             f"{output.pages_text(repair.missing)}, {output.bytes_text(repair.missing_bytes)} to copy"
         )
         if repair.moving or repair.bytes_s:
-            parts.append(f"{repair.moving:,} on the way")
+            parts.append(f"{repair.moving:,} in flight")
             parts.append(f"{repair.pages_s:,.0f} pages/s, {output.bytes_text(repair.bytes_s)}/s")
         if repair.left_s >= 0:
             parts.append(f"{output.duration_text(repair.left_s)} left")
         if repair.text:
-            parts.append(f"waits: {repair.text}")
+            parts.append(f"waiting: {repair.text}")
     elif repair.copied:
-        parts.append(f"done, {output.pages_text(repair.copied)} copied since the balancer's start")
+        parts.append(f"done, {output.pages_text(repair.copied)} copied since the balancer started")
     if repair.surplus:
-        parts.append(f"{output.pages_text(repair.surplus)} with a copy too many")
+        parts.append(f"{output.pages_text(repair.surplus)} over-replicated")
     if repair.damaged:
-        parts.append(f"{repair.damaged:,} damaged records set aside")
+        parts.append(f"{repair.damaged:,} damaged records quarantined")
     return ", ".join(parts)
 
 
-def _separation_text(told: SeparationStatus) -> str:
+def _separation_text(status: SeparationStatus) -> str:
     """Describe the progress of moving replicas into separate failure domains. Return "" if there is none."""
-    if not told.too_near:
-        moved = f"copies lie apart, {output.pages_text(told.copied)} moved since the balancer's start"
-        return moved if told.copied else ""
+    if not status.too_near:
+        moved = f"copies are spread out, {output.pages_text(status.copied)} moved since the balancer started"
+        return moved if status.copied else ""
     parts = [
-        f"{output.pages_text(told.too_near)} with copies too near each other",
-        f"{output.bytes_text(told.too_near_bytes)} to move",
+        f"{output.pages_text(status.too_near)} with copies too close together",
+        f"{output.bytes_text(status.too_near_bytes)} to move",
     ]
-    if told.text:
-        parts.append(f"waits: {output.printable(told.text)}")
-    elif told.left_s >= 0:
-        parts.append(f"{output.bytes_text(told.bytes_s)}/s, {output.duration_text(told.left_s)} left")
+    if status.text:
+        parts.append(f"waiting: {output.printable(status.text)}")
+    elif status.left_s >= 0:
+        parts.append(f"{output.bytes_text(status.bytes_s)}/s, {output.duration_text(status.left_s)} left")
     return ", ".join(parts)
 
 
-def _hot_text(told: ClusterStatus) -> Iterator[str]:
+def _hot_text(status: ClusterStatus) -> Iterator[str]:
     """Yield a line for each of the most visited hot pages."""
-    for page in sorted(told.hot, key=lambda page: -page.visits)[:_HOT_SHOWN]:
+    for page in sorted(status.hot, key=lambda page: -page.visits)[:_HOT_SHOWN]:
         visits = output.counted(page.visits, "visit")
-        yield f"{output.printable(page.name)}: {visits} a period, {page.copies} of {page.wanted} copies"
-    if len(told.hot) > _HOT_SHOWN:
-        yield f"and {output.pages_text(len(told.hot) - _HOT_SHOWN)} more"
+        yield f"{output.printable(page.name)}: {visits} per period, {page.copies} of {page.wanted} copies"
+    if len(status.hot) > _HOT_SHOWN:
+        yield f"and {output.pages_text(len(status.hot) - _HOT_SHOWN)} more"
 
 
-def rebalance_text(told: RebalanceStatus) -> str:
+def rebalance_text(status: RebalanceStatus) -> str:
     """Describe the progress of a rebalance. Return "" if none was started."""
-    if not (told.running or told.text):
+    if not (status.running or status.text):
         return ""
-    parts = [f"{output.pages_text(told.copied)}, {output.bytes_text(told.copied_bytes)} copied"]
-    if told.running and told.pages_s:
-        parts.append(f"{told.pages_s:,.0f} pages/s")
-    parts.append(f"uneven by {told.uneven:.0%}")
-    if told.text:
-        parts.append(told.text if told.running else f"ended: {told.text}")
+    parts = [f"{output.pages_text(status.copied)}, {output.bytes_text(status.copied_bytes)} copied"]
+    if status.running and status.pages_s:
+        parts.append(f"{status.pages_s:,.0f} pages/s")
+    parts.append(f"uneven by {status.uneven:.0%}")
+    if status.text:
+        parts.append(status.text if status.running else f"ended: {status.text}")
     return ", ".join(parts)
 
 
 def _note(server: ServerStatus) -> str:
     notes = [server.note] if server.note else []
     if server.disk_full:
-        notes.append("its disk is full: it gets no new pages, and serves those that it has")
+        notes.append("disk is full: the server gets no new pages, but still serves its existing ones")
     if server.draining and server.to_move:
         left = f"{output.pages_text(server.to_move)}, {output.bytes_text(server.to_move_bytes)}"
-        notes.append(f"drained: {left} left to move")
+        notes.append(f"draining: {left} left to move")
     elif is_emptied(server):
-        notes.append("drained: " + ("not needed any more" if server.state == DEAD else "safe to stop"))
+        notes.append("drained: " + ("no longer needed" if server.state == DEAD else "safe to stop"))
     elif server.draining:
-        notes.append("drained: what it holds is not known yet")
+        notes.append("draining: the balancer does not know its pages yet")
     if server.paused_s:
         left = output.duration_text(server.paused_s)
-        notes.append(f"paused: for {left} more it may be away, and nothing is copied elsewhere for it")
+        notes.append(f"paused: may be offline for another {left} before its pages are re-replicated")
     if server.damaged:
-        notes.append(f"{server.damaged:,} damaged records set aside")
+        notes.append(f"{server.damaged:,} damaged records quarantined")
     return "; ".join(notes)
 
 
@@ -312,7 +309,7 @@ def _app_note(app: App) -> str:
         return output.printable(app.text)
     if app.is_emptied:
         return "drained: safe to stop"
-    return f"drained: {output.counted(app.busy, 'request')} left"
+    return f"draining: {output.counted(app.busy, 'request')} left"
 
 
 def _by_name(server: ServerStatus) -> list[tuple[int, str]]:
@@ -320,15 +317,15 @@ def _by_name(server: ServerStatus) -> list[tuple[int, str]]:
     return [(int(part), "") if part.isdecimal() else (0, part) for part in re.split(r"(\d+)", server.name)]
 
 
-class Watch:
+class StatusWatch:
     """The loop of `dws status --watch`. If a poll fails, it shows the error above the last known status."""
 
     def __init__(self, session: Session, clock: Callable[[], float] = time.monotonic) -> None:
         self._session = session
         self._clock = clock
         self._last: ClusterStatus | None = None
-        self._answered_at: float | None = None
-        self._begun = clock()
+        self._replied_at: float | None = None
+        self._started_at = clock()
 
     def run(self) -> int:
         """Show the status every second until the user presses Ctrl-C."""
@@ -352,45 +349,42 @@ class Watch:
     def _show_until_key_changes(self, client: "Client", show: Callable[[str], None]) -> None:
         """Show reports until a poll fails and the key file has a new key, as after `dws keys rotate`."""
         while True:
-            asked_at, answered_at = self._clock(), self._answered_at
+            sent_at, replied_at = self._clock(), self._replied_at
             show(self.report(client))
             # A file that is being replaced may be unreadable for a moment: the next round reads it again.
             with suppress(ConfigError):
-                if self._answered_at == answered_at and self._session.reload_key():
+                if self._replied_at == replied_at and self._session.reload_key():
                     return
-            time.sleep(max(0.0, asked_at + _EVERY_S - self._clock()))
+            time.sleep(max(0.0, sent_at + _POLL_INTERVAL_S - self._clock()))
 
     def report(self, client: "Client") -> str:
         """Poll the balancer once, and return the status or the error as text to display."""
         try:
             self._last = client.status()
-            self._answered_at = self._clock()
+            self._replied_at = self._clock()
         except DwsError as error:
-            return self._lost(error)
+            return self._error_report(error)
         if self._session.json:
-            return _json_line(_plain(self._last, client.relay))
+            return _json_line(_status_json(self._last, client.relay))
         return f"{self._session.balancer}\n{status_text(self._last, client.relay)}"
 
-    def _lost(self, error: DwsError) -> str:
-        since = self._clock() - (self._begun if self._answered_at is None else self._answered_at)
+    def _error_report(self, error: DwsError) -> str:
+        since = self._clock() - (self._started_at if self._replied_at is None else self._replied_at)
         if self._session.json:
             return _json_line({"lost_touch_s": round(since, 3), "error": error.code, "text": str(error)})
         text = (
-            f"LOST TOUCH with {self._session.balancer} for {output.duration_text(since)}: {error}\n"
-            "still trying; Ctrl-C ends this"
+            f"NO RESPONSE from {self._session.balancer} for {output.duration_text(since)}: {error}\n"
+            "still trying; press Ctrl-C to quit"
         )
         if self._last is None:
             return text
-        return f"{text}\n\nwhat it said last, no longer certain:\n{status_text(self._last)}"
+        return f"{text}\n\nlast known status (may be out of date):\n{status_text(self._last)}"
 
 
 def _json_line(value: Any) -> str:
     import json
 
     return json.dumps(value)
-
-
-# -- why -----------------------------------------------------------------------------------------
 
 
 @click.command(
@@ -418,34 +412,34 @@ def why(session: Session, /, name: str) -> None:
     check_name(name)
     others = candidates(name) + candidates(f"{name}/")
     with session.client() as client:
-        stored = released.as_shown(client, name, others)
+        stored = released.resolve_served_page(client, name, others)
         try:
-            told = client.why(stored)
+            choice = client.why(stored)
         except NotFound as error:
             page = next(filter(None, client.stat(others)), None)
             if page is None:
                 raise
-            raise NotFound(f"{error}, but there is {page.record.name}") from None
+            raise NotFound(f"{error}; did you mean {page.record.name}?") from None
     if session.json:
-        asked = {"name": name, "version": format_version(told.version), "place": session.place}
-        output.emit_json(to_plain(told) | asked)
+        request = {"name": name, "version": format_version(choice.version), "place": session.place}
+        output.emit_json(to_plain(choice) | request)
     else:
-        output.data(_why_text(name, told, session.place))
+        output.data(_why_text(name, choice, session.place))
 
 
-def _why_text(name: str, told: Because, place: str) -> str:
-    version = format_version(told.version)
+def _why_text(name: str, reply: Because, place: str) -> str:
+    version = format_version(reply.version)
     reader = f" to a reader in {place}" if place else ""
-    chosen = f"{told.chosen} would serve it{reader}" if told.chosen else "no server can serve it now"
+    chosen = f"{reply.chosen} would serve it{reader}" if reply.chosen else "no server can serve it now"
     return (
-        f"{output.printable(name)} version {version}: {chosen} (policy {told.policy})\n\n"
+        f"{output.printable(name)} version {version}: {chosen} (policy {reply.policy})\n\n"
         + _table_with_places(
-            [choice.place for choice in told.choices],
+            [choice.place for choice in reply.choices],
             (
                 "server", "state", "holds it", ">load", ">rtt", ">waiting", ">assigned", ">service",
                 ">workers", ">upload load", "note",
             ),
-            (_choice_row(choice, chosen=choice.server == told.chosen) for choice in told.choices),
+            (_choice_row(choice, chosen=choice.server == reply.chosen) for choice in reply.choices),
         )
     )  # fmt: skip
 

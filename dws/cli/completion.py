@@ -18,5 +18,5 @@ def completion(ctx: click.Context, shell: str) -> None:
     """Print a shell's completion script."""
     kind = get_completion_class(shell)
     if kind is None:
-        raise click.UsageError(f"no completion for {shell}")
+        raise click.UsageError(f"shell completion is not available for {shell}")
     click.echo(kind(ctx.find_root().command, {}, "dws", "_DWS_COMPLETE").source())

@@ -17,7 +17,7 @@ import click
 from dws.cli import app_findings, exits, output, release_findings, site_checks
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.client.diagnosis import examine
-from dws.client.findings import Answer, Finding, Seen, notice
+from dws.client.findings import ServerProbe, Finding, Observations, notice
 from dws.errors import DwsError
 from dws.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 
 #: Pause between the two status requests. A rejected server retries every second, so this covers a retry.
 _BETWEEN_S: Final = 1.5
-_SERVER_S: Final = 2.0
-_HTTP_S: Final = 2.0
-_HANDSHAKE_S: Final = 1.0
+_SERVER_TIMEOUT_S: Final = 2.0
+_HTTP_TIMEOUT_S: Final = 2.0
+_HANDSHAKE_TIMEOUT_S: Final = 1.0
 #: Maximum number of dead servers to probe, most recently seen first. Most take the whole timeout.
 _DEAD_MAX: Final = 5
 #: Maximum number of app prefixes to check for hidden pages. Each check costs one request.
@@ -42,7 +42,7 @@ Examples:
   dws doctor --json | jq -r '.problems[] | .where + ": " + .text'
 
 \b
-Exit codes: 0 healthy, 1 problems, 4 the balancer does not answer.
+Exit codes: 0 healthy, 1 problems found, 4 the balancer does not respond.
 """
 )
 @json_option
@@ -56,14 +56,14 @@ def doctor(session: Session, /) -> int:
     """
     with session.client() as client:
         first = client.status()
-        answers = _ask_servers(session, first)
+        probes = _probe_servers(session, first)
         time.sleep(_BETWEEN_S)
-        asked_at = time.time()
+        sent_at = time.time()
         last = client.status()
-        clock_s = _clock_s(last.counters, asked_at)
-        seen = Seen(
-            first, last, answers, session.balancer, session.key is not None, _hidden_pages(client, last),
-            client.relay, clock_s, _of_sites(session, last),
+        clock_s = _clock_skew_s(last.counters, sent_at)
+        seen = Observations(
+            first, last, probes, session.balancer, session.key is not None, _hidden_pages(client, last),
+            client.relay, clock_s, _site_findings(session, last),
         )  # fmt: skip
     found = examine(seen)
     problems = [finding for finding in found if finding.level == "problem"]
@@ -76,61 +76,61 @@ def doctor(session: Session, /) -> int:
     return exits.FAILED if problems else exits.OK
 
 
-def _hidden_pages(client: "Client", told: ClusterStatus) -> dict[str, str]:
+def _hidden_pages(client: "Client", status: ClusterStatus) -> dict[str, str]:
     """Map each app prefix to one page that the app hides. An app at `/` hides none: pages take precedence."""
-    prefixes = {app.prefix for app in told.apps if app.state != DEAD} - {"/"}
+    prefixes = {app.prefix for app in status.apps if app.state != DEAD} - {"/"}
     pages = {prefix: next(client.list(prefix), None) for prefix in sorted(prefixes)[:_PREFIXES_MAX]}
     return {prefix: page.name for prefix, page in pages.items() if page is not None}
 
 
-def _of_sites(session: Session, told: ClusterStatus) -> list[Finding]:
+def _site_findings(session: Session, status: ClusterStatus) -> list[Finding]:
     """Check sites, app reservations and releases. A failure becomes a notice, so other findings survive."""
-    if told.log or not told.pages:
+    if status.log or not status.pages:
         return []
     sites = session.settings.get("sites")
-    with session.client(timeout_s=_SERVER_S) as client:
+    with session.client(timeout_s=_SERVER_TIMEOUT_S) as client:
         try:
             return [
                 *site_checks.check_cluster(client, sites),
-                *app_findings.check_reservations(client, told),
+                *app_findings.check_reservations(client, status),
                 *release_findings.check_releases(client),
             ]
         except DwsError as error:
-            text = f"the rules of sites were not checked: {error}"
+            text = f"the _headers and _redirects files of sites could not be checked: {error}"
             return [notice("rules-unread", "cluster", text, "run `dws doctor` again")]
 
 
-def _ask_servers(session: Session, told: ClusterStatus) -> dict[int, Answer]:
-    known = [server for server in told.servers if server.endpoint]
+def _probe_servers(session: Session, status: ClusterStatus) -> dict[int, ServerProbe]:
+    known = [server for server in status.servers if server.endpoint]
     others = [server for server in known if server.state != DEAD]
     # Skip a dead server if a live one now uses its endpoint, because the live one would reply.
     taken = {server.endpoint for server in others}
     dead = [server for server in known if server.endpoint not in taken]
     dead.sort(key=lambda server: server.last_beat_age_s)
-    with session.client(timeout_s=_SERVER_S) as client:
-        return {server.number: _ask(session, client, server) for server in others + dead[:_DEAD_MAX]}
+    with session.client(timeout_s=_SERVER_TIMEOUT_S) as client:
+        return {server.number: _probe_server(session, client, server) for server in others + dead[:_DEAD_MAX]}
 
 
-def _ask(session: Session, client: "Client", server: ServerStatus) -> Answer:
+def _probe_server(session: Session, client: "Client", server: ServerStatus) -> ServerProbe:
     from dws.nodes.key_mismatch import refusal
 
-    answer, asked_at = Answer(), time.time()
+    probe, sent_at = ServerProbe(), time.time()
     try:
         counters = client.node_stats(server.name, 0, number=server.number).counters
     except DwsError as error:
-        answer.fault = str(error)
-        answer.rejects_key = refusal(server.endpoint, session.key, _HANDSHAKE_S) is not None
+        probe.error = str(error)
+        probe.rejects_key = refusal(server.endpoint, session.key, _HANDSHAKE_TIMEOUT_S) is not None
     else:
-        answer.counters = counters
-        answer.files = int(counters.get("process open files", 0))
-        answer.files_max = int(counters.get("process open files at most", 0))
-        answer.clock_s = _clock_s(counters, asked_at)
+        probe.counters = counters
+        probe.files = int(counters.get("process open files", 0))
+        probe.files_max = int(counters.get("process open files at most", 0))
+        probe.clock_s = _clock_skew_s(counters, sent_at)
     if server.http_endpoint and server.state != DEAD:
-        _ask_http(server.http_endpoint, answer)
-    return answer
+        _probe_http(server.http_endpoint, probe)
+    return probe
 
 
-def _clock_s(counters: Mapping[str, float], asked_at: float) -> float | None:
+def _clock_skew_s(counters: Mapping[str, float], sent_at: float) -> float | None:
     """Return how many seconds a node's clock is ahead of the local clock, or None if it is not reported.
 
     The result is negative if the node is behind. Request latency never counts as clock skew.
@@ -138,10 +138,10 @@ def _clock_s(counters: Mapping[str, float], asked_at: float) -> float | None:
     if (clock_ms := counters.get("process clock ms")) is None:
         return None
     theirs = clock_ms / 1000
-    return theirs - min(max(theirs, asked_at), time.time())
+    return theirs - min(max(theirs, sent_at), time.time())
 
 
-def _ask_http(url: str, answer: Answer) -> None:
+def _probe_http(url: str, probe: ServerProbe) -> None:
     """Probe an HTTP endpoint and record the result in `probe`. Any response counts as reachable.
 
     The Date header supplies the clock of older servers that do not report it in their counters.
@@ -149,16 +149,16 @@ def _ask_http(url: str, answer: Answer) -> None:
     try:
         with closing(_connection(url)) as connection:
             connection.request("HEAD", "/")
-            if isinstance(connection.sock, ssl.SSLSocket) and (shown := connection.sock.getpeercert()):
-                answer.certificate_s = ssl.cert_time_to_seconds(str(shown["notAfter"])) - time.time()
+            if isinstance(connection.sock, ssl.SSLSocket) and (cert := connection.sock.getpeercert()):
+                probe.certificate_s = ssl.cert_time_to_seconds(str(cert["notAfter"])) - time.time()
             date = email.utils.parsedate_tz(connection.getresponse().getheader("Date"))
     except ssl.SSLCertVerificationError as error:
-        answer.certificate_fault = error.verify_message
+        probe.certificate_error = error.verify_message
     except (OSError, http.client.HTTPException) as error:
-        answer.http_fault = str(error) or type(error).__name__
+        probe.http_error = str(error) or type(error).__name__
     else:
-        if date and answer.clock_s is None:
-            answer.clock_s = email.utils.mktime_tz(date) - time.time()
+        if date and probe.clock_s is None:
+            probe.clock_s = email.utils.mktime_tz(date) - time.time()
 
 
 def _connection(url: str) -> http.client.HTTPConnection:
@@ -170,22 +170,22 @@ def _connection(url: str) -> http.client.HTTPConnection:
     parts = urlsplit(url)
     host = parts.hostname or ""
     if parts.scheme != "https":
-        return http.client.HTTPConnection(host, parts.port, timeout=_HTTP_S)
+        return http.client.HTTPConnection(host, parts.port, timeout=_HTTP_TIMEOUT_S)
     port = parts.port or http.client.HTTPS_PORT
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_verify_locations(cadata=ssl.get_server_certificate((host, port), timeout=_HTTP_S))
-    return http.client.HTTPSConnection(host, port, timeout=_HTTP_S, context=context)
+    context.load_verify_locations(cadata=ssl.get_server_certificate((host, port), timeout=_HTTP_TIMEOUT_S))
+    return http.client.HTTPSConnection(host, port, timeout=_HTTP_TIMEOUT_S, context=context)
 
 
-def _text(told: ClusterStatus, found: list[Finding]) -> str:
+def _text(status: ClusterStatus, found: list[Finding]) -> str:
     problems = sum(finding.level == "problem" for finding in found)
     lines = [
         f"{'problem' if finding.level == 'problem' else 'notice '}  {output.printable(finding.where)}:"
         f" {output.printable(finding.text)}\n         next: {output.printable(finding.next)}"
         for finding in found
     ]
-    whole = f"{output.counted(len(told.servers), 'web server')}, {output.pages_text(told.pages)}"
+    whole = f"{output.counted(len(status.servers), 'web server')}, {output.pages_text(status.pages)}"
     verdict = f"{output.counted(problems, 'problem')}; {whole}" if problems else f"healthy: {whole}"
     return "\n".join([*lines, verdict])

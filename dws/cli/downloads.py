@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 import click
 
 from dws.cli import exits, output, released, trees
-from dws.cli.groups import get_together, grouped_by_size
+from dws.cli.groups import get_batch, grouped_by_size
 from dws.cli.pages import pages_within
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import NotFound
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from dws.nodes.client import Client
 
 #: The largest timestamp that ext4 can store, in the year 2446.
-_LATEST: Final = 15_032_385_535.0
+_MTIME_MAX: Final = 15_032_385_535.0
 
 
-class Wanted(NamedTuple):
+class PlannedDownload(NamedTuple):
     """A page to download and its target file. `size` is -1 if it is unknown."""
 
     name: str
@@ -44,15 +44,15 @@ Examples:
   dws get /docs/intro.html              write intro.html
   dws get /index.html -o -              print it
   dws get /a.css /b.css -o styles/      write styles/a.css, styles/b.css
-  dws get -r / -o site                  every page, as a tree below site/
-  dws get -r /docs -o manual            what is below /docs/, as manual/…
-  dws get -r / -o site --skip-unfit     without /a where there is /a/b
+  dws get -r / -o site                  download all pages into site/
+  dws get -r /docs -o manual            download the pages under /docs/ into manual/
+  dws get -r / -o site --skip-unfit     skip the page /a if /a/b also exists
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("-r", "--recursive", is_flag=True, help="NAMEs are prefixes; writes a tree below -o.")
-@click.option("-o", "--output", "to", metavar="PATH", help="File or directory; - is standard output.")
-@click.option("--skip-unfit", is_flag=True, help="Leave out, and name, pages that cannot be files there.")
+@click.option("-r", "--recursive", is_flag=True, help="Download all pages under each NAME into a directory.")
+@click.option("-o", "--output", "to", metavar="PATH", help="Target file or directory, or - for stdout.")
+@click.option("--skip-unfit", is_flag=True, help="Skip pages that cannot be saved as files, with a warning.")
 @client_options
 @pass_session
 def get(
@@ -71,92 +71,86 @@ def get(
     for name in names:
         trees.check_name_or_prefix(name, recursive)
     if recursive and to == "-":
-        raise click.UsageError("-r writes a tree, which does not go to standard output")
+        raise click.UsageError("-r cannot write to standard output; pass a directory to -o")
     _check_target(names, recursive, to)
     with session.client() as client:
-        released.tell_if_unseen(client, names)
+        released.note_active_release(client, names)
         if to == "-":
             return _to_stdout(client, names)
         if recursive:
-            wanted = _tree(client, names, Path(to or "."), skip_unfit)
+            plan = _tree(client, names, Path(to or "."), skip_unfit)
         else:
-            wanted = _files(names, to, skip_unfit)
-        total = sum(page.size for page in wanted) if recursive else None
-        with output.ProgressBar("get", pages=len(wanted), total_bytes=total) as bar:
-            missing = _write_all(client, wanted, bar)
+            plan = _files(names, to, skip_unfit)
+        total = sum(page.size for page in plan) if recursive else None
+        with output.ProgressBar("get", pages=len(plan), total_bytes=total) as bar:
+            missing = _write_all(client, plan, bar)
     if recursive:
         for name in missing:
-            output.warn(f"{output.printable(name)} was removed meanwhile")
-        written = output.pages_text(len(wanted) - len(missing))
+            output.warn(f"{output.printable(name)} was removed during the download")
+        written = output.pages_text(len(plan) - len(missing))
         output.say(f"wrote {written}, {output.bytes_text(total or 0)}, below {to or '.'}")
         return exits.OK
     return output.report_missing(missing)
 
 
-# -- where to ------------------------------------------------------------------------------------
-
-
 def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None:
     if to is not None and to != "-" and Path(to).exists() and not Path(to).is_dir():
         if recursive or len(set(names)) > 1:
-            what = "a tree goes" if recursive else f"{len(set(names)):,} pages go"
-            raise click.UsageError(f"-o {to} is a file, and {what} into a directory: name one, or a new one")
+            what = "-r" if recursive else f"downloading {len(set(names)):,} pages"
+            raise click.UsageError(f"-o {to} is a file, but {what} requires a new or existing directory")
 
 
-def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[Wanted]:
+def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[PlannedDownload]:
     """Map each page to a file in the directory `to`. For a single page, `to` may be the file itself."""
     names = list(dict.fromkeys(names))
     if len(names) == 1 and to is not None and not to.endswith("/") and not Path(to).is_dir():
-        return [Wanted(names[0], -1, Path(to))]
+        return [PlannedDownload(names[0], -1, Path(to))]
     directory = Path(to or ".")
     files = [(name, name.rpartition("/")[2]) for name in names]
     return [
-        Wanted(name, -1, directory / file)
-        for name, file in trees.fitting(files, directory, skip_unfit=skip_unfit)
+        PlannedDownload(name, -1, directory / file)
+        for name, file in trees.writable_targets(files, directory, skip_unfit=skip_unfit)
     ]
 
 
-def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool) -> list[Wanted]:
+def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool) -> list[PlannedDownload]:
     """Map every page under the prefixes to its path under `directory`."""
     pages: dict[tuple[str, str], Record] = {}
     for prefix in prefixes:
         for record in pages_within(client, prefix):
             pages[record.name, trees.relative(record.name, prefix)] = record
     if not pages:
-        raise NotFound(f"no page is within {', '.join(prefixes)}")
+        raise NotFound(f"no pages found under {', '.join(prefixes)}")
     return [
-        Wanted(name, pages[name, path].size, directory / path, pages[name, path].modified)
-        for name, path in trees.fitting(list(pages), directory, skip_unfit=skip_unfit)
+        PlannedDownload(name, pages[name, path].size, directory / path, pages[name, path].modified)
+        for name, path in trees.writable_targets(list(pages), directory, skip_unfit=skip_unfit)
     ]
 
 
-# -- writing ---------------------------------------------------------------------------------------
-
-
-def _write_all(client: "Client", wanted: Sequence[Wanted], bar: output.ProgressBar) -> list[str]:
+def _write_all(client: "Client", plan: Sequence[PlannedDownload], bar: output.ProgressBar) -> list[str]:
     """Download the pages to their files, and return the names of the pages that do not exist."""
     missing: list[str] = []
-    for group in grouped_by_size(wanted):
-        if len(group) > 1 and (pages := get_together(client, group, bar)):
+    for group in grouped_by_size(plan):
+        if len(group) > 1 and (pages := get_batch(client, group, bar)):
             for page in group:
-                with whole_file(page.target, page.modified) as file:
+                with atomic_file(page.target, page.modified) as file:
                     file.write(pages[page.name])
         else:
             for page in group:
                 try:
-                    with whole_file(page.target, page.modified) as file:
+                    with atomic_file(page.target, page.modified) as file:
                         client.download(page.name, file, on_progress=bar)
                 except NotFound:
                     missing.append(page.name)
         bar.shift_pages += len(group)
         bar.shift_bytes += sum(max(0, page.size) for page in group)
         if bar.shift_bytes:
-            bar.show(bar.shift_pages, bar.shift_bytes, pages=len(wanted))
+            bar.show(bar.shift_pages, bar.shift_bytes, pages=len(plan))
     return missing
 
 
 @contextmanager
-def whole_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
+def atomic_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
     """Open a temporary file that replaces `target` if the block succeeds, and is deleted if it fails.
 
     The file's modification time is set to `modified` if that is in range; an upload can specify any time.
@@ -172,15 +166,12 @@ def whole_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
     try:
         with partial.open("xb") as file:
             yield file
-        if 0 < modified < _LATEST:
+        if 0 < modified < _MTIME_MAX:
             os.utime(partial, (modified, modified))
         os.replace(partial, target)
     except BaseException:
         partial.unlink(missing_ok=True)
         raise
-
-
-# -- standard output --------------------------------------------------------------------------------
 
 
 def _to_stdout(client: "Client", names: Sequence[str]) -> int:
@@ -204,6 +195,6 @@ class TerminalWarner(BufferedIOBase):
 
     def write(self, data: bytes | bytearray | memoryview, /) -> int:  # type: ignore[override]
         if self._first and b"\0" in bytes(data[: 4 * KIB]):
-            output.warn("this page is no text and may upset the terminal; -o FILE writes it to a file")
+            output.warn("this page is binary and may garble the terminal; use -o FILE to save it to a file")
         self._first = False
         return self._terminal.write(data)

@@ -19,13 +19,13 @@ NOT_ALLOWED: Final = 6
 INTERRUPTED: Final = 130
 
 MEANINGS: Final = {
-    OK: "done",
-    FAILED: "failed, or the reader of a pipe went away",
-    USAGE: "wrong usage, settings or names; nothing was sent",
-    NOT_FOUND: "there is no such page",
-    UNREACHABLE: "unreachable, timed out, or not known whether it took effect",
-    CONFLICT: "a condition does not hold, or bytes do not match their digest",
-    NOT_ALLOWED: "the key is missing, wrong, or not for this",
+    OK: "success",
+    FAILED: "general failure, or broken pipe",
+    USAGE: "invalid arguments, settings or page names; nothing was sent",
+    NOT_FOUND: "page not found",
+    UNREACHABLE: "cluster unreachable, timed out, or outcome unknown",
+    CONFLICT: "precondition failed, or checksum mismatch",
+    NOT_ALLOWED: "the key is missing, invalid, or lacks permission",
     INTERRUPTED: "interrupted",
 }
 
@@ -48,12 +48,12 @@ _CODES: Final[dict[type[BaseException], int]] = {
 }
 
 _HINTS: Final[dict[type[BaseException], str]] = {
-    errors.NotFound: "`dws ls` lists the pages there are",
-    errors.Unreachable: "-b or DWS_BALANCER names another",
-    errors.GatewayUnreachable: "`dws releases` tells what is shown once it answers",
-    errors.OutcomeUnknown: "the same command again is safe",
-    errors.TooFewServers: "`dws status` shows which servers live",
-    errors.Unavailable: "`dws status` shows which servers live",
+    errors.NotFound: "run `dws ls` to list the pages",
+    errors.Unreachable: "set the balancer's address with -b or DWS_BALANCER",
+    errors.GatewayUnreachable: "once it responds, run `dws releases` to see which release is active",
+    errors.OutcomeUnknown: "it is safe to run the same command again",
+    errors.TooFewServers: "run `dws status` to see which servers are alive",
+    errors.Unavailable: "run `dws status` to see which servers are alive",
 }
 
 
@@ -103,7 +103,7 @@ def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
         import traceback
 
         traceback.print_exc()
-        print(f"{program}: error: {error!r} was not expected; this is a bug of {program}", file=sys.stderr)
+        print(f"{program}: error: unexpected {error!r}; this is a bug in {program}", file=sys.stderr)
         return FAILED
 
 

@@ -30,7 +30,7 @@ _KEY: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY|PuTTY-User-Key
 #: How much of a file is searched for a private key. A certificate chain may precede the key.
 _KEY_WITHIN_BYTES: Final = 64 * KIB
 _NAMED_MAX: Final = 10
-_UNDOING: Final = {"put": "dws rm removes what is stored", "deploy": "with --grace 0 it is served no more"}
+_UNDO_HINTS: Final = {"put": "dws rm to remove a stored one", "deploy": "--grace 0 to stop serving it at once"}
 
 
 def review(
@@ -43,15 +43,15 @@ def review(
     for finding in site_checks.check_files(plan, sites):
         output.warn(site_checks.as_line(finding))
     if hidden := _hidden((page.name for page in plan), to):
-        output.warn(f"hidden files are put too: {_listed(hidden)}; dws {command} --no-hidden leaves them out")
+        output.warn(f"including hidden files: {_listed(hidden)}; use dws {command} --no-hidden to skip them")
     secrets = [str(page.path) for page in plan if _is_secret(page)]
     if not secrets:
         return True
     output.warn(
         f"likely secrets, which anybody can read unless their pages are private: {_listed(secrets)};"
-        f" dws {command} --exclude NAME leaves one out, and {_UNDOING[command]}"
+        f" use dws {command} --exclude NAME to skip one, and {_UNDO_HINTS[command]}"
     )
-    if may_ask and is_attended() and not click.confirm("store them all the same?", err=True):
+    if may_ask and is_interactive() and not click.confirm("store them anyway?", err=True):
         output.say("nothing was stored")
         return False
     return True
@@ -60,10 +60,10 @@ def review(
 def warn_of_kept(names: Iterable[str], to: str) -> None:
     """Warn about hidden pages that --delete keeps, since users may expect --no-hidden to remove them."""
     if hidden := _hidden(names, to):
-        output.warn(f"hidden pages that were stored before stay: {_listed(hidden)}; dws rm -r removes them")
+        output.warn(f"previously stored hidden pages are kept: {_listed(hidden)}; remove them with dws rm -r")
 
 
-def is_attended() -> bool:
+def is_interactive() -> bool:
     """Return True if a user can answer a prompt: no stream is redirected, and this is a foreground job.
 
     Scripts inherit the terminal too, so checking only that stdin is a terminal would make them hang.

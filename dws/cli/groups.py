@@ -43,7 +43,7 @@ def grouped_by_size(pages: Iterable[_Page]) -> Iterator[list[_Page]]:
         yield group
 
 
-def get_together(
+def get_batch(
     client: "Client", group: Sequence[Sized], on_progress: "Callable[[Progress], None] | None" = None
 ) -> dict[str, bytes]:
     """Download a batch of pages. Return {} if any is missing, so the caller can fetch them one by one."""

@@ -18,9 +18,9 @@ _OVERLAP_MAX_S: Final = 366 * 86_400
 @click.group(
     epilog="""\b
 Examples:
-  dws keys init /etc/dws/keys    then copy it to every host of the cluster
-  dws keys show read             what a client needs that only reads
-  dws keys rotate                new keys; the old ones are valid for a day
+  dws keys init /etc/dws/keys    create the keys file, to be copied to every host
+  dws keys show read             print the key for a read-only client
+  dws keys rotate                add new keys; the old ones stay valid for a day
 """
 )
 def keys() -> None:
@@ -43,18 +43,16 @@ def init(session: Session, /, file: Path | None) -> None:
 
     path = file or _file(session)
     if path.exists():
-        raise ConfigError(f"{path} is there already; `dws keys rotate` gives a cluster new keys")
+        raise ConfigError(f"{path} already exists; use `dws keys rotate` to replace a cluster's keys")
     ClusterKeys.new(datetime.now(UTC)).save(path)
-    output.say(
-        f"wrote {path}. Copy it to every host of the cluster; its nodes take it by --keys, DWS_KEYS or"
-    )
+    output.say(f"wrote {path}. Copy it to every host, and pass it to the nodes with --keys, DWS_KEYS or")
     output.say(f'a line in dws.toml: keys = "{path.absolute()}"')
 
 
 @keys.command(
     epilog="""\b
 Examples:
-  dws keys show write                            print it
+  dws keys show write                            print the key for reading and writing
   dws keys show read --keys ./keys > my.key      then: dws --key my.key ls
 """
 )
@@ -74,8 +72,8 @@ def show(session: Session, /, role: str) -> None:
 @keys.command(
     epilog="""\b
 Examples:
-  dws keys rotate               the old keys are valid for another day
-  dws keys rotate --for 10m     a key was stolen
+  dws keys rotate               the old keys stay valid for another day
+  dws keys rotate --for 10m     revoke the old keys quickly, for example after a leak
 """
 )
 @click.option(
@@ -85,7 +83,7 @@ Examples:
     default="1d",
     show_default=True,
     metavar="TIME",
-    help="How long the old keys are valid, as 10m, 12h or 7d.",
+    help="How long the old keys stay valid, such as 10m, 12h or 7d.",
 )
 @keys_option
 @pass_session
@@ -102,10 +100,10 @@ def rotate(session: Session, /, for_s: float) -> None:
     ClusterKeys.load(path).rotated(now, overlap).save(path)
     copied, ended = (f"{time:%Y-%m-%d %H:%M:%S} UTC" for time in (now + overlap / 2, now + overlap))
     output.say(f"{path} has new keys. Copy it to the cluster's other hosts before {copied};")
-    output.say(f"clients need theirs, by `dws keys show ROLE`, before {ended}")
+    output.say(f"give clients their new keys (`dws keys show ROLE`) before {ended}")
 
 
 def _file(session: Session) -> Path:
     if path := session.keys:
         return path
-    raise click.UsageError("which file? Name it, or say --keys FILE, DWS_KEYS or `keys` in dws.toml")
+    raise click.UsageError("no keys file given; name one, or set --keys FILE, DWS_KEYS or `keys` in dws.toml")

@@ -19,25 +19,25 @@ from dws.client.diagnosis import is_emptied
 from dws.errors import Refused, TimedOut, Unreachable
 from dws.messages import DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
 
-_EVERY_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 _PAUSE_MAX_S: Final = 86_400
 #: After the balancer starts, all running apps register with it within this time.
 _APPS_HEARD_S: Final = 5.0
 
 _number_option = click.option(
     "--number", type=click.IntRange(1, 65_535), default=None, metavar="N",
-    help="Which of several servers of that name; `dws status --json` tells their numbers.",
+    help="Server number, if several servers have the same name. See `dws status --json`.",
 )  # fmt: skip
 
 
 @click.group(
     epilog="""\b
 Examples:
-  dws node drain web-3        empty it, then it is safe to stop
-  dws node drain shop         an app: it ends what it has, and gets no new requests
-  dws node pause web-3        reboot it: nothing is copied elsewhere meanwhile
-  dws node resume web-3       keep it after all, or end the pause
-  dws node forget web-3       it will not come back
+  dws node drain web-3        move its pages to other servers, so that it can be stopped
+  dws node drain shop         let an app finish its requests, and send it no new ones
+  dws node pause web-3        allow a reboot without re-replicating its pages
+  dws node resume web-3       cancel a drain or a pause
+  dws node forget web-3       remove a dead server from the cluster
 """
 )
 def node() -> None:
@@ -48,13 +48,13 @@ def node() -> None:
     epilog="""\b
 Examples:
   dws node drain web-3              wait until it is safe to stop
-  dws node drain shop               an app, by the name that `dws status` shows
-  dws node drain web-3 --no-wait    only begin
-  dws node drain web-3 --json       a line of JSON each half second
+  dws node drain shop               drain an app, using its name from `dws status`
+  dws node drain web-3 --no-wait    start the drain and return
+  dws node drain web-3 --json       print progress as a JSON line every half second
 """
 )
 @click.argument("name")
-@click.option("--no-wait", is_flag=True, help="Return as soon as the drain has begun.")
+@click.option("--no-wait", is_flag=True, help="Return as soon as the drain has started.")
 @_number_option
 @json_option
 @client_options
@@ -69,65 +69,65 @@ def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> 
     to cancel the drain. The exit code is 1 if the server or app dies before the drain is complete.
     """
     with session.client() as client:
-        begun = client.drain(name, number or 0)
+        target = client.drain(name, number or 0)
         if no_wait:
-            _tell(session, begun, f"{begun.name} is being drained; `dws status` shows what is left")
+            _print(session, target, f"{target.name} is draining; run `dws status` to see the progress")
             return exits.OK
         try:
             # Only web servers have a number.
-            return (_Drain if begun.number else _AppDrain)(session, begun).wait(client.status)
+            return (_Drain if target.number else _AppDrain)(session, target).wait(client.status)
         except KeyboardInterrupt:
-            output.say(f"the drain of {begun.name} goes on; `dws node resume {begun.name}` takes it back")
+            output.say(f"{target.name} is still draining; cancel with `dws node resume {target.name}`")
             raise
 
 
 class _Drain:
     """Polls the balancer and shows the progress of a web server's drain until it is complete."""
 
-    def __init__(self, session: Session, begun: Maintained) -> None:
+    def __init__(self, session: Session, target: Maintained) -> None:
         self._session = session
-        self._begun = begun
+        self._target = target
         self._line = output.StatusLine()
 
     def wait(self, status: Callable[[], ClusterStatus]) -> int:
         while True:
             try:
-                told = status()
+                reply = status()
             except (Unreachable, TimedOut) as error:
                 # The drain continues after a balancer restart.
                 self._line.show(f"still trying: {error}")
                 continue
-            if self._is_over(told):
+            if self._is_complete(reply):
                 return exits.OK
-            time.sleep(_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
 
-    def _is_over(self, told: ClusterStatus) -> bool:
+    def _is_complete(self, reply: ClusterStatus) -> bool:
         """Show the progress, and return True if the drain is complete. Raise Refused if it cannot be."""
-        server = next((each for each in told.servers if each.number == self._begun.number), None)
+        server = next((each for each in reply.servers if each.number == self._target.number), None)
         if server is None or not server.draining:
-            raise Refused(f"the drain of {self._begun.name} was taken back, or it was forgotten")
-        self._show(told, server)
+            raise Refused(f"the drain of {self._target.name} was cancelled, or the server was forgotten")
+        self._show(reply, server)
         if server.state == DEAD:
-            raise Refused(_dead(server))
+            raise Refused(_death_message(server))
         if not is_emptied(server):
             return False
         self._end(
-            f"{server.name} is safe to stop: all it holds is on other servers. Then"
-            f" `dws node forget {server.name}` if it is not to come back"
+            f"{server.name} is safe to stop: all its pages are on other servers. To remove it permanently,"
+            f" stop it and run `dws node forget {server.name}`"
         )
         return True
 
-    def _show(self, told: ClusterStatus, server: ServerStatus) -> None:
+    def _show(self, reply: ClusterStatus, server: ServerStatus) -> None:
         if self._session.json:
             left = {"server": server.name, "to_move": server.to_move, "to_move_bytes": server.to_move_bytes}
-            output.data(json.dumps(left | {"state": server.state, "repair": to_plain(told.repair)}))
+            output.data(json.dumps(left | {"state": server.state, "repair": to_plain(reply.repair)}))
             return
         line = (
             f"{server.name}: {output.pages_text(server.to_move)}, {output.bytes_text(server.to_move_bytes)}"
         )
-        line += f" left to move, {output.bytes_text(int(told.repair.bytes_s))}/s"
-        if told.repair.text:
-            line += f" ({told.repair.text})"
+        line += f" left to move, {output.bytes_text(int(reply.repair.bytes_s))}/s"
+        if reply.repair.text:
+            line += f" ({reply.repair.text})"
         self._line.show(line)
 
     def _end(self, text: str) -> None:
@@ -139,40 +139,40 @@ class _Drain:
 class _AppDrain(_Drain):
     """Polls the balancer until a draining app has finished all its requests."""
 
-    def _is_over(self, told: ClusterStatus) -> bool:
-        name = output.printable(self._begun.name)
-        apps = [each for each in apps_of(told.apps) if each.name == self._begun.name and each.live]
-        if not apps and told.uptime_s < _APPS_HEARD_S:
+    def _is_complete(self, reply: ClusterStatus) -> bool:
+        name = output.printable(self._target.name)
+        apps = [each for each in apps_of(reply.apps) if each.name == self._target.name and each.live]
+        if not apps and reply.uptime_s < _APPS_HEARD_S:
             return False
         if not apps:
-            raise Refused(f"no process of {name} is alive any more")
+            raise Refused(f"all processes of {name} are dead")
         if not all(each.draining for each in apps):
-            raise Refused(f"the drain of {name} was taken back")
+            raise Refused(f"the drain of {name} was cancelled")
         busy = sum(each.busy for each in apps)
         if self._session.json:
-            output.data(json.dumps({"app": self._begun.name, "busy": busy}))
+            output.data(json.dumps({"app": self._target.name, "busy": busy}))
         else:
             self._line.show(f"{name}: {output.counted(busy, 'request')} left")
         if not all(each.is_emptied for each in apps):
             return False
-        self._end(f"{name} is safe to stop: it has answered all its requests, and gets no new ones")
+        self._end(f"{name} is safe to stop: it has finished all its requests, and gets no new ones")
         return True
 
 
-def _dead(server: ServerStatus) -> str:
+def _death_message(server: ServerStatus) -> str:
     if server.to_move:
-        return f"{server.name} died, with {server.to_move:,} pages that were not moved; start it again"
+        return f"{server.name} died with {server.to_move:,} pages left to move; restart it"
     if not is_emptied(server):
-        return f"{server.name} is dead, and what it holds was not known yet; start it again"
-    return f"{server.name} is dead; all it held is on other servers"
+        return f"{server.name} is dead, and the balancer does not know which pages it stores; restart it"
+    return f"{server.name} is dead; all its pages are on other servers"
 
 
 @node.command(
     epilog="""\b
 Examples:
-  dws node pause web-3               ten minutes for a reboot
-  dws node pause web-3 --for 2h      new memory
-  dws node resume web-3              it is back for good
+  dws node pause web-3               allow ten minutes for a reboot
+  dws node pause web-3 --for 2h      allow two hours for a hardware upgrade
+  dws node resume web-3              end the pause
 """
 )
 @click.argument("name")
@@ -183,7 +183,7 @@ Examples:
     default="10m",
     show_default=True,
     metavar="TIME",
-    help="As 90s, 10m or 2h, up to a day.",
+    help="Length of the pause, such as 90s, 10m or 2h (at most 24h).",
 )
 @_number_option
 @json_option
@@ -197,8 +197,8 @@ def pause(session: Session, /, name: str, for_s: float, number: int | None) -> N
     restarts.
     """
     with session.client() as client:
-        told = client.pause(name, number or 0, for_s=for_s)
-    _tell(session, told, f"{told.name} may be away for {output.duration_text(told.paused_s)}")
+        reply = client.pause(name, number or 0, for_s=for_s)
+    _print(session, reply, f"{reply.name} may be offline for {output.duration_text(reply.paused_s)}")
 
 
 @node.command(epilog="\b\nExamples:\n  dws node resume web-3\n")
@@ -213,20 +213,20 @@ def resume(session: Session, /, name: str, number: int | None) -> None:
     A web server gets new pages again, and its copies count as replicas again. An app gets requests again.
     """
     with session.client() as client:
-        told = client.resume(name, number or 0)
-    _tell(session, told, f"{told.name} is {told.state}, and not drained")
+        reply = client.resume(name, number or 0)
+    _print(session, reply, f"{reply.name} is {reply.state}, and not draining")
 
 
 @node.command(
     epilog="""\b
 Examples:
   dws node forget web-3
-  dws node forget web-3 --force     though a page's last copy may lie there
-  dws node forget balancer-2        one of several balancers, whose host was replaced
+  dws node forget web-3 --force     even if it may have the last copy of a page
+  dws node forget balancer-2        remove a balancer whose host was replaced
 """
 )
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Though pages have no live copy, and it may have one.")
+@click.option("--force", is_flag=True, help="Forget the server even if it may have the last copy of a page.")
 @_number_option
 @json_option
 @client_options
@@ -239,12 +239,12 @@ def forget(session: Session, /, name: str, force: bool, number: int | None) -> N
     address.
     """
     with session.client() as client:
-        told = client.forget(name, number or 0, force=force)
-    _tell(session, told, f"{told.name} is forgotten")
+        reply = client.forget(name, number or 0, force=force)
+    _print(session, reply, f"{reply.name} is forgotten")
 
 
-def _tell(session: Session, told: Maintained, text: str) -> None:
+def _print(session: Session, reply: Maintained, text: str) -> None:
     if session.json:
-        output.emit_json(to_plain(told))
+        output.emit_json(to_plain(reply))
     else:
         output.data(text)

@@ -23,15 +23,13 @@ from dws.nodes.trees import PlannedFile
 def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, asks: bool) -> None:
     """Raise UsageError for arguments with which --delete could remove pages by accident."""
     if len(paths) != 1 or not Path(paths[0]).is_dir():
-        raise click.UsageError("--delete has pages become what one directory is: name one that is there")
+        raise click.UsageError("--delete requires exactly one source, and it must be an existing directory")
     if to is None:
-        raise click.UsageError(
-            "--delete removes what is below --to and not in the directory: say --to, be it /"
-        )
+        raise click.UsageError("--delete requires --to PREFIX; use --to / to mirror the whole cluster")
     if condition is not None:
-        raise click.UsageError("--delete goes with neither --if-absent nor --if-version")
+        raise click.UsageError("--delete cannot be combined with --if-absent or --if-version")
     if asks and not pages.has_terminal():
-        raise click.UsageError("put --delete asks first, and there is no terminal to ask on: say --yes")
+        raise click.UsageError("put --delete needs confirmation, but stdin is not a terminal; pass --yes")
 
 
 class Difference(NamedTuple):
@@ -39,7 +37,7 @@ class Difference(NamedTuple):
 
     prefix: str
     plan: Sequence[PlannedFile]
-    there: dict[str, Record]
+    kept: dict[str, Record]
     """The stored pages that are kept, by name: those in `plan`, and those matched by an exclude pattern."""
     surplus: list[Record]
 
@@ -65,8 +63,8 @@ class Difference(NamedTuple):
                 return client.remove(list(versions), conditions=versions, **session.patience()).removed
         except DwsError:
             output.warn(
-                f"{warning_start} not all of {output.pages_text(len(versions))} removed; "
-                "the same command again goes on"
+                f"{warning_start} not all of {output.pages_text(len(versions))} were removed; "
+                "run the same command again to continue"
             )
             raise
 
@@ -86,9 +84,9 @@ class Difference(NamedTuple):
         planned = set()
         for name, path, size in self.plan:
             planned.add(name)
-            action = "leave" if _is_same(self.there.get(name), path, size) else "store"
+            action = "leave" if _is_same(self.kept.get(name), path, size) else "store"
             yield {"action": action, "name": name, "path": str(path), "size": size}
-        for record in self.there.values():
+        for record in self.kept.values():
             if record.name not in planned:
                 yield {"action": "leave", "name": record.name, "path": None, "size": record.size}
         for record in self.surplus:
@@ -104,19 +102,19 @@ def compare(
     """
     prefix = to.rstrip("/") + "/"
     planned, excluded = {page.name for page in plan}, Excluded(exclude)
-    there, surplus = {}, []
+    kept, surplus = {}, []
     with session.client() as client:
         for record in released.without_releases(client.list(prefix)):
             if record.name in planned or excluded.covers(record.name.removeprefix(prefix)):
-                there[record.name] = record
+                kept[record.name] = record
             elif not record.name.startswith(RESERVATIONS_PREFIX):
                 surplus.append(record)
     if surplus and not plan:
         raise DwsError(
-            f"{directory} has no files to store, so all of {output.pages_text(len(surplus))} below {prefix} "
-            f"would go, and nothing was done; if that is meant: dws rm -r {prefix}"
+            f"{directory} has no files to store; refusing to remove all {output.pages_text(len(surplus))} "
+            f"under {prefix}. If you want that, run: dws rm -r {prefix}"
         )
-    return Difference(prefix, plan, there, surplus)
+    return Difference(prefix, plan, kept, surplus)
 
 
 def _is_same(record: Record | None, path: Path, size: int) -> bool:

@@ -154,11 +154,11 @@ class ProgressBar:
         if self._bar is not None:
             self._bar.stop()
 
-    def __call__(self, told: "Progress") -> None:
+    def __call__(self, update: "Progress") -> None:
         """Update the bar with the progress of an upload or download."""
-        copies = f"; copies {told.copies_stored}/{told.copies}" if told.copies else ""
-        pages, size = self.shift_pages + told.pages_done, self.shift_bytes + told.bytes_done
-        self.show(pages, size, pages=self._pages or told.pages, total_bytes=told.bytes, note=copies)
+        copies = f"; copies {update.copies_stored}/{update.copies}" if update.copies else ""
+        pages, size = self.shift_pages + update.pages_done, self.shift_bytes + update.bytes_done
+        self.show(pages, size, pages=self._pages or update.pages, total_bytes=update.bytes, note=copies)
 
     def show(
         self, pages_done: int, bytes_done: int, *, pages: int, total_bytes: int | None = None, note: str = ""

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dws.nodes.client import Client
 
 
-def plain_record(record: "Record") -> dict[str, Any]:
+def record_json(record: "Record") -> dict[str, Any]:
     """Return a page's metadata in the form that `--json` prints."""
     return {
         "name": record.name,
@@ -45,20 +45,17 @@ def pages_within(client: "Client", prefix: str, with_releases: bool = False) -> 
     yield from records if with_releases or is_in_releases(stem) else released.without_releases(records)
 
 
-# -- ls and stat ----------------------------------------------------------------------------------
-
-
 @click.command(
     epilog="""\b
 Examples:
-  dws ls                     every page
-  dws ls /docs               /docs and what is below /docs/
-  dws ls -l /docs            with size, time and version
+  dws ls                     list all pages
+  dws ls /docs               list /docs and the pages under /docs/
+  dws ls -l /docs            include size, modification time and version
   dws ls --json | jq '.[].name'
 """
 )
 @click.argument("prefix", default="/")
-@click.option("-l", "--long", is_flag=True, help="Size, time, version, content type and end as well.")
+@click.option("-l", "--long", is_flag=True, help="Also show size, time, version, content type and expiry.")
 @json_option
 @client_options
 @pass_session
@@ -68,10 +65,10 @@ def ls(session: Session, /, prefix: str, long: bool) -> None:
 
     trees.check_name_or_prefix(prefix, is_prefix=True)
     with session.client() as client:
-        released.tell_if_unseen(client, [prefix.rstrip("/")])
+        released.note_active_release(client, [prefix.rstrip("/")])
         records = pages_within(client, prefix)
         if session.json:
-            return output.emit_json_list(map(plain_record, records))
+            return output.emit_json_list(map(record_json, records))
         for record in records:
             name = output.printable(record.name)
             if long:
@@ -92,7 +89,7 @@ Examples:
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("-r", "--recursive", is_flag=True, help="NAMEs are prefixes.")
+@click.option("-r", "--recursive", is_flag=True, help="Show all pages under each NAME.")
 @json_option
 @client_options
 @pass_session
@@ -116,9 +113,9 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
                 missing.append(name)
 
     with session.client() as client:
-        released.tell_if_unseen(client, names)
+        released.note_active_release(client, names)
         if session.json:
-            output.emit_json_list(map(_plain_stat, found()))
+            output.emit_json_list(map(_stat_json, found()))
         else:
             for page in found():
                 output.data(_stat_text(page))
@@ -134,7 +131,7 @@ def _all_within(client: "Client", prefixes: Iterable[str], with_releases: bool =
     """Return the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
     names = {each.name: None for prefix in prefixes for each in pages_within(client, prefix, with_releases)}
     if not names:
-        raise NotFound(f"no page is within {', '.join(prefixes)}")
+        raise NotFound(f"no pages found under {', '.join(prefixes)}")
     return list(names)
 
 
@@ -143,9 +140,9 @@ def _stats(client: "Client", names: Iterable[str]) -> "Iterator[tuple[str, PageS
         yield from zip(group, client.stat(group), strict=True)
 
 
-def _plain_stat(page: "PageStat") -> dict[str, Any]:
+def _stat_json(page: "PageStat") -> dict[str, Any]:
     holders = [{"name": each.name, "state": each.state, "place": each.place} for each in page.holders]
-    return plain_record(page.record) | {"copies": page.live_copies, "holders": holders}
+    return record_json(page.record) | {"copies": page.live_copies, "holders": holders}
 
 
 def _holder_text(holder: "Holder") -> str:
@@ -169,21 +166,18 @@ def _stat_text(page: "PageStat") -> str:
     )
 
 
-# -- rm -----------------------------------------------------------------------------------------------
-
-
 @click.command(
     epilog="""\b
 Examples:
   dws rm /old.html
-  dws rm -r /docs            /docs and what is below /docs/, after a question
-  dws rm -r --yes /          every page
+  dws rm -r /docs            remove /docs and the pages under /docs/, after confirmation
+  dws rm -r --yes /          remove all pages
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
-@click.option("-r", "--recursive", is_flag=True, help="NAMEs are prefixes.")
-@click.option("--releases", "with_releases", is_flag=True, help="With -r: the releases of sites there, too.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@click.option("-r", "--recursive", is_flag=True, help="Remove all pages under each NAME.")
+@click.option("--releases", "with_releases", is_flag=True, help="With -r, also remove deployed releases.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @json_option
 @client_options
 @pass_session
@@ -198,10 +192,10 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
     for name in names:
         trees.check_name_or_prefix(name, recursive)
     if with_releases and not recursive:
-        raise click.UsageError("--releases goes with -r")
-    released.check_ordinary(name for name in names if not (with_releases and released.is_folder(name)))
+        raise click.UsageError("--releases requires -r")
+    released.reject_release_names(name for name in names if not (with_releases and released.is_folder(name)))
     if recursive and not yes and not has_terminal():
-        raise click.UsageError("rm -r asks first, and there is no terminal to ask on: say --yes")
+        raise click.UsageError("rm -r needs confirmation, but stdin is not a terminal; pass --yes")
     with session.client() as client:
         if recursive:
             # Remove ordinary pages first, while a release still hides them. Then remove each site's release
@@ -216,9 +210,9 @@ def rm(session: Session, /, names: tuple[str, ...], recursive: bool, with_releas
             found = [name for name, page in _stats(client, dict.fromkeys(names)) if page is not None]
         removed = client.remove(found, **session.patience()).removed if found else 0
         if found:
-            released.warn_if_unseen(client, found)
+            released.warn_if_hidden(client, found)
         else:
-            released.tell_if_unseen(client, names)
+            released.note_active_release(client, names)
     missing = [] if recursive else [name for name in dict.fromkeys(names) if name not in set(found)]
     if session.json:
         output.emit_json({"removed": removed, "missing": missing})

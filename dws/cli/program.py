@@ -18,28 +18,25 @@ if TYPE_CHECKING:
 # Maps each command to its module in dws.cli and the first paragraph of its help. The summary is repeated here
 # so that `dws --help` need not import any command. Commands are listed in this order.
 COMMANDS: Final = {
-    "put": ("uploads", "Store files and directories as pages."),
-    "get": ("downloads", "Read pages into files or to standard output."),
-    "ls": ("pages", "List pages, in order of their names."),
-    "stat": ("pages", "Show versions, digests and holders of pages."),
+    "put": ("uploads", "Upload files and directories as pages."),
+    "get": ("downloads", "Download pages to files or to standard output."),
+    "ls": ("pages", "List pages, sorted by name."),
+    "stat": ("pages", "Show the metadata of pages and the servers that store them."),
     "rm": ("pages", "Remove pages."),
-    "deploy": ("releases", "Make a directory the next release of a site."),
+    "deploy": ("releases", "Deploy a directory as a new release of a site."),
     "releases": ("releases", "List the releases of a site."),
-    "release": ("releases", "Show a preview, or another release, to everybody."),
-    "rollback": ("releases", "Show an earlier release of a site again."),
+    "release": ("releases", "Activate a preview or another release of a site."),
+    "rollback": ("releases", "Roll a site back to an earlier release."),
     "backup": ("backup", "Back up every page of a running cluster."),
-    "restore": ("restore", "Bring pages back from a backup."),
+    "restore": ("restore", "Restore pages from a backup."),
     "why": ("cluster", "Show which server would serve a page, and why."),
     "trace": ("trace", "Run an operation and show each message that it sends and receives."),
     "status": ("cluster", "Show the cluster's pages, copies and servers."),
-    "node": ("maintenance", "Take a node out of service, bring it back, or give it up."),
-    "rebalance": ("rebalance", "Spread pages over all web servers, as after some were added."),
-    "doctor": (
-        "doctor",
-        "Look at the whole cluster, and say what is wrong and what to do about it.",
-    ),
-    "keys": ("keys", "Make and show the keys of a cluster."),
-    "token": ("token", "Print a token for pages by HTTP, or an access key for S3."),
+    "node": ("maintenance", "Drain, pause, resume or remove a node."),
+    "rebalance": ("rebalance", "Spread pages evenly over all web servers."),
+    "doctor": ("doctor", "Check the cluster for problems and suggest how to fix them."),
+    "keys": ("keys", "Create, show and rotate the keys of a cluster."),
+    "token": ("token", "Create an HTTP access token or an S3 access key."),
     "serve": ("serve", "Run a single node."),
     "cluster": ("whole_cluster", "Run a whole cluster on this host."),
     "sim": ("sim", "Run the cluster's own code in virtual time: what would happen, and what did."),
@@ -49,7 +46,7 @@ COMMANDS: Final = {
 #: Commands that run until they are stopped.
 _LONG_LIVED: Final = ("serve", "cluster")
 #: Global options that are valid only with a subcommand that also has them.
-_COMMANDS_OWN: Final = ("timeout_s", "json")
+_SUBCOMMAND_OPTIONS: Final = ("timeout_s", "json")
 
 _EXIT_CODES = "\n".join(f"  {code:>3}  {meaning}" for code, meaning in exits.MEANINGS.items())
 
@@ -62,7 +59,7 @@ class _Outline(click.Group):
         return list(self.commands)
 
 
-_OUTLINE: Final = _Outline(commands=[click.Command(name, help=told) for name, (_, told) in COMMANDS.items()])
+_OUTLINE: Final = _Outline(commands=[click.Command(name, help=text) for name, (_, text) in COMMANDS.items()])
 
 
 class Program(click.Group):
@@ -112,7 +109,7 @@ class Program(click.Group):
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\b
 Examples:
-  dws put site/ --to /            store a directory's files, each on two servers
+  dws put site/ --to /            upload a directory, storing each file on two servers
   dws get /index.html -o -        print a page
   dws -b tcp://192.0.2.10:5600 status --watch
 
@@ -121,8 +118,8 @@ Exit codes:
 {_EXIT_CODES}
 
 \b
-Settings: flag, else environment variable, else dws.toml (in this directory,
-else in ~/.config/dws, else in /etc/dws; DWS_CONFIG names another), else default.""",
+Settings are read from flags, then environment variables, then dws.toml. That file is looked up
+in the current directory, ~/.config/dws and /etc/dws, in this order, unless DWS_CONFIG is set.""",
 )
 @click.version_option(dws.__version__, prog_name="dws")
 @json_option
@@ -137,16 +134,16 @@ def program(ctx: click.Context) -> int | None:
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help(), err=True)
         ctx.exit(exits.USAGE)
-    _check_taken(ctx, ctx.invoked_subcommand)
+    _check_global_options(ctx, ctx.invoked_subcommand)
     return None
 
 
-def _check_taken(ctx: click.Context, name: str) -> None:
+def _check_global_options(ctx: click.Context, name: str) -> None:
     """Raise NoSuchOption if --timeout or --json precedes a subcommand that does not accept it."""
     command = program.get_command(ctx, name)
     if command is None or isinstance(command, click.Group):
         return
-    taken = {param.name for param in command.params}
+    accepted = {param.name for param in command.params}
     for param in program.params:
-        if param.name not in taken and param.name in _COMMANDS_OWN and param.name in ctx.obj.flags:
+        if param.name not in accepted and param.name in _SUBCOMMAND_OPTIONS and param.name in ctx.obj.flags:
             raise click.NoSuchOption(param.opts[-1], ctx=click.Context(command, ctx, name))

@@ -18,19 +18,19 @@ from dws.messages import RebalanceStatus, to_plain
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
-_EVERY_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 
 
 @click.command(
     epilog="""\b
 Examples:
-  dws rebalance              wait until each server holds about its fair share
-  dws rebalance --no-wait    only begin; `dws status` shows how far it is
-  dws rebalance --stop       leave the pages as they are now
+  dws rebalance              wait until each server stores about its fair share
+  dws rebalance --no-wait    start and return; `dws status` shows the progress
+  dws rebalance --stop       stop moving pages
 """
 )
-@click.option("--stop", is_flag=True, help="End it.")
-@click.option("--no-wait", is_flag=True, help="Return as soon as it has begun.")
+@click.option("--stop", is_flag=True, help="Stop a running rebalance.")
+@click.option("--no-wait", is_flag=True, help="Return as soon as the rebalance has started.")
 @json_option
 @client_options
 @pass_session
@@ -46,14 +46,14 @@ def rebalance(session: Session, /, stop: bool, no_wait: bool) -> int:
     --stop`.
     """
     with session.client() as client:
-        told = client.rebalance(stop=stop)
+        status = client.rebalance(stop=stop)
         if stop or no_wait:
-            _tell(session, told, "pages are not moved any more" if stop else "pages are being spread")
+            _print(session, status, "rebalance stopped" if stop else "rebalance started")
             return exits.OK
         try:
             _wait(session, client)
         except KeyboardInterrupt:
-            output.say("it goes on; `dws rebalance --stop` ends it")
+            output.say("the rebalance continues; stop it with `dws rebalance --stop`")
             raise
     return exits.OK
 
@@ -63,28 +63,28 @@ def _wait(session: Session, client: "Client") -> None:
     epoch = 0
     while True:
         try:
-            told = client.status()
-            if epoch and told.epoch != epoch:
+            status = client.status()
+            if epoch and status.epoch != epoch:
                 client.rebalance()
-                told = client.status()
+                status = client.status()
         except (Unreachable, TimedOut) as error:
             line.show(f"still trying: {error}")
             continue
-        epoch = told.epoch
+        epoch = status.epoch
         if session.json:
-            output.emit_json_line(to_plain(told.rebalance))
-        elif told.rebalance.running:
-            line.show(rebalance_text(told.rebalance))
-        if not told.rebalance.running:
+            output.emit_json_line(to_plain(status.rebalance))
+        elif status.rebalance.running:
+            line.show(rebalance_text(status.rebalance))
+        if not status.rebalance.running:
             break
-        time.sleep(_EVERY_S)
+        time.sleep(_POLL_INTERVAL_S)
     if not session.json:
         line.clear()
-        output.data(rebalance_text(told.rebalance))
+        output.data(rebalance_text(status.rebalance))
 
 
-def _tell(session: Session, told: RebalanceStatus, text: str) -> None:
+def _print(session: Session, status: RebalanceStatus, text: str) -> None:
     if session.json:
-        output.emit_json(to_plain(told))
+        output.emit_json(to_plain(status))
     else:
         output.data(text)

@@ -25,12 +25,12 @@ _FOLDERS_MAX: Final = 1000
 _LISTINGS_MAX: Final = 200
 
 
-def check_ordinary(names: Iterable[str]) -> None:
+def reject_release_names(names: Iterable[str]) -> None:
     """Raise BadName if any of the names is inside a folder that stores a site's releases."""
     if name := next(filter(is_in_releases, names), None):
         raise BadName(
-            f"page name {name[:80]!r}: {RELEASES_FOLDER} holds a site's releases; `dws deploy` adds one, and"
-            " `dws rm -r --releases SITE` removes all"
+            f"page name {name[:80]!r}: {RELEASES_FOLDER} is reserved for a site's releases; use `dws deploy`"
+            " to add one, or `dws rm -r --releases SITE` to remove all"
         )
 
 
@@ -54,24 +54,22 @@ def without_releases(records: "Iterable[Record]") -> "Iterator[Record]":
             yield record
         elif is_state(record.name):
             site = site_text(record.name)
-            output.say(
-                f"dws: the releases of {site} are left out: see `dws releases` and `dws rm --releases`"
-            )
+            output.say(f"dws: skipping the releases of {site}; see `dws releases` and `dws rm --releases`")
 
 
-def warn_if_unseen(client: "Client", names: Iterable[str]) -> None:
+def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
     """Warn if an active release hides these changed pages from visitors. Errors become warnings."""
     try:
         for site, state in _deployed(client, _states_above(client, names)):
             output.warn(
-                f"visitors do not see this change below {site_text(site)} while a deployed release is shown,"
-                f" now {state.shown}; `dws deploy` changes that site"
+                f"visitors do not see this change, because {site_text(site)} serves deployed release"
+                f" {state.shown}; use `dws deploy` to change that site"
             )
             for release in state.kept:
                 if not release.manifest:
-                    output.warn(f"release {release.number} is the pages put there, and changes with them")
+                    output.warn(f"release {release.number} consists of the put pages, so it has changed too")
     except DwsError as error:
-        output.warn(f"it is not known whether a release hides this change from visitors: {error}")
+        output.warn(f"could not check whether a release hides this change from visitors: {error}")
 
 
 def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new: bool) -> None:
@@ -84,27 +82,27 @@ def warn_if_nested(client: "Client", site: str, names: Iterable[str], *, is_new:
             outer, inner = sorted((site, other), key=len)
             if other != site and (is_new or outer == site):
                 output.warn(
-                    f"the site {site_text(inner)} hides whatever {site_text(outer)} has in that folder;"
-                    f" `dws rm -r --releases {output.printable(inner + RELEASES_FOLDER)}` ends that"
+                    f"the site {site_text(inner)} hides the files that {site_text(outer)} has in that folder;"
+                    f" to remove it, run `dws rm -r --releases {output.printable(inner + RELEASES_FOLDER)}`"
                 )
     except DwsError as error:
-        output.warn(f"it is not known whether another site lies above or in this one: {error}")
+        output.warn(f"could not check whether this site is nested with another site: {error}")
 
 
-def tell_if_unseen(client: "Client", names: Iterable[str]) -> None:
+def note_active_release(client: "Client", names: Iterable[str]) -> None:
     """Print a note if visitors get a release instead of these pages. An unreadable state only warns."""
     states = _states_above(client, names)
     try:
         for site, state in _deployed(client, states):
             output.say(
-                f"dws: below {site_text(site)} visitors get release {state.shown}, by HTTP;"
-                " this is only about pages that were put"
+                f"dws: HTTP visitors of {site_text(site)} get release {state.shown};"
+                " this command only reads pages stored with `dws put`"
             )
     except DwsError as error:
-        output.warn(f"it is not known whether visitors get a release instead: {error}")
+        output.warn(f"could not check whether visitors get a release instead of these pages: {error}")
 
 
-def as_shown(client: "Client", name: str, others: Sequence[str]) -> str:
+def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> str:
     """Return the name of the stored page that visitors get when they request `name`.
 
     Raise NotFound if the site's release lacks the file. The error suggests the first of `others` that exists.
@@ -123,7 +121,7 @@ def as_shown(client: "Client", name: str, others: Sequence[str]) -> str:
                 output.say(f"dws: {output.printable(missing)}; {grace}")
             return stored
     other = next((each for each in others if _stored_as(client, site, state, shown, each)), None)
-    raise NotFound(f"{missing}, but there is {other}" if other else missing)
+    raise NotFound(f"{missing}; did you mean {other}?" if other else missing)
 
 
 def _stored_as(client: "Client", site: str, state: State, release: Release, name: str) -> str | None:

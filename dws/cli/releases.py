@@ -36,25 +36,26 @@ def _grace_seconds(context: click.Context, parameter: click.Parameter, text: str
 @click.command(
     epilog="""\b
 Examples:
-  dws deploy site --to /blog             show what is in site/, all at once
-  dws deploy site --to /blog --preview   print an address to look at it first
+  dws deploy site --to /blog             publish the directory site/ atomically
+  dws deploy site --to /blog --preview   upload it and print a preview URL
   dws deploy site --to / --keep 3 --grace 12h
   dws deploy site --to /blog --gateway https://www.example.org
 """
 )
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
-@click.option("--to", metavar="SITE", required=True, help="The site's prefix, such as /blog, or /.")
-@click.option("--preview", is_flag=True, help="Show it only to who has the address that is printed.")
+@click.option("--to", metavar="SITE", required=True, help="Path prefix of the site, such as /blog or /.")
+@click.option("--preview", is_flag=True, help="Do not activate the release; print a secret preview URL.")
 @click.option(
     "--keep", metavar="N", type=click.IntRange(1, KEEP_MAX),
-    help="Keep so many releases, the shown one among them.  [default: as before; at first 10]",
+    help="Number of releases to keep, including the active one.  [default: unchanged; initially 10]",
 )  # fmt: skip
 @click.option(
     "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
-    help="How long open pages get the files of a replaced release.  [default: as before; at first 3d]",
+    help="How long a replaced release's files stay available to browsers that already loaded one of its"
+    " pages.  [default: unchanged; initially 3d]",
 )  # fmt: skip
 @tree_options
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
 @gateway_option
 @json_option
 @client_options
@@ -77,7 +78,7 @@ def deploy(
         exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     plan = scan_tree(directory, f"{site}/", follow_links=follow_links, exclude=exclude)
     if not plan:
-        raise DwsError(f"{directory} has no files to deploy, as after a build that failed; nothing was done")
+        raise DwsError(f"{directory} has no files to deploy; nothing was changed. Did the build fail?")
     sites = session.settings.get("sites") | {"": site}
     if not exposure.review(plan, site, sites, may_ask=not (yes or session.json), command="deploy"):
         return exits.FAILED
@@ -101,27 +102,25 @@ def _report(session: Session, site: str, state: State, new: Release | None, run:
     """Print the result of a deploy. `new` is None if the active release already has the same files."""
     made = new or state.current
     assert made is not None
-    told = _plain(session, site, state, made)
+    fields = _release_json(session, site, state, made)
     if session.json:
         sent = {"sent_files": run.sent_files, "sent_bytes": run.sent_bytes}
-        return output.emit_json(told | _plain_change(site, state.shown, made.previous) | sent)
+        return output.emit_json(fields | _change_json(site, state.shown, made.previous) | sent)
     title = output.printable(f"release {made.number} of {site}/")
     if new is None:
         return output.data(f"{title} is shown, and has these files already")
     size = f"{output.counted(new.files, 'file')}, {output.bytes_text(new.size_bytes)}"
-    size += (
-        f"; sent {output.counted(run.sent_files, 'file')}, {output.bytes_text(run.sent_bytes)} with the list"
-    )
-    if told["preview"]:
-        output.data(f"{title} is a preview: {size}\n{told['preview']}")
+    size += f"; sent {output.counted(run.sent_files, 'file')}, {output.bytes_text(run.sent_bytes)}"
+    size += " including the manifest"
+    if fields["preview"]:
+        output.data(f"{title} is a preview: {size}\n{fields['preview']}")
         if not _site_url(session):
-            output.say("that path works at every address of the site; DWS_PUBLIC_URL says which to print")
-        return output.say(output.printable(f"`dws release {site}/ {new.number}` shows it to everybody"))
+            output.say("open this path on any host of the site; set DWS_PUBLIC_URL to print a full URL")
+        return output.say(output.printable(f"run `dws release {site}/ {new.number}` to activate it"))
     output.data(f"{title} is shown{_in_place_of(new.previous)}: {size}")
     if (old := state.release(new.previous)) and not old.manifest:
-        output.say(
-            f"release {old.number} is what was put there, {output.pages_text(old.files)}: stored, not shown"
-        )
+        pages = output.pages_text(old.files)
+        output.say(f"the {pages} put there earlier became release {old.number}: still stored, but not served")
 
 
 @click.command(epilog="\b\nExamples:\n  dws releases /blog\n")
@@ -134,16 +133,16 @@ def releases(session: Session, /, prefix: str) -> None:
     """List the releases of a site."""
     site = checked_site(prefix)
     with _link(session, site) as link:
-        state = _released(link, site)
-    told = [_plain(session, site, state, each) for each in state.kept]
+        state = _load_state(link, site)
+    fields = [_release_json(session, site, state, each) for each in state.kept]
     if session.json:
-        return output.emit_json_list(told)
+        return output.emit_json_list(fields)
     rows = (
         (
             str(each["release"]), each["state"], output.time_text(each["made"]), each["by"] or "(put)",
             f"{each['files']:,}", output.bytes_text(each["bytes"]), each["preview"] or "",
         )
-        for each in told
+        for each in fields
     )  # fmt: skip
     output.data(output.table([">release", "state", "made (UTC)", "by", ">files", ">bytes", ""], rows))
     output.say(_policy_text(state))
@@ -163,15 +162,15 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
     prefixes, last = words[:-1], words[-1]
     if not (last.isdecimal() and int(last)):
         raise click.UsageError(
-            "end with a release's number, as in `dws release /blog 7`: `dws releases` lists them"
+            "the last argument must be a release number, as in `dws release /blog 7`; see `dws releases`"
         )
     number = int(last)
     if not prefixes and not session.gateway:
         with session.client() as client:
             prefixes = released.all_sites(client)
     if len(prefixes) != 1:
-        raise click.UsageError(f"name one site, as in `dws release /blog {number}`")
-    _show(session, checked_site(prefixes[0]), number, is_rollback=False)
+        raise click.UsageError(f"specify exactly one site, as in `dws release /blog {number}`")
+    _activate(session, checked_site(prefixes[0]), number, is_rollback=False)
 
 
 @click.command(epilog="\b\nExamples:\n  dws rollback /blog\n  dws rollback /blog 4\n")
@@ -179,7 +178,7 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
 @click.argument("number", metavar="[N]", type=_NUMBER, required=False)
 @click.option(
     "--grace", "grace_s", metavar="TIME", callback=_grace_seconds,
-    help="This once, serve files of replaced releases for no longer; 0 withdraws them at once.",
+    help="Serve files of replaced releases for at most this long, for this rollback only; 0 stops at once.",
 )  # fmt: skip
 @gateway_option
 @json_option
@@ -191,19 +190,19 @@ def rollback(session: Session, /, prefix: str, number: int | None, grace_s: floa
     N defaults to the release that was active before the current one. A rollback does not wait for a running
     deploy.
     """
-    _show(session, checked_site(prefix), number, is_rollback=True, grace_s=grace_s)
+    _activate(session, checked_site(prefix), number, is_rollback=True, grace_s=grace_s)
 
 
-def _show(
+def _activate(
     session: Session, site: str, number: int | None, *, is_rollback: bool, grace_s: float | None = None
 ) -> None:
     with _link(session, site) as link:
-        before = _released(link, site)
+        before = _load_state(link, site)
         # Resolve the number once, so that a retried request does not roll back further.
         number = before.kept_release(number or before.rolled_back(None, time.time()).shown).number
         take(link, Show(number, is_rollback, grace_s))
     if session.json:
-        return output.emit_json(_plain_change(site, number, before.shown))
+        return output.emit_json(_change_json(site, number, before.shown))
     change = " already" if number == before.shown else _in_place_of(before.shown)
     output.data(output.printable(f"release {number} of {site}/ is shown{change}"))
 
@@ -220,29 +219,29 @@ def _link(session: Session, site: str, known: Mapping[bytes, bytes] | None = Non
             yield ClientLink(client, site, known)
 
 
-def _released(link: Link, site: str) -> State:
+def _load_state(link: Link, site: str) -> State:
     state = take(link, Look()).state
     if not state.releases:
-        raise DwsError(f"{site}/ has no releases; `dws deploy DIR --to {site}/` makes one")
+        raise DwsError(f"{site}/ has no releases; create one with `dws deploy DIR --to {site}/`")
     return state
 
 
-def _plain(session: Session, site: str, state: State, release: Release) -> dict[str, Any]:
+def _release_json(session: Session, site: str, state: State, release: Release) -> dict[str, Any]:
     """Return a release in the form that `--json` prints."""
-    standing = "shown" if release.number == state.shown else "earlier" if release.shown_at else "preview"
+    label = "shown" if release.number == state.shown else "earlier" if release.shown_at else "preview"
     return {
-        "release": release.number, "state": standing, "made": release.made_at, "by": release.by,
+        "release": release.number, "state": label, "made": release.made_at, "by": release.by,
         "files": release.files, "bytes": release.size_bytes,
         "preview": None if release.shown_at else _preview_address(session, site, release),
     }  # fmt: skip
 
 
-def _plain_change(site: str, shown: int, previous: int) -> dict[str, Any]:
+def _change_json(site: str, shown: int, previous: int) -> dict[str, Any]:
     return {"site": site or "/", "shown": shown or None, "previous": previous or None}
 
 
 def _policy_text(state: State) -> str:
-    grace = f"a grace of {output.duration_text(state.grace_s)}" if state.grace_s else "no grace"
+    grace = f"a grace period of {output.duration_text(state.grace_s)}" if state.grace_s else "no grace period"
     return f"the site keeps {output.counted(state.keep, 'release')}, with {grace}"
 
 
