@@ -1,10 +1,7 @@
-"""restore: pages of a backup back into a cluster.
+"""The `dws restore` command, which copies pages from a backup into a cluster.
 
-What lives here: which pages are stored, which are left, and the report. What must not: how a
-backup lies on disk (dws/nodes/archive.py).
-
-A page is stored only if it still is what it was when it was compared, so nobody's newer page is
-lost meanwhile. A site is never switched from its current release to an incomplete one.
+Each put is conditional on the version seen during the comparison, so a concurrent write is never lost. A site
+is never switched from its current release to an incomplete one.
 """
 
 import time
@@ -35,7 +32,7 @@ from dws.releases import State, pack_state, read_state
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
-#: Times that one group is compared anew, since somebody else stored a page of it meanwhile.
+#: Maximum attempts to compare and store a batch when another client keeps changing one of its pages.
 _TRIES_MAX: Final = 5
 
 STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", "expired"
@@ -44,9 +41,13 @@ EXPIRE = "expire"
 
 
 class Planned(Struct):
-    """A page of the backup, and what becomes of it. version: what it must have now to be replaced. state: of
-    a site's releases, stored in place of the backup's. has_other_settings: the cluster has the same bytes
-    with another expiry, number of copies or content type."""
+    """A page in the backup, and the action that the restore takes for it.
+
+    Attributes:
+        version: The version that the page must have in the cluster to be replaced.
+        state: For a site's release state, the merged state to store instead of the backup's.
+        has_other_settings: The cluster has the same content with another expiry, copy count or content type.
+    """
 
     entry: Entry
     action: str
@@ -78,16 +79,17 @@ def restore(
     session: Session, /, directory: Path, prefixes: tuple[str, ...], at: str | None, overwrite: bool,
     permanent: bool, dry_run: bool, lists: bool,
 ) -> int:  # fmt: skip
-    """Bring pages back from a backup.
+    """Restore pages from a backup.
 
-    Pages that the cluster lacks are stored, with the type, time and number of copies that they had. Those
-    that have other bytes now stay as they are, and exit code 5 tells of them, unless --overwrite replaces
-    them. Pages that the backup does not have stay, too.
+    Missing pages are restored with their content type, modification time and number of copies. Pages whose
+    content has changed are kept and cause exit code 5, unless --overwrite replaces them. Pages that are not
+    in the backup are never removed.
 
-    Pages that were put with --keep get the end that they had; those whose end has passed are left out.
+    Pages that were put with --keep get their original expiry. Pages that have already expired are skipped.
 
-    With --overwrite a site shows the release that it showed then, and keeps its later ones. Pages with the
-    same bytes get back their expiry, number of copies and type, which a rebuild of the catalog can lose.
+    With --overwrite, each site returns to the release that was active in the backup, and keeps its later
+    releases. Pages with unchanged content get back their expiry, number of copies and content type, which a
+    rebuild of the catalog can lose.
 
     The exit code is also 5 if a deployed site is incomplete, in the backup or after the restore.
     """
@@ -127,12 +129,12 @@ def restore(
 
 
 def _is_within(prefixes: Sequence[str], name: str) -> bool:
-    """Return True if `name` is one of the prefixes or lies below one, or if there are no prefixes."""
+    """Return True if `name` is one of the prefixes or is under one, or if there are no prefixes."""
     return not prefixes or any(is_below(name, prefix.rstrip("/") + "/") for prefix in prefixes)
 
 
 def _warn_of_loss(archive: Archive, backup: str) -> None:
-    """Point to the last accepted backup if `backup` has lost most of its pages."""
+    """Print a warning that names the last accepted backup if `backup` has lost most of its pages."""
     baseline = archive.baseline()
     try:
         if baseline != backup and baseline in archive.backups():
@@ -162,7 +164,7 @@ def _warn_of_sites(sites: Iterable[IncompleteSite], where: str) -> set[str]:
 
 
 class _Restoring:
-    """One run, group by group."""
+    """Restores the pages of a backup batch by batch."""
 
     def __init__(
         self, session: Session, client: "Client", archive: Archive, overwrite: bool, dry_run: bool
@@ -173,13 +175,15 @@ class _Restoring:
         self._overwrite = overwrite
         self._dry_run = dry_run
         self.sites: list[str] = []
-        """The deployed sites among the entries so far."""
+        """The prefixes of the deployed sites seen in the backup so far."""
         self.other_settings = 0
-        """How many pages were left with another expiry, number of copies or type than the backup's."""
+        """The number of pages left with an expiry, copy count or content type that differs from the backup.
+        """
 
     def run(self, entries: Iterator[Entry], pages: int, bar: output.ProgressBar) -> Iterator[Planned]:
-        """What became of each page. `pages`: how many there are at most."""
-        # A put has one number of copies. A site's state is checked against its blobs, so they are put first.
+        """Restore the entries and yield the outcome for each. `pages` is the total for the progress bar."""
+        # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
+        # a separate, later put.
         for (copies, is_state), alike in groupby(entries, lambda it: (it.copies, released.is_state(it.name))):
             for group in _batches(alike):
                 plan = self._plan(group) if self._dry_run else self._store(group, copies)
@@ -223,16 +227,16 @@ class _Restoring:
 
     @cached_property
     def _rebuild_epoch(self) -> int:
-        """A bound on epochs: pages of lower ones were stored before the catalog was last rebuilt."""
+        """The first epoch after the last catalog rebuild. Pages with a lower epoch predate the rebuild."""
         return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
     def _plan_state(self, entry: Entry, version: int) -> Planned:
-        """Of a site whose releases have changed since."""
+        """Plan the restore of a site's release state that has changed since the backup."""
         try:
             saved = read_state(self._archive.read(entry.digest))
             state = read_state(self._client.get(entry.name))
         except IntegrityError:
-            # Then it is a page like any other; `_sources` tells if the backup's is damaged.
+            # Treat it as an ordinary page. `_sources` reports it if the backup's copy is damaged.
             return Planned(entry, STORE if self._overwrite else DIFFERS, version)
         restored = state.restored(saved, time.time())
         action = SAME if restored == state else STORE if self._overwrite else DIFFERS
@@ -270,7 +274,7 @@ class _Restoring:
         return plan
 
     def _sources(self, plan: Sequence[Planned]) -> Iterator[tuple[str, Any]]:
-        """Bytes of the pages to store; those whose bytes are not right are marked, and told."""
+        """Yield the name and content of each page to store. Mark damaged pages and warn about them."""
         for page in plan:
             if page.action not in (STORE, EXPIRE):
                 continue
@@ -301,7 +305,7 @@ def _is_same(record: Record, entry: Entry) -> bool:
 
 
 def _batches(entries: Iterator[Entry]) -> Iterator[list[Entry]]:
-    """As many at a time as one put takes."""
+    """Split the entries into batches that each fit into one put."""
     for group in grouped_by_size(entries):
         start = total_bytes = 0
         for index, entry in enumerate(group):
@@ -330,7 +334,7 @@ def _list(session: Session, archive: Archive) -> int:
 
 
 def _show(session: Session, plan: Iterator[Planned]) -> Counter[str]:
-    """Prints what would be done with each page."""
+    """Print the planned action for each page, and return the number of pages per action."""
     counts: Counter[str] = Counter()
 
     def told() -> Iterator[Planned]:

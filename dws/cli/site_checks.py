@@ -1,10 +1,7 @@
-"""What is wrong with the `_headers` and `_redirects` of sites: of files that are put, and of stored pages.
+"""Checks of the `_headers` and `_redirects` files of sites, both before upload and in the cluster.
 
-What lives here: finding these files, at a bounded cost, and whether they lie where they are read. What must
-not: what their lines mean (dws/http/rules.py, which needs none of the HTTP libraries).
-
-Which prefixes are sites is a setting of each gateway. All that is known here is the setting `sites` of this
-process, so what is said of a file elsewhere says "unless".
+Each gateway has its own list of site prefixes. This module knows only the local `sites` setting, so its
+findings about a file outside those prefixes are worded as conditional.
 """
 
 import re
@@ -22,24 +19,24 @@ from dws.nodes.trees import PlannedFile
 if TYPE_CHECKING:
     from dws.nodes.client import Client
 
-#: Of a cluster's names, the first so many are searched for files that are at no known root.
+#: Maximum number of page names to search for rule files outside the known site roots.
 NAMES_MAX: Final = 20_000
-#: Of a cluster's files, so many are read: those at known roots first.
+#: Maximum number of rule files to read from the cluster. Files at known site roots come first.
 FILES_MAX: Final = 100
 
 _FILES: Final = ("_headers", "_redirects")
-#: Also as editors and file managers misname them.
+#: Also matches the wrong case and the `.txt` suffix that editors and file managers tend to add.
 _NAME: Final = re.compile(r"/(_headers|_redirects)(\.txt)?\Z", re.ASCII | re.IGNORECASE)
 _PASSWORD: Final = re.compile(rb"(?:^|\r)[ \t]*basic-auth\b", re.IGNORECASE | re.MULTILINE)
 
 
 def holds_rules(name: str) -> bool:
-    """Whether a page of this name is meant to."""
+    """Return True if `name` looks like `_headers` or `_redirects`, even in the wrong case or with `.txt`."""
     return _NAME.search(name) is not None
 
 
 def check_files(plan: Iterable[PlannedFile], sites: Mapping[str, str]) -> Iterator[Finding]:
-    """Of what is about to be put; `where` is a file. sites: the setting, host → prefix."""
+    """Check the rule files among the local files to upload. `sites` maps host names to site prefixes."""
     roots = _roots(sites)
     for name, path, size in plan:
         if holds_rules(name):
@@ -47,15 +44,17 @@ def check_files(plan: Iterable[PlannedFile], sites: Mapping[str, str]) -> Iterat
 
 
 def check_cluster(client: "Client", sites: Mapping[str, str]) -> list[Finding]:
-    """Of the sites that are stored; `where` is a page."""
+    """Check the `_headers` and `_redirects` pages that are stored in the cluster."""
     known = [f"{root}/{file}" for root in _roots(sites) for file in _FILES]
     listed = [record.name for record in islice(client.list(), NAMES_MAX)]
     return check_pages(client, known + listed, sites)
 
 
 def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]) -> list[Finding]:
-    """Of those among these pages that hold rules. It ends at the first that cannot be read, and says so:
-    each of them would take a time-out."""
+    """Check the `_headers` and `_redirects` pages among `names`.
+
+    Stop with a notice at the first unreadable page, because each further one could take a full timeout.
+    """
     pages = client.stat(list(dict.fromkeys(filter(holds_rules, names))))
     found: list[Finding] = []
     for record in islice((page.record for page in pages if page), FILES_MAX):
@@ -72,7 +71,7 @@ def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]
 
 
 def as_line(finding: Finding) -> str:
-    """For whoever puts the file just now, and needs no advice to mend a line."""
+    """Format a finding as a warning for `dws put`. The obvious remedy for an invalid line is omitted."""
     advice = "" if finding.code == "rules-unusable" else f"; {finding.next}"
     return printable(f"{finding.where}: {finding.text}{advice}")
 
@@ -82,10 +81,10 @@ def _roots(sites: Mapping[str, str]) -> list[str]:
 
 
 def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) -> Iterator[Finding]:
-    """data: None if it is too large to be read."""
+    """Yield the findings for one rule file. `data` is None if the file is too large to read."""
     folder, _, file = name.rpartition("/")
     meant = file.lower().removesuffix(".txt")
-    # Without its zeros, UTF-16 reads as ASCII.
+    # Removing NUL bytes makes UTF-16 text match as ASCII.
     has_password = meant == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
     if has_password and file != meant:
         text = "by this name its Basic-Auth closes no page, and visitors can read the password"
@@ -105,7 +104,7 @@ def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) ->
 
 
 def _faults(file: str, data: bytes | None) -> list[str]:
-    """Without the file's name before them."""
+    """Return the errors in a `_headers` or `_redirects` file, without the file name as a prefix."""
     if data is None:
         effect = "all pages below its folder are closed" if file == "_headers" else "none of it holds"
         return [f"it is over the bound of {FILE_MAX_BYTES:,} bytes, so {effect}"]

@@ -1,8 +1,4 @@
-"""token: lets somebody write or read pages by HTTP or S3, below a prefix and for a while.
-
-What lives here: the command. What must not: what a token says (dws/http/tokens.py) or an access key
-(dws/s3/access_keys.py), and who may do what (dws/http/access.py).
-"""
+"""The `dws token` command, which issues expiring HTTP tokens and S3 access keys for given prefixes."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -74,10 +70,11 @@ def token(
     session: Session, /, write: _Prefixes, read: _Prefixes, s3: _Prefixes, s3_read: _Prefixes,
     deploy: _Prefixes, for_s: float,
 ) -> None:  # fmt: skip
-    """Print a token for pages by HTTP, or an access key for S3.
+    """Create an HTTP access token or an S3 access key.
 
-    Runs on a host that has the nodes' keys. A token cannot be taken back: it ends when its time is over, or
-    with the keys that it was made with (`dws keys rotate`). Browsers ask for it as a password, for any name.
+    Run this on a host that has the cluster's keys file. A token cannot be revoked individually: it is valid
+    until it expires, or until the keys that signed it expire (`dws keys rotate`). In a browser, enter the
+    token as the password, with any user name.
     """
     write += tuple(DEPLOY + prefix for prefix in deploy)
     is_for_s3 = bool(s3 or s3_read)
@@ -98,7 +95,7 @@ def token(
 
     now = datetime.now(UTC)
     until = now + timedelta(seconds=for_s)
-    # The key that lasts longest, as clients get it.
+    # Sign with the key that expires last, which is also the one that clients get.
     secret = ClusterKeys.load(session.keys).valid(now)[0]
     made = (_access_key if is_for_s3 else _token)(write, read, until.timestamp(), secret)
     if session.json:

@@ -1,8 +1,4 @@
-"""dws trace: an operation on the running cluster, every message of it shown.
-
-What lives here: the commands, and the observer that prints steps as they happen.
-What must not: what the steps mean (client/trace.py), their layout (trace_text.py).
-"""
+"""The `dws trace` commands, which run a get or put on the cluster and print every message."""
 
 import os
 import time
@@ -25,7 +21,8 @@ _ENDED: Final = "end"
 
 
 class Tracing:
-    """The client's observer: a row a message, as it happens. is_whole: leave none out."""
+    """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set.
+    """
 
     def __init__(self, balancer: str, *, is_json: bool, is_whole: bool) -> None:
         self.trace = Trace(time.monotonic(), balancer)
@@ -51,11 +48,11 @@ class Tracing:
         self._take(self.trace.late(now, request_id, endpoint, body))
 
     def begin(self) -> None:
-        """Time counts from here: what came before was loading of modules."""
+        """Restart the trace's clock, so that import time is not counted."""
         self.trace.began = time.monotonic()
 
     def end(self) -> None:
-        """Show what was held back."""
+        """Print the steps that are still buffered."""
         for step in self._elision.rest() if self._elision is not None else ():
             self._show(step)
 
@@ -75,7 +72,7 @@ class Tracing:
 
 
 def _plain(step: Step | Elided) -> dict[str, Any]:
-    """A step as a line of JSON tells it."""
+    """Return a trace step in the form that `--json` prints."""
     plain: dict[str, Any] = to_plain(step)
     if isinstance(step, Elided):
         return {"event": "elided"} | plain
@@ -89,7 +86,7 @@ def _plain(step: Step | Elided) -> dict[str, Any]:
 def _traced(
     session: Session, operation: str, subject: str, is_whole: bool, run: "Callable[[Client], str]"
 ) -> None:
-    """Run the operation under a trace. However it ends, what was seen of it is told to the end."""
+    """Run an operation with tracing. The remaining steps and the summary are printed even if it fails."""
     tracing = Tracing(session.balancer, is_json=session.json, is_whole=is_whole)
     with session.client(observer=tracing) as client:
         if not session.json:
@@ -174,10 +171,10 @@ this program takes it. docs/python.md explains the output.
 @client_options
 @pass_session
 def get(session: Session, /, names: tuple[str, ...], is_whole: bool) -> None:
-    """Read pages as `dws get` does, throw them away, and show every message.
+    """Download pages like `dws get`, discard them, and show every message.
 
-    Retries, time-outs and the change to another server are shown where they happen. The exit code is that
-    of `dws get`.
+    Retries, timeouts and failovers to another server are shown as they happen. The exit code is the same as
+    for `dws get`.
     """
     for name in names:
         check_name(name)
@@ -209,9 +206,9 @@ Examples:
 @client_options
 @pass_session
 def put(session: Session, /, file: str, to: str, is_whole: bool) -> None:
-    """Store a file as `dws put` does, and show every message.
+    """Upload a file like `dws put`, and show every message.
 
-    The page is stored, on as many servers as the cluster is set to.
+    The page is really stored, with the cluster's default number of copies.
     """
     from dws.nodes.trees import scan
 
@@ -221,7 +218,7 @@ def put(session: Session, /, file: str, to: str, is_whole: bool) -> None:
     [page] = plan
 
     def store(client: "Client") -> str:
-        # As `dws put` does: with somebody to tell, the client asks for each copy.
+        # Pass a progress callback as `dws put` does, so that the client requests an update for each copy.
         told = client.put(
             {page.name: page.path}, modified={page.name: page.path.stat().st_mtime},
             on_progress=lambda _: None, **session.patience(),

@@ -1,8 +1,4 @@
-"""How the steps of a trace are told: a row each, what a message says in a few words, the sums, the legend.
-
-What lives here: layout. What must not: what the steps mean, and which are shown
-(client/trace.py).
-"""
+"""Text formatting for `dws trace`: a row per message, the summary and the legend."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -16,10 +12,10 @@ from dws.names import format_version
 _ARROWS: Final = {SENT: "→", REPLY: "←", LATE: "←", EXPIRED: "✗", NOT_SENT: "✗"}
 _NAMES_SHOWN: Final = 3
 _TEXT_SHOWN: Final = 100
-#: More copies than there can be: how a client says that it wants to hear of the end alone.
+#: A client that wants only the final outcome, and no progress updates, sends a `seen` count above this.
 _COPIES_MAX: Final = 16
 
-#: Mark in the rows, file, pattern.
+#: Legend entries: the label in the output, the file that implements the pattern, and a description.
 _LEGEND: Final = (
     (
         "#n",
@@ -47,7 +43,7 @@ HEADINGS: Final = f"{'ms':>9}  {'sockets':<25} {'request':<16} {'frames':<18} {'
 
 
 def row(step: Step, names: Mapping[int, str]) -> str:
-    """One message, or one silence."""
+    """Format the row for one message or timeout."""
     arrow = _ARROWS.get(step.kind, "←")
     sockets = f"DEALER {arrow} ROUTER {output.printable(step.peer)}"
     request = f"#{step.request} {step.message}"
@@ -73,7 +69,7 @@ def _ms(seconds: float) -> str:
 
 
 def _frames(step: Step) -> str:
-    """The bytes of the message's frames: control, and data if there is any."""
+    """Format the sizes of a message's control frame and, if it has one, its data frame."""
     if step.kind in (EXPIRED, NOT_SENT):
         return "-"
     data = f" + {output.bytes_text(step.data_bytes)}" if step.data_bytes else ""
@@ -81,7 +77,7 @@ def _frames(step: Step) -> str:
 
 
 def _pattern(step: Step) -> str:
-    """Where the message stands in its pattern."""
+    """Return the "pattern" column: the message's role in request/reply, or the bytes in flight."""
     if step.kind == EXPIRED:
         return "expired"
     if step.kind == LATE:
@@ -110,7 +106,7 @@ def _said(step: Step, names: Mapping[int, str]) -> str:
 
 
 def says(message: Any, names: Mapping[int, str]) -> str:
-    """Its main figures. Messages that clients do not exchange here give nothing."""
+    """Summarize a message in a few words. Return "" for types that a traced get or put does not use."""
     match message:
         case messages.Error():
             again = f"; again in {message.retry_s:g} s" if message.retry_s else ""
@@ -216,7 +212,7 @@ def _fetched(message: messages.Fetched) -> str:
 
 
 def _offset(offset: int) -> str:
-    """A round number of MiB, as most are, or the bytes."""
+    """Format an offset in MiB if it is a whole number of MiB, and in bytes otherwise."""
     return f"{offset // MIB:,} MiB" if offset and not offset % MIB else f"{offset:,} B"
 
 
@@ -238,7 +234,7 @@ def _cut(text: str) -> str:
 
 
 def summary(trace: Trace) -> Iterator[str]:
-    """Sums, trouble, and a row for each leg."""
+    """Yield the lines of a trace's summary: totals, failures, and a row per request type and peer."""
     requests = trace.total("requests")
     asked = output.counted(requests, "request")
     answered = output.counted(trace.total("replies"), "reply")
@@ -286,7 +282,7 @@ def _trouble(trace: Trace) -> str:
 
 
 def legend(trace: Trace, operation: str) -> Iterator[str]:
-    """What the columns mean, and which file holds each pattern."""
+    """Yield the legend, which describes each messaging pattern and names the file that implements it."""
     for mark, file, told in _LEGEND:
         is_seen = {"on the way": bool(trace.peak_bytes), "copies": operation == "put"}.get(mark, True)
         if is_seen:

@@ -1,12 +1,6 @@
-"""Files from page names.
+"""Mapping of page names to local file paths for `dws get`. All paths are checked before any is written.
 
-What lives here: which file each page of a `get` is written to, planned whole
-before anything is written, and which pages cannot be files there. What must not:
-writing. The reverse, which page each file of a put becomes, is the client's
-(dws/nodes/trees.py).
-
-What lies below the prefix goes below the directory. A prefix ends at a slash:
-/docs is the page /docs and all below /docs/, never /docs-old.
+A prefix matches whole segments: /docs covers the page /docs and everything under /docs/, but not /docs-old.
 """
 
 import os
@@ -17,12 +11,12 @@ from dws.cli.output import printable, warn
 from dws.errors import DwsError
 from dws.names import check_name
 
-#: (page name, path below the directory)
+#: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
 
 
 def check_name_or_prefix(name: str, is_prefix: bool) -> None:
-    """Raise BadName unless it is a page's name, or a prefix: `/` is all, others may end in a slash."""
+    """Raise BadName unless `name` is a valid page name. A prefix may also be `/` or end in a slash."""
     if not is_prefix:
         check_name(name)
     elif name != "/":
@@ -30,9 +24,9 @@ def check_name_or_prefix(name: str, is_prefix: bool) -> None:
 
 
 def relative(name: str, prefix: str) -> str:
-    """The path below the target directory of a page that lies within the prefix.
+    """Return the local path of a page under `prefix`, relative to the target directory.
 
-    The name comes from the cluster: it is checked once more, so that no path leaves the directory.
+    The name comes from the cluster, so it is validated again to prevent path traversal.
     """
     check_name(name)
     stem = prefix.rstrip("/")
@@ -40,8 +34,10 @@ def relative(name: str, prefix: str) -> str:
 
 
 def fitting(targets: Sequence[Target], directory: Path, *, skip_unfit: bool) -> list[Target]:
-    """Those that can be files below the directory, next to each other. The others are listed: as warnings, or
-    in the DwsError that ends it."""
+    """Return the targets that can all be written as files under `directory`.
+
+    If there are others, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
+    """
     unfit = _unfit(targets, directory)
     lines = sorted({printable(text) for text in unfit.values()})
     if lines and not skip_unfit:
@@ -55,7 +51,7 @@ def fitting(targets: Sequence[Target], directory: Path, *, skip_unfit: bool) -> 
 
 
 def _unfit(targets: Sequence[Target], directory: Path) -> dict[Target, str]:
-    """Why each of them cannot be written. Of a page and others below its name, the page gives way."""
+    """Map each target that cannot be written to the reason. If /a and /a/b conflict, /a is rejected."""
     disk = _Disk(directory)
     unfit: dict[Target, str] = {}
     first: dict[str, str] = {}
@@ -76,7 +72,7 @@ def _unfit(targets: Sequence[Target], directory: Path) -> dict[Target, str]:
 
 
 class _Disk:
-    """What the disk says to new files below a directory, which need not be there yet."""
+    """Checks whether files can be created under a directory, which need not exist yet."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -85,7 +81,7 @@ class _Disk:
         self._folders: dict[str, str] = {"": ""}
 
     def fault(self, path: str) -> str:
-        """Why there can be no such file; empty if there can."""
+        """Return the reason why a file cannot be created at `path`, or "" if it can."""
         parent, _, name = path.rpartition("/")
         fault = self._fault_of_folder(parent) or self._fault_of_name(name)
         if not fault and (self._directory / path).is_dir():
@@ -98,7 +94,7 @@ class _Disk:
             fault = self._fault_of_folder(parent) or self._fault_of_name(name)
             folder = self._directory / path
             if not fault and folder.is_symlink():
-                # It may lead anywhere, and page names come from others.
+                # The link could point anywhere, and page names are untrusted.
                 fault = f"{folder} is a symbolic link: what lies below it is not written; remove it first"
             elif not fault and folder.exists() and not folder.is_dir():
                 fault = f"{folder} is a file, and would have to be a directory"

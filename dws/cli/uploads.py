@@ -1,9 +1,4 @@
-"""put: files and directories become pages.
-
-What lives here: flags, conditions, and the report. What must not: which page each
-file becomes (dws/nodes/trees.py), what --delete removes (mirror.py), what is warned of
-(exposure.py, site_checks.py), and batches, which are the client's.
-"""
+"""The `dws put` command, which uploads files and directories as pages."""
 
 import sys
 import time
@@ -24,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def tree_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Which files of a directory are taken."""
+    """Add the options that select which files of a directory are uploaded."""
     follow_links = click.option("--follow-links", is_flag=True, help="Store what symbolic links lead to.")
     exclude = click.option(
         "--exclude", metavar="GLOB", multiple=True,
@@ -77,30 +72,32 @@ def put(
     delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
     keep_s: float | None, no_hidden: bool,
 ) -> int:  # fmt: skip
-    """Store files and directories as pages.
+    """Upload files and directories as pages.
 
-    A file goes under the prefix by its own name; a directory's contents go under it, as with `cp -r dir/.
-    prefix`. Pages go in batches of up to 1,000 and 64 MiB, each visible whole or not at all, on two servers
-    when this returns. A page whose bytes are stored already is not sent again.
+    A file is stored under the prefix with its own name. A directory's contents are stored under the prefix,
+    as with `cp -r dir/. prefix`. Pages are sent in atomic batches of up to 1,000 pages and 64 MiB. When the
+    command returns, each page is on two servers by default. Unchanged pages are not uploaded again.
 
-    Symbolic links, unless they are followed, and names that no page can have are listed, and nothing is sent.
+    If there are invalid page names, or symbolic links without --follow-links, they are listed and nothing is
+    uploaded.
 
-    --exclude '*.bak' leaves out files and directories of such names at any depth, /drafts that of the
-    directory itself alone, build/ only directories; '!keep.bak' takes back what was excluded before it.
+    --exclude uses .gitignore syntax: '*.bak' matches at any depth, /drafts only at the top level, and build/
+    only directories. '!keep.bak' includes a file that an earlier pattern excluded.
 
-    Hidden files are stored, and named in a warning; so are lines of _headers and _redirects that cannot be
-    used. At a terminal it asks before it stores a .env or a private key.
+    Hidden files are uploaded with a warning. Invalid lines in _headers and _redirects also cause a warning.
+    On a terminal, you must confirm before a .env file or a private key is uploaded.
 
-    A put into a released site is stored, but visitors do not see it while a deployed release is shown.
+    Pages put into a deployed site are stored, but visitors do not see them while a deployed release is
+    active.
 
-    Each put sets the end of its pages anew, of unchanged ones too: without --keep they stay for good.
+    Every put resets the expiry of its pages, including unchanged ones. Without --keep, they never expire.
 
-    --delete removes pages once all files are stored, up to 1,000 in one decision. Pages that --exclude or
-    --no-hidden matches stay, and so does the page PREFIX itself. With --dry-run it lists what would be
-    stored, left and removed.
+    --delete removes pages after all files are stored, in atomic batches of up to 1,000. It keeps pages that
+    match --exclude or --no-hidden, and the page named PREFIX itself. With --dry-run, it lists the pages that
+    would be stored, left unchanged and removed.
 
-    _headers files are stored first and removed last. Pages that lose their password by a changed _headers
-    are replaced or removed before it.
+    _headers files are stored first and removed last. If a changed _headers file drops a password, the pages
+    that it protected are replaced or removed before that file is stored.
     """
     if "/" in paths[1:]:
         raise click.UsageError("/ would be all files of this machine; to say where pages go, write --to /")
@@ -147,7 +144,7 @@ def _apply(
     condition: int | None,
     options: dict[str, Any],
 ) -> dict[str, Any]:
-    """Store the files and remove the surplus pages, starting with the pages that lose their password."""
+    """Store the files and remove the pages that --delete selected, starting with any that lose a password."""
     surplus = {record.name for record in change.surplus} if change else set()
     # With --if-absent, nothing is replaced or removed.
     first = set() if condition == ABSENT else password_changes.losing_protection(session, plan, surplus)
@@ -176,12 +173,12 @@ def _store(
 def _put_one(
     session: Session, name: str, source: Any, condition: int | None, options: dict[str, Any]
 ) -> dict[str, Any]:
-    """One page, from a file or a stream: one batch, of which the version is told."""
+    """Upload one page from a file or stream, and return the result, including the page's new version."""
     conditions = None if condition is None else {name: condition}
     with session.client() as client, output.ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
         released.warn_if_unseen(client, [name])
-    # A page that was there already keeps the version it had.
+    # An unchanged page keeps its existing version.
     version = {} if result.skipped else {"version": format_version(result.version)}
     return _told(1, result.bytes, len(result.skipped), result.copies) | version
 
@@ -189,10 +186,9 @@ def _put_one(
 def _put_many(
     session: Session, plan: Sequence[PlannedFile], first: set[str], options: dict[str, Any]
 ) -> dict[str, Any]:
-    """Many files, several batches at a time. Each batch is atomic, all are not: a failure says how far.
+    """Upload many files in concurrent batches, starting with those named in `first`.
 
-    Args:
-        first: the names of the files to store before all others.
+    Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
     """
     stages = [page for page in plan if page.name in first], [page for page in plan if page.name not in first]
     stored = skipped = 0
@@ -231,14 +227,14 @@ def _put_stdin(
     if dry_run:
         return output.data(f"- → {name}")
     _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))
-    if site_checks.holds_rules(name):  # a stream is read once, so it is the page that is checked
+    if site_checks.holds_rules(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
             for finding in site_checks.check_pages(client, [name], session.settings.get("sites")):
                 output.warn(site_checks.as_line(finding))
 
 
 def _told(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, Any]:
-    """What a put says, as --json prints it."""
+    """Return the result of a put in the form that `--json` prints."""
     return {"pages": pages, "bytes": total_bytes, "skipped": skipped, "copies": copies}
 
 
@@ -265,7 +261,7 @@ def _condition(if_absent: bool, if_version: str | None) -> int | None:
 
 
 def _copies(session: Session, flag: str | None) -> dict[str, int]:
-    """How many copies, if anything says so; else the client's own default."""
+    """Return the `copies` argument for a put if a flag or setting specifies it, and {} otherwise."""
     if flag is None and not session.settings.is_set("config.copies"):
         return {}
     return {"copies": session.settings.config({"copies": flag}).copies}

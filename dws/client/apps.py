@@ -1,8 +1,4 @@
-"""Apps as people see them: of each name the processes, summed.
-
-What lives here: sums of what the balancer tells of processes, for display and diagnosis. What must
-not: which process gets requests (dws/balancer/apps.py).
-"""
+"""Per-app statistics, summed over each app's processes, for status reports and `dws doctor`."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -14,15 +10,15 @@ from dws.response_times import added, quantile
 
 
 class App(Struct):
-    """All processes of one name at one prefix. Counts are of dead ones, too, while those are told."""
+    """Totals for all processes of one app. Request counts include dead processes that are still listed."""
 
     name: str
     app: str
     prefix: str
     states: dict[str, int]
-    """State → processes."""
+    """The number of processes in each state."""
     draining: bool
-    """Whether none of those that live gets new requests because somebody wanted that."""
+    """True if an operator is draining all live processes of the app."""
     busy: int
     room: int
     served: int
@@ -31,7 +27,7 @@ class App(Struct):
     response: list[int]
     cpu_share: float
     text: str
-    """Why it gets no requests, if nobody wanted that."""
+    """The reason why the app gets no requests, other than a drain. Empty if there is none."""
 
     @property
     def live(self) -> int:
@@ -39,12 +35,12 @@ class App(Struct):
 
     @property
     def is_emptied(self) -> bool:
-        """Whether it has no request left, and gets none."""
+        """True if every live process is fully drained: it has no requests left and gets no new ones."""
         return self.live == self.states.get(DRAINED, 0)
 
     @property
     def mean_s(self) -> float | None:
-        """None: it has answered nothing."""
+        """The mean response time, or None if the app has served no requests."""
         return self.response_s / self.served if self.served else None
 
     def within_s(self, share: float) -> float | None:
@@ -52,7 +48,7 @@ class App(Struct):
 
 
 def apps_of(processes: Iterable[AppStatus]) -> list[App]:
-    """In the order of prefixes."""
+    """Group processes into apps and return the totals of each app, sorted by prefix."""
     named: dict[tuple[str, str, str], list[AppStatus]] = {}
     for each in processes:
         named.setdefault((each.prefix, each.name, each.app), []).append(each)

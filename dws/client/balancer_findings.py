@@ -1,4 +1,4 @@
-"""The rules of `dws doctor` about balancers: which are not there, and what the leader refuses."""
+"""The `dws doctor` checks for balancers: missing or lagging balancers, and peers that the leader rejects."""
 
 import shlex
 from collections.abc import Iterator, Sequence
@@ -8,7 +8,8 @@ from dws.client.findings import Finding, Seen, notice, problem
 from dws.errors import Refused
 from dws.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
 
-#: A balancer that is further behind the one that leads has to catch up before it can take its place.
+#: A follower that lags the leader by more log entries than this is reported: it must catch up before it can
+#: lead.
 BEHIND_ENTRIES: Final = 1_000
 
 _REFUSALS: Final = {
@@ -26,7 +27,7 @@ _EMPTY_CATALOG: Final = (
 _CLIENTS_ASTRAY: Final = (
     "clients and gateways keep to the cluster that they began with: restart those that are to use this one"
 )
-#: What a balancer counts of peers that were told another cluster.
+#: The reason that appears in the balancer's counter names for messages from another cluster.
 _OTHER_CLUSTER: Final = "realm"
 STRANGERS: Final = f"refused servers: {_OTHER_CLUSTER}"
 
@@ -36,7 +37,8 @@ def of_balancers(seen: Seen) -> list[Finding]:
 
 
 def _several(seen: Seen) -> Iterator[Finding]:
-    """Of several: which are not there, and whether another one could lead."""
+    """Yield findings about a cluster with several balancers: which are missing, and whether failover works.
+    """
     told = seen.later
     if told.log:
         yield problem(
@@ -44,7 +46,7 @@ def _several(seen: Seen) -> Iterator[Finding]:
             "`etcdctl endpoint health --cluster` shows what is ill there; when that is mended, balancers"
             " go on by themselves",
         )  # fmt: skip
-        return  # the leader hears of the others by that log alone
+        return  # the leader learns about other balancers only through the shared log
     if seen.relay:
         yield problem(
             "leader-not-reached", "balancers", relay_text(told.balancers, seen.relay),
@@ -72,7 +74,7 @@ def _several(seen: Seen) -> Iterator[Finding]:
 
 
 def relay_text(balancers: Sequence[BalancerStatus], relay: str) -> str:
-    """Which cannot be reached from here, and which relay. The one that leads tells of itself first."""
+    """Describe an unreachable leader and the balancer that relays to it. The leader is `balancers[0]`."""
     names = {each.endpoint: each.name for each in balancers}
     way = names.get(relay, relay)
     return f"{balancers[0].name} leads, and cannot be reached from here: asked by way of {way}"
@@ -135,7 +137,7 @@ def _refused(code: str, count: int, rising: bool, told: ClusterStatus) -> Findin
 
 
 def _counted(code: str, text: str, step: str, rising: bool) -> Finding:
-    """What still happens is a problem; what happened once since the balancer's start is worth knowing."""
+    """Return a problem if the counter is still rising, and a notice if the events are all in the past."""
     if rising:
         return problem(code, "balancer", f"{text}, and there are more", step)
     return notice(code, "balancer", f"{text} since its start", step)

@@ -1,8 +1,6 @@
-"""What is wrong with a cluster, and what to do about it: the rules of `dws doctor`.
+"""The rules of `dws doctor`, which turn observations of a cluster into findings. They perform no I/O.
 
-What lives here: from what was seen of a cluster to a list of findings. What must
-not: looking (cli/doctor.py), printing, and any figure that is not in what was seen.
-The rules about balancers are in balancer_findings.py, and those about refused keys in key_findings.py.
+The rules for balancers are in doctor_balancers.py, and those for rejected keys are in doctor_keys.py.
 """
 
 import shlex
@@ -30,29 +28,30 @@ from dws.places import is_said
 
 __all__ = ["Answer", "Finding", "Seen", "examine", "is_emptied"]
 
-#: A server is full that uploads may fill by less than this share of what it could hold, and than a batch.
+#: A server is full (a problem) if its free space is below both this fraction of its capacity and one batch.
 FREE_SHARE: Final = 0.05
-#: A server differs from its fair share of what is stored by more than this share.
+#: A notice suggests rebalancing if a server's data differs from its fair share by more than this fraction.
 UNEVEN_SHARE: Final = 0.5
-#: An app answers more than this share of its requests with 5xx, and these many at least.
+#: An app is reported if more than this fraction of its responses, and at least `_FAILED_MIN`, are 5xx.
 FAILED_SHARE: Final = 0.05
 _FAILED_MIN: Final = 5
-#: States in which a server's copies may be missed.
+#: Server states in which the server's copies are unavailable.
 _NOT_HERE: Final = (DEAD, JOINING, CONTESTED)
-#: Pairs of servers that have a finding of their own.
+#: Maximum number of partitioned server pairs that get their own finding. The rest are only counted.
 _PAIRS_TOLD: Final = 10
-#: Servers that one finding names.
+#: Maximum number of server names listed in one finding.
 _NAMES_TOLD: Final = 5
-#: A server that beats is heard of four times a second.
+#: A server counts as silent after this long without a heartbeat. It normally sends four per second.
 _SILENT_S: Final = 3.0
 
-#: More of a process's file descriptors than this share are in use.
+#: It is a problem if a server uses more than this fraction of its file descriptor limit.
 FILES_SHARE: Final = 0.8
-#: A clock that is further off is told.
+#: A clock that differs from this host's by more than this gets a notice.
 CLOCK_S: Final = 5.0
-#: One that is further off is a problem, where it decides about keys or the ends of pages.
+#: A larger clock skew is a problem on a node whose clock expires pages (the leader), or keys and tokens.
 CLOCK_PROBLEM_S: Final = 300.0
-#: Less than the 30 days at which certificates are usually renewed: a renewal has failed by then.
+#: A certificate that expires within this many days gets a notice. Renewal usually happens 30 days before
+#: expiry, so it has probably failed.
 CERTIFICATE_DAYS: Final = 21
 _DAY_S: Final = 86_400
 
@@ -60,7 +59,7 @@ _KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: sol
 
 
 def examine(seen: Seen) -> list[Finding]:
-    """All findings, problems first."""
+    """Return all findings for the observed cluster, with problems before notices."""
     found = [
         *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen),
         *of_balancers(seen), *_hosts(seen), *seen.of_sites, *_places(seen.later), *_openness(seen),
@@ -81,7 +80,7 @@ def _openness(seen: Seen) -> Iterator[Finding]:
 def _servers(seen: Seen) -> Iterator[Finding]:
     told = seen.later
     if not told.servers and (told.refused or told.counters.get(STRANGERS) or may_be_locked_out(seen)):
-        return  # why nobody may come is a finding of its own
+        return  # another finding explains why the servers are rejected
     if not told.servers:
         yield problem(
             "no-servers", "cluster", "no web server has ever said hello",
@@ -100,7 +99,7 @@ def _servers(seen: Seen) -> Iterator[Finding]:
         if not (answer and answer.rejects_key and server.state in (DEAD, JOINING)):
             yield from _state(server, namesake, seen)
         yield from _figures(server)
-        # Where no balancer leads nobody finds the way there.
+        # Without a leader, the probe cannot look up the server's endpoint, so its failure means nothing.
         if answer and not answer.rejects_key and not (seen.status.log or told.log):
             yield from _endpoints(server, answer, before.get(server.number), seen.balancer)
     live = [server for server in told.servers if server.state in (ALIVE, SUSPECT)]
@@ -178,12 +177,13 @@ def _judge(seen: Seen) -> str:
 
 
 def _dead(server: ServerStatus, forget: str, seen: Seen) -> Finding:
-    """All that a balancer knows is silence, of a broken line as of a process that has ended."""
+    """Return the finding for a dead server. The balancer cannot distinguish a crash from a network failure.
+    """
     text = f"counts as dead: {_judge(seen)} last heard it {server.last_beat_age_s:,.0f} s ago"
     answer = seen.answers.get(server.number)
     if answer is not None and not answer.fault and may_be_locked_out(seen):
         return problem("dead", server.name, text, _KEYS_FIRST)
-    # One that was asked before it fell silent has shown nothing by its answer.
+    # A successful probe proves nothing if the server went silent only afterwards.
     if answer is not None and not answer.fault and _is_silent(server.number, seen):
         return problem(
             "dead", server.name, f"{text}; but it runs, and answers from here",
@@ -200,7 +200,7 @@ def _dead(server: ServerStatus, forget: str, seen: Seen) -> Finding:
 
 
 def _spread(told: ClusterStatus, live: list[ServerStatus]) -> Iterator[Finding]:
-    """Servers that were added later, mostly. Below a batch for each server it does not matter."""
+    """Yield a notice if data is unevenly spread, unless the servers average less than one batch each."""
     spread = told.rebalance
     stored = sum(server.bytes_stored for server in live)
     if spread.uneven > UNEVEN_SHARE and not spread.text and not spread.running:
@@ -210,13 +210,13 @@ def _spread(told: ClusterStatus, live: list[ServerStatus]) -> Iterator[Finding]:
 
 
 def _is_silent(number: int, seen: Seen) -> bool:
-    """Whether nothing was heard of the life of it that the balancer follows, at both looks."""
+    """Return True if both status samples show no recent heartbeat from the server's accepted incarnation."""
     servers = [server for told in (seen.status, seen.later) for server in told.servers]
     return all(server.last_beat_age_s > _SILENT_S for server in servers if server.number == number)
 
 
 def _absent(server: ServerStatus, forget: str, seen: Seen) -> Finding:
-    """The balancer knows it from its catalog alone."""
+    """Return the finding for a server that is in the catalog but has not connected to this balancer."""
     text = f"has not come since the balancer's start, {seen.later.uptime_s:,.0f} s ago"
     if server.state == JOINING:
         return problem("not-synced", server.name, text, "wait: the balancer has just started")
@@ -228,12 +228,12 @@ def _absent(server: ServerStatus, forget: str, seen: Seen) -> Finding:
 
 
 def _is_loopback(endpoints: str) -> bool:
-    """Whether only the host itself reaches any of them; also if none is told."""
+    """Return True if all the comma-separated endpoints are loopback addresses, or if there are none."""
     return not endpoints or all(is_loopback(parts_of(each)[0]) for each in listed(endpoints))
 
 
 def _where_it_is(endpoint: str, who: str) -> str:
-    """What to do where this one cannot reach a server at the endpoint that it announces."""
+    """Return the remedy for a server whose advertised endpoint is unreachable for `who`."""
     host, _ = parts_of(endpoint)
     if _is_loopback(endpoint):
         return (
@@ -244,8 +244,10 @@ def _where_it_is(endpoint: str, who: str) -> str:
 
 
 def is_emptied(server: ServerStatus) -> bool:
-    """Whether nothing on a server that is being drained would be missed. What a server holds is known only
-    when it was compared: before that, nothing to move says nothing."""
+    """Return True if a draining server has no pages left that the cluster needs.
+
+    The server must have synced with the balancer first. Before that, `to_move == 0` only means "unknown".
+    """
     compared = bool(server.incarnation) and server.state not in (JOINING, CONTESTED)
     return server.draining and compared and not server.to_move
 
@@ -291,7 +293,7 @@ def _has_room(server: ServerStatus) -> bool:
 def _endpoints(
     server: ServerStatus, answer: Answer, before: ServerStatus | None, balancer: str
 ) -> Iterator[Finding]:
-    """Of a server that the balancer does not reach either its state says more."""
+    """Yield findings for a server that the balancer considers healthy but that this host cannot reach."""
     if not (answer.fault or answer.http_fault) or server.state not in (ALIVE, DRAINING):
         return
     name = server.name
@@ -317,8 +319,10 @@ def _endpoints(
 
 
 def _pairs(seen: Seen) -> Iterator[Finding]:
-    """Servers that cannot talk though the balancer reaches both. What began or ended between the two looks
-    may have been a lost connection."""
+    """Yield a problem for each pair of servers that cannot reach each other, though the balancer can.
+
+    A pair must appear in both status samples, because a brief failure may be just a dropped connection.
+    """
     before = {_names_of(pair) for pair in seen.status.pairs}
     endpoints = {server.name: server.endpoint for server in seen.later.servers}
     lasting = [pair for pair in seen.later.pairs if _names_of(pair) in before]
@@ -346,7 +350,7 @@ def _names_of(pair: SilentPair) -> tuple[str, str]:
 def _copies(told: ClusterStatus) -> Iterator[Finding]:
     none, few = told.page_copies[0], told.repair.missing
     if any(server.draining for server in told.servers):
-        # Copies on a server that is being drained are not lost: that they move has a notice of its own.
+        # Copies on a draining server are not lost, and the drain has its own notice.
         few = min(few, sum(told.page_copies[1 : min(3, told.copies)]))
     here = {server.name for server in told.servers if server.state not in _NOT_HERE}
     absent = [
@@ -402,7 +406,7 @@ def _places(told: ClusterStatus) -> Iterator[Finding]:
 def _apps(seen: Seen) -> Iterator[Finding]:
     apps = apps_of(seen.later.apps)
     before = {(app.prefix, app.name, app.app): app for app in apps_of(seen.status.apps)}
-    # Which app gets the requests to a prefix.
+    # The app that receives the requests for each prefix.
     serving = {app.prefix: app for app in apps if app.live and not (app.text or app.draining)}
     for app in apps:
         name, other = app.name, serving.get(app.prefix)
@@ -437,7 +441,7 @@ def _drained_app(app: App) -> Finding:
 
 
 def _failures(app: App, before: App) -> Iterator[Finding]:
-    """What still happens is a problem; what happened once is worth knowing."""
+    """Yield a problem if an app is returning many 5xx responses now, or a notice if it did so earlier."""
     failed, served = app.failed - before.failed, app.served - before.served
     if failed >= _FAILED_MIN and failed > FAILED_SHARE * served:
         text = f"{failed:,} of its last {served:,} answers were errors of its own (5xx)"
@@ -448,7 +452,7 @@ def _failures(app: App, before: App) -> Iterator[Finding]:
 
 
 def _hosts(seen: Seen) -> Iterator[Finding]:
-    """What nodes have from their hosts: file descriptors, certificates, clocks."""
+    """Yield findings about the nodes' file descriptors, TLS certificates and clocks."""
     clocks = [] if seen.clock_s is None else [(seen.leader, seen.clock_s, True)]
     for server in seen.later.servers:
         if answer := seen.answers.get(server.number):
@@ -478,9 +482,9 @@ def _certificate(name: str, answer: Answer) -> Iterator[Finding]:
 
 
 def _clocks(clocks: list[tuple[str, float, bool]], keyed: bool) -> Iterator[Finding]:
-    """The clock here may be the one that is wrong: where the nodes agree with each other, none is blamed.
+    """Yield findings about clock skew. If all nodes agree, the local clock may be wrong, so none is blamed.
 
-    clocks: of each node its name, how far it is ahead, and whether it is the balancer that leads.
+    Each item of `clocks` is a node's name, the seconds by which it is ahead, and whether it is the leader.
     """
     offsets = [ahead_s for _, ahead_s, _ in clocks]
     if len(offsets) > 1 and max(offsets) - min(offsets) <= CLOCK_S < min(map(abs, offsets)):

@@ -1,7 +1,6 @@
-"""What `dws doctor` has seen of a cluster, and what its rules (diagnosis.py) make of that.
+"""The inputs and outputs of the `dws doctor` rules.
 
-A *problem* wants somebody to act, or to wait for something that is named. A
-*notice* is worth knowing and changes no verdict.
+A *problem* requires the operator to act or to wait. A *notice* is informational; the cluster stays healthy.
 """
 
 from typing import Literal
@@ -12,8 +11,11 @@ from dws.messages import ClusterStatus
 
 
 class Finding(Struct):
-    """where: a server's, balancer's, app's or page's name, two servers' joined by "and", or "cluster",
-    "balancer" or "balancers"."""
+    """A problem or notice from `dws doctor`, with its suggested remedy in `next`.
+
+    `where` names a server, balancer, app or page, or two servers joined by "and". It can also be "cluster",
+    "balancer" or "balancers".
+    """
 
     level: Literal["problem", "notice"]
     code: str
@@ -23,11 +25,7 @@ class Finding(Struct):
 
 
 class Answer(Struct):
-    """What one server's endpoints said when they were asked from here. fault, http_fault: why there was no
-    answer; empty if there was. files, files_max: its open file descriptors; 0: not told. clock_s: its clock
-    ahead of ours; None: not told. certificate_s: until its certificate ends, if it shows one that is valid;
-    certificate_fault: why it is not. counters: the server's counters. rejects_key: it gave no answer because
-    it does not accept the key that the balancer accepts."""
+    """The result of probing one web server from the host that runs `dws doctor`."""
 
     fault: str = ""
     http_fault: str = ""
@@ -41,11 +39,7 @@ class Answer(Struct):
 
 
 class Seen(Struct):
-    """`later` is the status a moment after `status`, so that what still happens shows. answers: by server
-    number. balancer: the endpoint that was asked, or several with commas; empty: not told. keyed: whether it
-    took a key. hidden: prefix of an app → a page below it. relay: the balancer that passed on what was asked,
-    since the one that leads was not reached. clock_s: of the one that leads, as of an Answer. of_sites: what
-    is wrong with their `_headers` and `_redirects`."""
+    """All the data that `dws doctor` collected about a cluster."""
 
     status: ClusterStatus
     later: ClusterStatus
@@ -59,7 +53,7 @@ class Seen(Struct):
 
     @property
     def leader(self) -> str:
-        """The balancer whose word the status is; of several that one tells of itself first."""
+        """The name of the balancer that produced the status, which lists itself first."""
         return self.later.balancers[0].name if self.later.balancers else "balancer"
 
 

@@ -37,7 +37,7 @@ _EXPLANATIONS: Final = {
 
 
 def key_findings(seen: Seen) -> Iterator[Finding]:
-    """Yield one finding for each reason for which the balancer or web servers keep refusing connections."""
+    """Yield a finding for each reason why the balancer or web servers keep rejecting a peer's key."""
     nodes: dict[Reason, set[str]] = defaultdict(set)
     addresses: dict[Reason, set[str]] = defaultdict(set)
     for node, reason, address in _repeated_refusals(seen):
@@ -61,7 +61,7 @@ def may_be_locked_out(seen: Seen) -> bool:
 
 
 def _repeated_refusals(seen: Seen) -> Iterator[tuple[str, Reason, str]]:
-    """Yield the refusing node's name, the reason and the peer's address."""
+    """Yield the refusing node's name, the reason and the peer's address for each repeated key rejection."""
     counters: list[tuple[str, Mapping[str, float]]] = [(seen.leader, seen.later.counters)]
     counters += [
         (server.name, answer.counters)

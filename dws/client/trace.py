@@ -1,12 +1,7 @@
-"""What a client says and hears, message by message, as steps that a person can follow.
+"""Turns the messages that a client sends and receives into the steps of a readable trace.
 
-What lives here: which reply belongs to which request, which peer it is, what is on
-the way, and why something is asked a second time: all found in the messages alone,
-so that a trace shows what crossed the sockets and not what an operation says of
-itself; and which steps of a long trace are shown. What must not: sockets and clocks
-(nodes/observed.py), layout (cli/trace.py).
-
-Feed it every event of one client's calls in order; each gives one Step.
+Replies, peers, bytes in flight and retry reasons are all inferred from the messages alone. A trace therefore
+shows the actual network traffic, not an operation's own account of it. This module performs no I/O.
 """
 
 from collections import Counter, deque
@@ -47,14 +42,14 @@ SENT, NOT_SENT = "sent", "not sent"
 REPLY, UNREADABLE, LATE, EXPIRED = "reply", "unreadable", "late", "expired"
 
 BALANCER: Final = "balancer"
-#: Requests whose reply may still come late; what failed, and what came, and may be asked for again.
+#: Maximum entries in each table of expired requests, failed items and received items. The oldest are evicted.
 _REMEMBERED_MAX: Final = 10_000
 
-#: Requests of which a long operation sends any number.
+#: Request types that a long operation sends in large numbers.
 _OF_MANY: Final = (Read, Stage, Fetch)
-#: Those whose reply brings what was asked for, so that nobody asks again unless it was no good.
+#: Request types whose reply carries the requested item, so a repeat means that the reply was unusable.
 _BRINGS: Final = (Locate, Reserve, Fetch, Read, Digests)
-#: Why they are asked again all the same, where it is not the reply's fault.
+#: Retry reasons for the request types that can be repeated even though the reply was correct.
 _NOT_RIGHT: Final[dict[Any, str]] = {
     Locate: "no holder was good, so all names are looked up anew",
     Reserve: "the batch is placed anew",
@@ -64,12 +59,14 @@ _decode_request = msgspec.msgpack.Decoder(ClientRequest | PageRequest).decode
 
 
 class Step(Struct):
-    """One line of a trace. `request` counts from 1, 0 is none of ours; `content` is the decoded message,
-    None if it cannot be read.
+    """One row of a trace: a message or a timeout.
 
-    took_s: from the request until now; None for the request itself. outstanding_bytes: of a transfer,
-    asked for (or sent) and not answered yet; None where no chunk is concerned. is_routine: one of many
-    like it, which a short trace may leave out.
+    Attributes:
+        request: The request's number, starting at 1, or 0 if this client did not send the request.
+        content: The decoded message, or None if it cannot be decoded.
+        took_s: The time since the request was sent, or None for the request itself.
+        outstanding_bytes: The transfer's bytes in flight, or None if the step is not about a chunk.
+        is_routine: True for one of many similar steps, which a shortened trace may omit.
     """
 
     kind: str
@@ -90,7 +87,8 @@ class Step(Struct):
 
 
 class Leg(Struct):
-    """All requests of one kind to one peer. Times are since the trace began."""
+    """Statistics for all requests of one type to one peer. `*_at_s` times are relative to the trace's start.
+    """
 
     message: str
     peer: str
@@ -120,18 +118,20 @@ class _Request(Struct):
 
 
 class Trace:
-    """began: when the operation was begun. balancer: the endpoint that its lookups go to, or several with
-    commas."""
+    """Converts the events of one client, passed in order, into one TraceStep each, and keeps totals.
+
+    `began` is the operation's start time. `balancer` is a comma-separated list of balancer endpoints.
+    """
 
     def __init__(self, began: float, balancer: str) -> None:
         self.legs: dict[tuple[str, str], Leg] = {}
         self.counters: Counter[str] = Counter()
         self.names: dict[int, str] = {}
-        """Server number → name, as far as the balancer has told."""
+        """Maps server numbers to the names that the balancer has reported so far."""
         self.deepest = 0
-        """The longest row of requests of which each waited for the reply to the one before."""
+        """The length of the longest chain of requests in which each waited for the previous reply."""
         self.peak_bytes = 0
-        """The most that was outstanding at once."""
+        """The highest number of bytes in flight at any time."""
         self.began = began
         self._peers = dict.fromkeys(listed(balancer), BALANCER)
         self._met: set[str] = set()
@@ -140,10 +140,12 @@ class Trace:
         self._pending: dict[int, _Request] = {}
         self._gone: dict[int, _Request] = {}
         self._first_id, self._last_id = 1 << 64, -1
-        # What did not come: from where, and why. What came, and from where: wrong, if asked for again.
+        # Failed items map to (peer, reason). Received items map to their peer: if one is requested again, the
+        # peer's data was bad.
         self._failed: dict[Hashable, tuple[str, str]] = {}
         self._came: dict[Hashable, str] = {}
-        # Where it is asked now; and why each peer failed last, for what is asked elsewhere before it comes.
+        # The peer of each item in flight, and each peer's latest failure. Together they explain why an item
+        # is requested elsewhere before its reply has arrived.
         self._under_way: dict[Hashable, str] = {}
         self._why_left: dict[str, str] = {}
         self._last_note = ""
@@ -154,7 +156,7 @@ class Trace:
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
         *, is_on_the_way: bool = True,
     ) -> Step:  # fmt: skip
-        """A request was handed to its socket, or (is_on_the_way=False) found the socket's queue full."""
+        """Record a request. `is_on_the_way` is False if it was not sent because the queue was full."""
         content = _decoded(_decode_request, body)
         peer = self._peers.get(endpoint, endpoint)
         self._first_id, self._last_id = min(self._first_id, request_id), max(self._last_id, request_id)
@@ -180,7 +182,7 @@ class Trace:
         return step
 
     def received(self, now: float, request_id: int, body: Any, data_bytes: int) -> Step:
-        """The reply to a request that was waiting."""
+        """Record the reply to a pending request."""
         content = _decoded(decode_reply, body)
         request = self._end(request_id)
         step = self._about(request, UNREADABLE if content is None else REPLY, now, content)
@@ -201,11 +203,11 @@ class Trace:
         return step
 
     def expired(self, now: float, request_id: int) -> Step:
-        """Its deadline passed: nobody waits for its reply any more."""
+        """Record that a request timed out."""
         request = self._end(request_id)
         step = self._about(request, EXPIRED, now, request.step.content)
         self._outstand(step, request.chunk_bytes, -1)
-        # Less than it was given, if another balancer leads meanwhile.
+        # A request expires before its timeout if the leader changes.
         waited_s = min(request.patience_s, now - request.sent_at)
         why = f"{_who(step.peer)} did not answer in {waited_s:.3g} s"
         _remember(self._failed, dict.fromkeys(_subjects(request.step.content), (step.peer, why)))
@@ -219,7 +221,7 @@ class Trace:
         return step
 
     def late(self, now: float, request_id: int, endpoint: str, body: Any) -> Step:
-        """A reply that nobody waits for any more; it is dropped."""
+        """Record a reply that was dropped because its request is no longer pending."""
         content = _decoded(decode_reply, body)
         request = self._gone.get(request_id)
         if request is None:
@@ -233,15 +235,16 @@ class Trace:
     # -- at the end ----------------------------------------------------------------------------
 
     def unanswered(self) -> list[Step]:
-        """Requests that still wait: what the operation ended without."""
+        """Return the steps of the requests that are still pending."""
         return [request.step for request in self._pending.values()]
 
     def total(self, field: str) -> int:
-        """A figure of all legs together."""
+        """Return the sum of one `RequestStats` field over all request types and peers."""
         return sum(getattr(leg, field) for leg in self.legs.values())
 
     def check(self) -> None:
-        """What is outstanding is what is pending; legs and counters agree."""
+        """Assert that the bytes in flight match the pending requests, and that all counters are consistent.
+        """
         waiting = [request.chunk_bytes or 0 for request in self._pending.values()]
         assert self._outstanding_bytes == sum(waiting) <= self.peak_bytes
         assert self.total("requests") == self.total("replies") + self.total(EXPIRED) + len(waiting)
@@ -258,14 +261,14 @@ class Trace:
         return request
 
     def _step(self, kind: str, now: float, request_id: int, endpoint: str, content: Any) -> Step:
-        # What no request of ours has been called is not counted: a peer may make up any id.
+        # A peer can send any id, so ids outside the range that this client used get the number 0.
         number = request_id - self._first_id + 1 if self._first_id <= request_id <= self._last_id else 0
         peer = self._peers.get(endpoint, endpoint)
         tag = _tag(content)
         return Step(kind, now - self.began, number, request_id, peer, endpoint, tag, content, 0, 0)
 
     def _about(self, request: _Request, kind: str, now: float, content: Any) -> Step:
-        """A step about a request that was seen before."""
+        """Create a step for the reply to, or the timeout of, an earlier request."""
         step = self._step(kind, now, request.step.id, request.step.endpoint, content)
         step.took_s = now - request.sent_at
         return step
@@ -293,7 +296,7 @@ class Trace:
             step.outstanding_bytes = self._outstanding_bytes
 
     def _learn(self, content: Any) -> None:
-        """Names of servers, which lookups and placements bring; and of a balancer that another one names."""
+        """Record the server names in a lookup or placement reply, and the leader's endpoint in an error."""
         if type(content) is Error and content.leader:
             self._peers[content.leader] = BALANCER
         servers: Iterable[ServerRef] = ()
@@ -308,7 +311,7 @@ class Trace:
     # -- why again -------------------------------------------------------------------------------
 
     def _failures(self, asked: Any, content: Any, peer: str) -> dict[Hashable, tuple[str, str]]:
-        """What of a request its reply does not bring, with the peer that failed and why."""
+        """Map each requested item that the reply did not deliver to the peer and the reason."""
         subjects = _subjects(asked)
         if content is None:
             return dict.fromkeys(subjects, (peer, f"what {_who(peer)} said cannot be read"))
@@ -327,7 +330,7 @@ class Trace:
         return {}
 
     def _why_again(self, content: Any, peer: str) -> str:
-        """Why this was asked for before and is again; empty if it was not."""
+        """Return a note that explains why a request is a retry, or "" if it is not one."""
         for subject in _subjects(content):
             if subject in self._failed:
                 other, why = self._failed.pop(subject)
@@ -345,7 +348,7 @@ class Trace:
         return ""
 
     def _is_like_before(self, step: Step) -> bool:
-        """One of many requests, or what was asked for again, for the same reason as the time before."""
+        """Return True for a bulk request, or for a retry with the same reason as the previous request."""
         before, self._last_note = self._last_note, step.note
         return step.note == before if step.note else type(step.content) in _OF_MANY
 
@@ -362,7 +365,7 @@ def _tag(content: Any) -> str:
 
 
 def _remember(table: dict[Any, Any], more: dict[Any, Any]) -> None:
-    """Into a table that forgets its oldest."""
+    """Add entries to `table`, and evict the oldest ones beyond `_REMEMBERED_MAX`."""
     table |= more
     while len(table) > _REMEMBERED_MAX:
         del table[next(iter(table))]
@@ -377,7 +380,7 @@ def _why_not(peer: str, size: int) -> str:
 
 
 def _subjects(content: Any) -> list[Hashable]:
-    """What a request asks for: the same subject in a later request is the same thing asked for again."""
+    """Return a key for each item in a request. A later request with the same key is a retry."""
     match content:
         case Fetch():
             return [("page", name, version) for name, version in content.pages]
@@ -408,7 +411,7 @@ class Routine(Protocol):
 
 
 class Elided(Struct):
-    """So many steps were left out, with so many bytes of data, the last of them at at_s."""
+    """A placeholder for omitted trace steps: their count, their data bytes, and the time of the last one."""
 
     steps: int = 0
     data_bytes: int = 0
@@ -419,13 +422,10 @@ AnyStep = TypeVar("AnyStep", bound=Routine)
 
 
 class Elision(Generic[AnyStep]):
-    """Which steps of a long row are shown: all that matter, and of those alike the first and the last.
+    """A filter that shortens a trace by replacing the middle of each run of routine steps with one Elided.
 
-    Steps that are not routine are shown, each with the few routine ones before and after it; what is left out
-    between is one Elided with its sums. After shown_max steps everything counts as routine, so that no row is
-    endless; the very last steps are shown in any case.
-
-    head, tail: routine steps shown after and before one that is not, and at both ends.
+    The first `head` and last `tail` steps of each run are kept, and so is every step that is not routine.
+    After `shown_max` steps, only the last `tail` steps of the trace are shown, so the output is limited.
     """
 
     def __init__(self, head: int = HEAD, tail: int = TAIL, shown_max: int = SHOWN_MAX) -> None:
@@ -437,7 +437,7 @@ class Elision(Generic[AnyStep]):
         self._elided = Elided()
 
     def take(self, step: AnyStep) -> list["AnyStep | Elided"]:
-        """What is to be shown now, in order."""
+        """Add a step, and return the rows to show now, in order."""
         if self._left <= 0 or (step.is_routine and not self._head_left):
             return self._hold(step)
         if step.is_routine:
@@ -450,7 +450,7 @@ class Elision(Generic[AnyStep]):
         return shown
 
     def rest(self) -> list["AnyStep | Elided"]:
-        """What was held back and is to be shown after all: at the end, or before a step that matters."""
+        """Flush and return the buffered rows. Call this at the end of the trace."""
         shown: list[AnyStep | Elided] = [self._elided] if self._elided.steps else []
         shown += self._held
         self._held.clear()
