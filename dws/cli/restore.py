@@ -40,7 +40,7 @@ STORE, SAME, DIFFERS, DAMAGED, EXPIRED = "store", "same", "differs", "damaged", 
 EXPIRE = "expire"
 
 
-class Planned(Struct):
+class PlannedRestore(Struct):
     """A page in the backup, and the action that the restore takes for it.
 
     Attributes:
@@ -59,18 +59,18 @@ class Planned(Struct):
 @click.command(
     epilog="""\b
 Examples:
-  dws restore /srv/backup --list             the backups there are
-  dws restore /srv/backup                    store what the cluster lacks, from the newest
-  dws restore /srv/backup /docs --overwrite  /docs and all below /docs/, as they were
+  dws restore /srv/backup --list             list the backups
+  dws restore /srv/backup                    restore missing pages from the newest backup
+  dws restore /srv/backup /docs --overwrite  revert /docs and the pages under /docs/
   dws restore /srv/backup --at 2026-12-18 --dry-run
 """
 )
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
-@click.option("--at", metavar="TIME", help="The newest backup of that day or time, or before; in UTC.")
+@click.option("--at", metavar="TIME", help="Use the newest backup made at or before this date or time (UTC).")
 @click.option("--overwrite", is_flag=True, help="Replace pages whose bytes, expiry, copies or type differ.")
-@click.option("--permanent", is_flag=True, help="Store pages without their end, expired ones too.")
-@click.option("--dry-run", is_flag=True, help="Show what would be done; send nothing.")
+@click.option("--permanent", is_flag=True, help="Restore pages without an expiry, including expired pages.")
+@click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 @click.option("--list", "lists", is_flag=True, help="List the backups.")
 @json_option
 @client_options
@@ -108,21 +108,21 @@ def restore(
     if permanent:
         entries = (structs.replace(entry, expires=0) for entry in entries)
     with session.client() as client, output.ProgressBar("restore") as bar:
-        restoring = _Restoring(session, client, archive, overwrite, dry_run)
-        done = restoring.run(entries, archive.end(backup).pages, bar)
+        restorer = _Restorer(session, client, archive, overwrite, dry_run)
+        done = restorer.run(entries, archive.end(backup).pages, bar)
         if dry_run:
             counts = _show(session, done)
         else:
             counts = Counter(page.action for page in done)
-            incomplete |= _warn_of_sites(_check_sites(client, restoring.sites), "the cluster")
+            incomplete |= _warn_of_sites(_check_sites(client, restorer.sites), "the cluster")
     if not counts and prefixes:
-        output.say(f"dws: error: backup {backup} has no page within {', '.join(prefixes)}")
+        output.say(f"dws: error: backup {backup} has no pages under {', '.join(prefixes)}")
         return exits.NOT_FOUND
     if not dry_run:
         _report(session, backup, counts, sorted(incomplete))
-    if restoring.other_settings:
+    if restorer.other_settings:
         output.say(
-            f"the expiry, number of copies or type of {output.pages_text(restoring.other_settings)} differs"
+            f"the expiry, number of copies or type of {output.pages_text(restorer.other_settings)} differs"
             " from the backup; --overwrite restores it"
         )
     return exits.CONFLICT if counts[DIFFERS] or counts[DAMAGED] or incomplete else exits.OK
@@ -163,13 +163,13 @@ def _warn_of_sites(sites: Iterable[IncompleteSite], where: str) -> set[str]:
     return prefixes
 
 
-class _Restoring:
+class _Restorer:
     """Restores the pages of a backup batch by batch."""
 
     def __init__(
         self, session: Session, client: "Client", archive: Archive, overwrite: bool, dry_run: bool
     ) -> None:
-        self._patience = session.patience()
+        self._timeout_options = session.patience()
         self._client = client
         self._archive = archive
         self._overwrite = overwrite
@@ -180,7 +180,7 @@ class _Restoring:
         """The number of pages left with an expiry, copy count or content type that differs from the backup.
         """
 
-    def run(self, entries: Iterator[Entry], pages: int, bar: output.ProgressBar) -> Iterator[Planned]:
+    def run(self, entries: Iterator[Entry], pages: int, bar: output.ProgressBar) -> Iterator[PlannedRestore]:
         """Restore the entries and yield the outcome for each. `pages` is the total for the progress bar."""
         # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
         # a separate, later put.
@@ -194,7 +194,7 @@ class _Restoring:
                 bar.shift_bytes += sum(entry.size for entry in group)
                 bar.show(bar.shift_pages, bar.shift_bytes, pages=pages)
 
-    def _plan(self, group: Sequence[Entry]) -> list[Planned]:
+    def _plan(self, group: Sequence[Entry]) -> list[PlannedRestore]:
         plan = []
         found = self._client.stat([entry.name for entry in group])
         for entry, page in zip(group, found, strict=True):
@@ -202,50 +202,50 @@ class _Restoring:
             if page is not None and is_same and page.live_copies:
                 plan.append(self._plan_settings(entry, page.record))
             elif 0 < entry.expires <= time.time():
-                plan.append(Planned(entry, EXPIRED))
+                plan.append(PlannedRestore(entry, EXPIRED))
             elif page is not None and page.live_copies and released.is_state(entry.name):
                 plan.append(self._plan_state(entry, page.record.version))
             elif page is not None and not (is_same or self._overwrite):
-                plan.append(Planned(entry, DIFFERS))
+                plan.append(PlannedRestore(entry, DIFFERS))
             elif not self._archive.has(entry.digest):
-                plan.append(Planned(entry, DAMAGED))
+                plan.append(PlannedRestore(entry, DAMAGED))
             else:
-                plan.append(Planned(entry, STORE, ABSENT if page is None else page.record.version))
+                plan.append(PlannedRestore(entry, STORE, ABSENT if page is None else page.record.version))
         return plan
 
-    def _plan_settings(self, entry: Entry, record: Record) -> Planned:
+    def _plan_settings(self, entry: Entry, record: Record) -> PlannedRestore:
         """Plan a page that has the backup's bytes, but perhaps another expiry, number of copies or type."""
         settings = (record.expires, record.copies, record.content_type)
         if settings == (entry.expires, entry.copies, entry.content_type):
-            return Planned(entry, SAME)
+            return PlannedRestore(entry, SAME)
         # An expiry in the past deletes the page. That is right only if a rebuild made the page permanent.
         is_expired = 0 < entry.expires <= time.time()
         if is_expired and (record.expires or epoch_of(record.version) >= self._rebuild_epoch):
-            return Planned(entry, SAME)
+            return PlannedRestore(entry, SAME)
         action = SAME if not self._overwrite else EXPIRE if is_expired else STORE
-        return Planned(entry, action, record.version, has_other_settings=True)
+        return PlannedRestore(entry, action, record.version, has_other_settings=True)
 
     @cached_property
     def _rebuild_epoch(self) -> int:
         """The first epoch after the last catalog rebuild. Pages with a lower epoch predate the rebuild."""
         return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
-    def _plan_state(self, entry: Entry, version: int) -> Planned:
+    def _plan_state(self, entry: Entry, version: int) -> PlannedRestore:
         """Plan the restore of a site's release state that has changed since the backup."""
         try:
             saved = read_state(self._archive.read(entry.digest))
             state = read_state(self._client.get(entry.name))
         except IntegrityError:
             # Treat it as an ordinary page. `_sources` reports it if the backup's copy is damaged.
-            return Planned(entry, STORE if self._overwrite else DIFFERS, version)
+            return PlannedRestore(entry, STORE if self._overwrite else DIFFERS, version)
         restored = state.restored(saved, time.time())
         action = SAME if restored == state else STORE if self._overwrite else DIFFERS
         if action != SAME:
             site = released.site_text(entry.name)
-            output.say(f"the backup has release {saved.shown} of {site} in place of {state.shown}")
-        return Planned(entry, action, version, restored)
+            output.say(f"the active release of {site} is {saved.shown} in the backup, and {state.shown} now")
+        return PlannedRestore(entry, action, version, restored)
 
-    def _store(self, group: Sequence[Entry], copies: int) -> list[Planned]:
+    def _store(self, group: Sequence[Entry], copies: int) -> list[PlannedRestore]:
         tries = 0
         while True:
             plan = self._plan(group)
@@ -261,7 +261,7 @@ class _Restoring:
                         modified={page.entry.name: page.entry.modified for page in pages},
                         expires={page.entry.name: page.entry.expires for page in pages},
                         extras={page.entry.name: page.entry.extra for page in pages},
-                        **self._patience,
+                        **self._timeout_options,
                     )
                 break
             except (Conflict, SourceChanged):
@@ -273,7 +273,7 @@ class _Restoring:
                 output.say(f"release {page.state.shown} of {released.site_text(page.entry.name)} is shown")
         return plan
 
-    def _sources(self, plan: Sequence[Planned]) -> Iterator[tuple[str, Any]]:
+    def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Any]]:
         """Yield the name and content of each page to store. Mark damaged pages and warn about them."""
         for page in plan:
             if page.action not in (STORE, EXPIRE):
@@ -284,7 +284,7 @@ class _Restoring:
                 page.action = DAMAGED
                 output.warn(f"{output.printable(page.entry.name)}: {error}")
 
-    def _source(self, page: Planned) -> bytes | Path | Span:
+    def _source(self, page: PlannedRestore) -> bytes | Path | Span:
         """Return what to put for a page. Raises IntegrityError if the backup cannot supply it."""
         entry, state = page.entry, page.state
         if state:
@@ -317,9 +317,6 @@ def _batches(entries: Iterator[Entry]) -> Iterator[list[Entry]]:
         yield group[start:]
 
 
-# -- reports ------------------------------------------------------------------------------------------
-
-
 def _list(session: Session, archive: Archive) -> int:
     backups = {backup: archive.end(backup) for backup in archive.backups()}
     if session.json:
@@ -333,21 +330,21 @@ def _list(session: Session, archive: Archive) -> int:
     return exits.OK
 
 
-def _show(session: Session, plan: Iterator[Planned]) -> Counter[str]:
+def _show(session: Session, plan: Iterator[PlannedRestore]) -> Counter[str]:
     """Print the planned action for each page, and return the number of pages per action."""
     counts: Counter[str] = Counter()
 
-    def told() -> Iterator[Planned]:
+    def counted() -> Iterator[PlannedRestore]:
         for page in plan:
             counts[page.action] += 1
             yield page
 
     if session.json:
         output.emit_json_list(
-            {"action": page.action, "name": page.entry.name, "size": page.entry.size} for page in told()
+            {"action": page.action, "name": page.entry.name, "size": page.entry.size} for page in counted()
         )
     else:
-        for page in told():
+        for page in counted():
             output.data(f"{page.action:<8} {output.printable(page.entry.name)}")
         output.say(f"would store {output.pages_text(counts[STORE])}{_rest(counts)}")
     return counts
@@ -355,20 +352,20 @@ def _show(session: Session, plan: Iterator[Planned]) -> Counter[str]:
 
 def _report(session: Session, backup: str, counts: Counter[str], incomplete: list[str]) -> None:
     if session.json:
-        told = {action: counts[action] for action in (SAME, DIFFERS, DAMAGED, EXPIRED, EXPIRE)}
-        output.emit_json({"backup": backup, "stored": counts[STORE], **told, "incomplete_sites": incomplete})
+        rest = {action: counts[action] for action in (SAME, DIFFERS, DAMAGED, EXPIRED, EXPIRE)}
+        output.emit_json({"backup": backup, "stored": counts[STORE], **rest, "incomplete_sites": incomplete})
     else:
         output.data(f"restored {output.pages_text(counts[STORE])} from {backup}{_rest(counts)}")
         if counts[DIFFERS]:
-            output.say("--dry-run lists those that differ, --overwrite replaces them")
+            output.say("use --dry-run to list the pages that differ, or --overwrite to replace them")
 
 
 def _rest(counts: Counter[str]) -> str:
     texts = {
-        SAME: "the same already",
-        DIFFERS: "left, with other bytes now",
+        SAME: "unchanged",
+        DIFFERS: "skipped because their content differs",
         DAMAGED: "damaged in the backup",
-        EXPIRED: "expired, which --permanent brings back",
-        EXPIRE: "past their expiry and so removed, which --permanent undoes",
+        EXPIRED: "expired (use --permanent to restore them)",
+        EXPIRE: "removed because they have expired (use --permanent to restore them)",
     }
     return "".join(f"; {counts[action]:,} {text}" for action, text in texts.items() if counts[action])

@@ -30,7 +30,7 @@ _NAME: Final = re.compile(r"/(_headers|_redirects)(\.txt)?\Z", re.ASCII | re.IGN
 _PASSWORD: Final = re.compile(rb"(?:^|\r)[ \t]*basic-auth\b", re.IGNORECASE | re.MULTILINE)
 
 
-def holds_rules(name: str) -> bool:
+def is_rules_file(name: str) -> bool:
     """Return True if `name` looks like `_headers` or `_redirects`, even in the wrong case or with `.txt`."""
     return _NAME.search(name) is not None
 
@@ -39,7 +39,7 @@ def check_files(plan: Iterable[PlannedFile], sites: Mapping[str, str]) -> Iterat
     """Check the rule files among the local files to upload. `sites` maps host names to site prefixes."""
     roots = _roots(sites)
     for name, path, size in plan:
-        if holds_rules(name):
+        if is_rules_file(name):
             yield from _check(name, str(path), path.read_bytes() if size <= FILE_MAX_BYTES else None, roots)
 
 
@@ -55,7 +55,7 @@ def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]
 
     Stop with a notice at the first unreadable page, because each further one could take a full timeout.
     """
-    pages = client.stat(list(dict.fromkeys(filter(holds_rules, names))))
+    pages = client.stat(list(dict.fromkeys(filter(is_rules_file, names))))
     found: list[Finding] = []
     for record in islice((page.record for page in pages if page), FILES_MAX):
         name = record.name
@@ -64,8 +64,8 @@ def check_pages(client: "Client", names: Iterable[str], sites: Mapping[str, str]
         except NotFound:
             continue  # removed just now
         except DwsError as error:
-            text = f"it cannot be read, so not all rules of sites were checked: {error}"
-            return [*found, Finding("notice", "rules-unread", name, text, "dws doctor, once it can be read")]
+            text = f"cannot be read, so some _headers and _redirects files were not checked: {error}"
+            return [*found, Finding("notice", "rules-unread", name, text, "run `dws doctor` again later")]
         found += _check(name, name, data, _roots(sites))
     return found
 
@@ -83,30 +83,30 @@ def _roots(sites: Mapping[str, str]) -> list[str]:
 def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) -> Iterator[Finding]:
     """Yield the findings for one rule file. `data` is None if the file is too large to read."""
     folder, _, file = name.rpartition("/")
-    meant = file.lower().removesuffix(".txt")
+    expected = file.lower().removesuffix(".txt")
     # Removing NUL bytes makes UTF-16 text match as ASCII.
-    has_password = meant == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
-    if has_password and file != meant:
-        text = "by this name its Basic-Auth closes no page, and visitors can read the password"
-        yield Finding("problem", "password-misplaced", where, text, f"call it {meant}, and remove {name}")
+    has_password = expected == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
+    if has_password and file != expected:
+        text = "the file is misnamed, so its Basic-Auth protects nothing and visitors can read the password"
+        yield Finding("problem", "password-misplaced", where, text, f"rename it {expected}, and remove {name}")
     elif has_password and folder.count("/") > DEPTH_MAX:
-        text = f"more than {DEPTH_MAX} folders deep, its Basic-Auth closes no page"
-        yield Finding("problem", "password-misplaced", where, text, "move its rules to a folder above")
-    elif file != meant:
-        yield Finding("notice", "rules-misplaced", where, "it has no effect by this name", f"call it {meant}")
+        text = f"the file is more than {DEPTH_MAX} folders deep, so its Basic-Auth protects nothing"
+        yield Finding("problem", "password-misplaced", where, text, "move its rules to a parent folder")
+    elif file != expected:
+        yield Finding("notice", "rules-misplaced", where, "misnamed, so it is ignored", f"rename it {expected}")
     elif folder not in roots:
         effect = "only its Basic-Auth has an effect" if has_password else "it has no effect"
         text = f"{effect} in {folder}, unless a gateway has a site there"
-        advice = f"move its rules to the {file} at the site's root, or name {folder} in [sites] of dws.toml"
+        advice = f"move its rules to the {file} at the site's root, or add {folder} to [sites] in dws.toml"
         yield Finding("notice", "rules-misplaced", where, text, advice)
-    for fault in _faults(file, data) if file == meant else ():
-        yield Finding("notice", "rules-unusable", where, fault, "mend the file, and put it again")
+    for fault in _parse_errors(file, data) if file == expected else ():
+        yield Finding("notice", "rules-unusable", where, fault, "fix the file and upload it again")
 
 
-def _faults(file: str, data: bytes | None) -> list[str]:
+def _parse_errors(file: str, data: bytes | None) -> list[str]:
     """Return the errors in a `_headers` or `_redirects` file, without the file name as a prefix."""
     if data is None:
-        effect = "all pages below its folder are closed" if file == "_headers" else "none of it holds"
-        return [f"it is over the bound of {FILE_MAX_BYTES:,} bytes, so {effect}"]
+        effect = "all pages under its folder are blocked" if file == "_headers" else "it is ignored"
+        return [f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes, so {effect}"]
     rules = Rules.parse(headers=data) if file == "_headers" else Rules.parse(redirects=data)
     return [fault.removeprefix(file).lstrip(",: ") for fault in rules.faults]

@@ -45,23 +45,23 @@ Examples:
   export $(dws token --s3 /backups/ --for 90d)
 
 \b
-With curl, and the token in no list of processes:
+With curl, keeping the token out of the process list:
   { printf 'Authorization: Bearer '; dws token --write /site/ --for 1h; } > site.header
   curl -H @site.header -T page.html http://127.0.0.1:8080/site/page.html
 """
 )
-@_prefix_option("--write", "Pages below it may be written, removed and read")
-@_prefix_option("--read", "Pages below it may be read, if they are private")
-@_prefix_option("--deploy", "Sites at and below it may be deployed, released and rolled back")
-@_prefix_option("--s3", "An access key for S3 instead, which may write and read this bucket, or with / all")
-@_prefix_option("--s3-read", "The same, for reading alone")
+@_prefix_option("--write", "Allow writing, removing and reading pages under PREFIX")
+@_prefix_option("--read", "Allow reading private pages under PREFIX")
+@_prefix_option("--deploy", "Allow deploying, releasing and rolling back sites at or under PREFIX")
+@_prefix_option("--s3", "Create an S3 access key that can read and write this bucket (/ for all buckets)")
+@_prefix_option("--s3-read", "Like --s3, but read-only")
 @click.option(
     "--for",
     "for_s",
     required=True,
     callback=seconds_up_to(_FOR_MAX_S, "3660d", least_s=1),
     metavar="TIME",
-    help="How long, as 90s, 12h or 30d.",
+    help="How long the token is valid, such as 90s, 12h or 30d.",
 )
 @json_option
 @keys_option
@@ -80,16 +80,14 @@ def token(
     is_for_s3 = bool(s3 or s3_read)
     if is_for_s3:
         if write or read:
-            raise click.UsageError(
-                "--deploy, --write and --read are for HTTP: an access key takes --s3 and --s3-read"
-            )
+            raise click.UsageError("--s3 and --s3-read cannot be combined with --deploy, --write or --read")
         write, read = s3, s3_read
     if not write and not read:
-        raise click.UsageError("for what? Say --write PREFIX or --read PREFIX, such as --write /site/")
+        raise click.UsageError("no permission given; pass --write PREFIX or --read PREFIX, as in --write /site/")
     if session.keys is None:
         raise ConfigError(
-            "a token is made with the cluster's keys: say --keys FILE, DWS_KEYS or `keys` in dws.toml."
-            " Without keys everybody may write"
+            "creating a token requires the cluster's keys: set --keys FILE, DWS_KEYS or `keys` in dws.toml."
+            " A cluster without keys needs no token, because anyone can write to it"
         )
     from dws.nodes.keys import ClusterKeys
 
@@ -99,13 +97,13 @@ def token(
     secret = ClusterKeys.load(session.keys).valid(now)[0]
     made = (_access_key if is_for_s3 else _token)(write, read, until.timestamp(), secret)
     if session.json:
-        told = {
+        fields = {
             **made,
             "write": write,
             "read": read,
             "until": until.replace(microsecond=0).isoformat(),
         }
-        output.emit_json(told)
+        output.emit_json(fields)
         return
     if is_for_s3:
         output.data(f"AWS_ACCESS_KEY_ID={made['access_key']}")
@@ -119,9 +117,9 @@ def token(
             output.say(f"may {verb} below {', '.join(map(output.printable, prefixes))}")
     output.say(f"until {until:%Y-%m-%d %H:%M:%S} UTC")
     if secret.used_from > now:
-        output.say("the keys are new: hosts that have the old file refuse it until they get this one")
+        output.say("the keys were just rotated: hosts reject this token until they get the new keys file")
     if s3:
-        output.say("objects are pages: gateways show them to everybody, unless the bucket is in `private`")
+        output.say("S3 objects are public pages on HTTP gateways, unless the bucket is listed in `private`")
 
 
 def _token(write: _Prefixes, read: _Prefixes, until: float, secret: "Secret") -> dict[str, str]:

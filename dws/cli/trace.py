@@ -10,7 +10,7 @@ import click
 
 from dws.cli import output, trace_text
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Step, Trace
+from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, TraceStep, Trace
 from dws.messages import to_plain
 from dws.names import check_name
 
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 _ENDED: Final = "end"
 
 
-class Tracing:
+class TracePrinter:
     """A client observer that prints a row per message. Repetitive rows are omitted unless `show_all` is set.
     """
 
-    def __init__(self, balancer: str, *, is_json: bool, is_whole: bool) -> None:
+    def __init__(self, balancer: str, *, is_json: bool, show_all: bool) -> None:
         self.trace = Trace(time.monotonic(), balancer)
-        self._elision: Elision[Step] | None = None if is_whole else Elision()
+        self._elision: Elision[TraceStep] | None = None if show_all else Elision()
         self._show = self._show_json if is_json else self._show_text
 
     def sent(
@@ -34,18 +34,18 @@ class Tracing:
         *, is_on_the_way: bool,
     ) -> None:  # fmt: skip
         trace = self.trace
-        self._take(
+        self._add(
             trace.sent(now, request_id, endpoint, body, data_bytes, patience_s, is_on_the_way=is_on_the_way)
         )
 
     def received(self, now: float, request_id: int, body: memoryview, data_bytes: int) -> None:
-        self._take(self.trace.received(now, request_id, body, data_bytes))
+        self._add(self.trace.received(now, request_id, body, data_bytes))
 
     def expired(self, now: float, request_id: int) -> None:
-        self._take(self.trace.expired(now, request_id))
+        self._add(self.trace.expired(now, request_id))
 
     def late(self, now: float, request_id: int, endpoint: str, body: memoryview) -> None:
-        self._take(self.trace.late(now, request_id, endpoint, body))
+        self._add(self.trace.late(now, request_id, endpoint, body))
 
     def begin(self) -> None:
         """Restart the trace's clock, so that import time is not counted."""
@@ -56,22 +56,22 @@ class Tracing:
         for step in self._elision.rest() if self._elision is not None else ():
             self._show(step)
 
-    def _take(self, step: Step) -> None:
+    def _add(self, step: TraceStep) -> None:
         for shown in (step,) if self._elision is None else self._elision.take(step):
             self._show(shown)
 
-    def _show_text(self, step: Step | Elided) -> None:
+    def _show_text(self, step: TraceStep | Elided) -> None:
         if isinstance(step, Elided):
             return output.data(trace_text.elided(step))
         if step.is_new_peer:
             output.data(trace_text.new_peer(step))
         output.data(trace_text.row(step, self.trace.names))
 
-    def _show_json(self, step: Step | Elided) -> None:
-        output.emit_json_line(_plain(step))
+    def _show_json(self, step: TraceStep | Elided) -> None:
+        output.emit_json_line(_step_json(step))
 
 
-def _plain(step: Step | Elided) -> dict[str, Any]:
+def _step_json(step: TraceStep | Elided) -> dict[str, Any]:
     """Return a trace step in the form that `--json` prints."""
     plain: dict[str, Any] = to_plain(step)
     if isinstance(step, Elided):
@@ -84,32 +84,32 @@ def _plain(step: Step | Elided) -> dict[str, Any]:
 
 
 def _traced(
-    session: Session, operation: str, subject: str, is_whole: bool, run: "Callable[[Client], str]"
+    session: Session, operation: str, subject: str, show_all: bool, run: "Callable[[Client], str]"
 ) -> None:
     """Run an operation with tracing. The remaining steps and the summary are printed even if it fails."""
-    tracing = Tracing(session.balancer, is_json=session.json, is_whole=is_whole)
-    with session.client(observer=tracing) as client:
+    printer = TracePrinter(session.balancer, is_json=session.json, show_all=show_all)
+    with session.client(observer=printer) as client:
         if not session.json:
-            asked = "one of the balancers" if "," in session.balancer else "the balancer"
-            output.data(f"{operation} {output.printable(subject)}, by {asked} at {session.balancer}\n")
+            target = "one of the balancers" if "," in session.balancer else "the balancer"
+            output.data(f"{operation} {output.printable(subject)}, using {target} at {session.balancer}\n")
             output.data(trace_text.HEADINGS)
-        tracing.begin()
+        printer.begin()
         try:
             result = run(client)
         except BrokenPipeError:
             raise
         except BaseException as error:
-            _conclude(session, tracing, operation, "", f"{type(error).__name__}: {error}".rstrip(": "))
+            _print_summary(session, printer, operation, "", f"{type(error).__name__}: {error}".rstrip(": "))
             raise
-    _conclude(session, tracing, operation, result, "")
+    _print_summary(session, printer, operation, result, "")
 
 
-def _conclude(session: Session, tracing: Tracing, operation: str, result: str, failure: str) -> None:
-    took_s = time.monotonic() - tracing.trace.began
-    tracing.end()
-    trace = tracing.trace
+def _print_summary(session: Session, printer: TracePrinter, operation: str, result: str, failure: str) -> None:
+    took_s = time.monotonic() - printer.trace.began
+    printer.end()
+    trace = printer.trace
     if session.json:
-        return output.emit_json_line(_plain_end(trace, took_s, result, failure))
+        return output.emit_json_line(_summary_json(trace, took_s, result, failure))
     outcome, what = ("failed", failure) if failure else ("done", result)
     output.data(f"\n{outcome:<10} after {output.duration_text(took_s)}: {output.printable(what)}")
     for line in trace_text.summary(trace):
@@ -119,19 +119,16 @@ def _conclude(session: Session, tracing: Tracing, operation: str, result: str, f
         output.data(line)
 
 
-def _plain_end(trace: Trace, took_s: float, result: str, failure: str) -> dict[str, Any]:
-    told = {"event": _ENDED, "took_s": took_s, "result": result, "error": failure}
+def _summary_json(trace: Trace, took_s: float, result: str, failure: str) -> dict[str, Any]:
+    info = {"event": _ENDED, "took_s": took_s, "result": result, "error": failure}
     sums = {field: trace.total(field) for field in ("requests", "replies", "sent_bytes", "received_bytes")}
     counters = {key: trace.counters[key] for key in (EXPIRED, LATE, "moved", "repeated", "errors")}
     unanswered = [step.request for step in trace.unanswered()]
     return (
-        told | sums | counters
+        info | sums | counters
         | {"in_a_row": trace.deepest, "outstanding_bytes_max": trace.peak_bytes, "unanswered": unanswered}
         | {"legs": [to_plain(leg) for leg in trace.legs.values()]}
     )  # fmt: skip
-
-
-# -- the commands -----------------------------------------------------------------------------------
 
 
 @click.group(
@@ -147,7 +144,7 @@ def trace() -> None:
 
 def _all_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option(
-        "--all", "is_whole", is_flag=True, help="Leave no message out, of however long a transfer."
+        "--all", "show_all", is_flag=True, help="Show every message, even in a long transfer."
     )(command)
 
 
@@ -155,14 +152,14 @@ def _all_option(command: Callable[..., Any]) -> Callable[..., Any]:
     epilog="""\b
 Examples:
   dws trace get /index.html
-  dws trace get /video.mp4                 chunks under a credit; the middle is left out
+  dws trace get /video.mp4                 a chunked transfer; the middle is omitted
   dws trace get /video.mp4 --all | less -S
-  dws trace get /a.css /b.css /c.css       one lookup, many pages to a request
+  dws trace get /a.css /b.css /c.css       one lookup, and several pages per request
   dws trace get --json /index.html | jq '{event, to, message, took_s}'
 
 \b
-Times are this client's: a message is sent when ZeroMQ has it, and received when
-this program takes it. docs/python.md explains the output.
+Times are measured in this client, when a message is passed to ZeroMQ and when a
+reply is read from the socket. docs/python.md explains the output.
 """
 )
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
@@ -170,7 +167,7 @@ this program takes it. docs/python.md explains the output.
 @json_option
 @client_options
 @pass_session
-def get(session: Session, /, names: tuple[str, ...], is_whole: bool) -> None:
+def get(session: Session, /, names: tuple[str, ...], show_all: bool) -> None:
     """Download pages like `dws get`, discard them, and show every message.
 
     Retries, timeouts and failovers to another server are shown as they happen. The exit code is the same as
@@ -183,13 +180,13 @@ def get(session: Session, /, names: tuple[str, ...], is_whole: bool) -> None:
     def read(client: "Client") -> str:
         if len(names) == 1:
             page = client.download(names[0], Path(os.devnull))
-            return f"{output.bytes_text(page.size)}, digests right"
+            return f"{output.bytes_text(page.size)}, digests verified"
         pages = client.get_many(names)
         total = output.bytes_text(sum(map(len, pages.values())))
-        return f"{output.pages_text(len(pages))}, {total}, digests right"
+        return f"{output.pages_text(len(pages))}, {total}, digests verified"
 
     more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
-    _traced(session, "get", names[0] + more, is_whole, read)
+    _traced(session, "get", names[0] + more, show_all, read)
 
 
 @trace.command(
@@ -200,12 +197,12 @@ Examples:
 """
 )
 @click.argument("file", metavar="FILE")
-@click.option("--to", default="/", metavar="PREFIX", help="Where the page goes.  [default: /]")
+@click.option("--to", default="/", metavar="PREFIX", help="Prefix to store the page under.  [default: /]")
 @_all_option
 @json_option
 @client_options
 @pass_session
-def put(session: Session, /, file: str, to: str, is_whole: bool) -> None:
+def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
     """Upload a file like `dws put`, and show every message.
 
     The page is really stored, with the cluster's default number of copies.
@@ -214,16 +211,16 @@ def put(session: Session, /, file: str, to: str, is_whole: bool) -> None:
 
     plan = scan([file], to)
     if len(plan) != 1:
-        raise click.UsageError(f"one file at a time is traced, and {file} has {len(plan):,}")
+        raise click.UsageError(f"trace put requires exactly one file, but {file} contains {len(plan):,}")
     [page] = plan
 
     def store(client: "Client") -> str:
         # Pass a progress callback as `dws put` does, so that the client requests an update for each copy.
-        told = client.put(
+        info = client.put(
             {page.name: page.path}, modified={page.name: page.path.stat().st_mtime},
             on_progress=lambda _: None, **session.patience(),
         )  # fmt: skip
-        skipped = ", which was stored already" if told.skipped else ""
-        return f"{page.name}{skipped}, copies {told.copies}/{told.copies}"
+        skipped = " (already stored)" if info.skipped else ""
+        return f"{page.name}{skipped}, copies {info.copies}/{info.copies}"
 
-    _traced(session, "put", page.name, is_whole, store)
+    _traced(session, "put", page.name, show_all, store)

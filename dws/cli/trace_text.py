@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from dws import messages
 from dws.cli import output
-from dws.client.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Step, Trace
+from dws.client.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, TraceStep, Trace
 from dws.limits import MIB
 from dws.names import format_version
 
@@ -20,41 +20,41 @@ _LEGEND: Final = (
     (
         "#n",
         "patterns/request_reply.py",
-        "request/reply: each request has an id and gets one reply, or expires and is asked again",
+        "request/reply: each request has an id, and either gets one reply or times out and is retried",
     ),
     (
-        "on the way",
+        "in flight",
         "patterns/transfer.py",
-        "transfer: chunks under a credit of bytes; one that did not come is asked for first, of any holder",
+        "transfer: chunks with credit-based flow control; lost chunks are retried first, on any replica",
     ),
     (
         "copies",
         "patterns/jobs.py",
-        "not seen here: jobs, by which the balancer has a backup copy what the primary stored",
+        "not shown: jobs, with which the balancer makes a backup server copy pages from the primary",
     ),
     (
-        "who lives",
+        "liveness",
         "patterns/heartbeat.py",
-        "not seen here: heartbeats, by which the balancer knows the servers and their loads",
+        "not shown: heartbeats, from which the balancer learns each server's state and load",
     ),
 )
 
 HEADINGS: Final = f"{'ms':>9}  {'sockets':<25} {'request':<16} {'frames':<18} {'pattern':<20} what it says"
 
 
-def row(step: Step, names: Mapping[int, str]) -> str:
+def row(step: TraceStep, names: Mapping[int, str]) -> str:
     """Format the row for one message or timeout."""
     arrow = _ARROWS.get(step.kind, "←")
     sockets = f"DEALER {arrow} ROUTER {output.printable(step.peer)}"
     request = f"#{step.request} {step.message}"
-    said = _said(step, names) + (f"  ! {step.note}" if step.note else "")
-    line = f"{_ms(step.at_s):>9}  {sockets:<25} {request:<16} {_frames(step):<18} {_pattern(step):<20} {said}"
+    detail = _description(step, names) + (f"  ! {step.note}" if step.note else "")
+    line = f"{_ms(step.at_s):>9}  {sockets:<25} {request:<16} {_frames(step):<18} {_pattern(step):<20} {detail}"
     return output.printable(line).rstrip()
 
 
-def new_peer(step: Step) -> str:
+def new_peer(step: TraceStep) -> str:
     where = "the balancer's ROUTER for clients" if step.peer == BALANCER else f"{step.peer}'s ROUTER"
-    return output.printable(f"{'':>9}  · a DEALER of its own for {where}, {step.endpoint}")
+    return output.printable(f"{'':>9}  · new DEALER socket for {where}, {step.endpoint}")
 
 
 def elided(left_out: Elided) -> str:
@@ -68,7 +68,7 @@ def _ms(seconds: float) -> str:
     return f"{seconds * 1000:,.2f}"
 
 
-def _frames(step: Step) -> str:
+def _frames(step: TraceStep) -> str:
     """Format the sizes of a message's control frame and, if it has one, its data frame."""
     if step.kind in (EXPIRED, NOT_SENT):
         return "-"
@@ -76,7 +76,7 @@ def _frames(step: Step) -> str:
     return f"{step.control_bytes:,} B{data}"
 
 
-def _pattern(step: Step) -> str:
+def _pattern(step: TraceStep) -> str:
     """Return the "pattern" column: the message's role in request/reply, or the bytes in flight."""
     if step.kind == EXPIRED:
         return "expired"
@@ -85,34 +85,31 @@ def _pattern(step: Step) -> str:
     if step.kind == NOT_SENT:
         return "queue full"
     if step.outstanding_bytes is not None:
-        return f"{output.bytes_text(step.outstanding_bytes)} on the way"
+        return f"{output.bytes_text(step.outstanding_bytes)} in flight"
     return "request" if step.took_s is None else f"reply: {step.took_s * 1000:,.2f} ms"
 
 
-def _said(step: Step, names: Mapping[int, str]) -> str:
+def _description(step: TraceStep, names: Mapping[int, str]) -> str:
     if step.content is None:
-        return "cannot be read"
-    text = says(step.content, names)
+        return "cannot be decoded"
+    text = describe(step.content, names)
     if step.kind == EXPIRED:
         return f"no reply in {step.took_s or 0:.2f} s: {text}"
     if step.kind == LATE:
-        return f"{text}; nobody waits for it any more"
+        return f"{text}; the request is no longer pending"
     if step.kind == REPLY and step.outstanding_bytes is not None:
         return f"{text}, after {(step.took_s or 0) * 1000:,.2f} ms"
     return text
 
 
-# -- what a message says --------------------------------------------------------------------------
-
-
-def says(message: Any, names: Mapping[int, str]) -> str:
+def describe(message: Any, names: Mapping[int, str]) -> str:
     """Summarize a message in a few words. Return "" for types that a traced get or put does not use."""
     match message:
         case messages.Error():
-            again = f"; again in {message.retry_s:g} s" if message.retry_s else ""
+            again = f"; retry in {message.retry_s:g} s" if message.retry_s else ""
             return f"{message.code}: {_cut(message.text)}{again}"
         case messages.Locate():
-            avoid = f", not of {_servers(message.avoid, names)} if it can be" if message.avoid else ""
+            avoid = f", avoiding {_servers(message.avoid, names)} if possible" if message.avoid else ""
             return f"where is {_some(message.names)}?{avoid}"
         case messages.Located():
             return _located(message, names)
@@ -130,27 +127,27 @@ def says(message: Any, names: Mapping[int, str]) -> str:
             return f"{message.chunks:,} digests"
         case messages.Doubt():
             pages = [f"{_cut(name)} {format_version(version)}" for name, version in message.pages]
-            return f"what you sent of {_some(pages)} is wrong: look yourself"
+            return f"digest mismatch in {_some(pages)}: verify your copy"
         case messages.Ping():
             return "which epoch is it?"
         case messages.Relay():
             request = messages.decode_client_request(message.request)
-            return f"ask the balancer that leads: {says(request, names)}"
+            return f"forward to the leader: {describe(request, names)}"
         case messages.Pong():
             return f"epoch {message.epoch}"
-    return _says_of_put(message, names)
+    return _describe_put(message, names)
 
 
-def _says_of_put(message: Any, names: Mapping[int, str]) -> str:
+def _describe_put(message: Any, names: Mapping[int, str]) -> str:
     match message:
         case messages.Reserve():
             size_bytes = sum(max(0, page.size) for page in message.pages)
             copies = f", {message.copies} copies" if message.copies else ""
             avoid = f", not on {_servers(message.avoid, names)}" if message.avoid else ""
             pages = _some([page.name for page in message.pages])
-            return f"place for {pages}, {output.bytes_text(size_bytes)}{copies}{avoid}"
+            return f"reserve space for {pages}, {output.bytes_text(size_bytes)}{copies}{avoid}"
         case messages.Reserved():
-            skip = f", {len(message.skip)} stored already" if message.skip else ""
+            skip = f", {len(message.skip)} already stored" if message.skip else ""
             primary = f"primary {message.primary.name}" if message.primary else "nothing to send"
             backups = f", backup {', '.join(one.name for one in message.backups)}" if message.backups else ""
             version = format_version(message.version)
@@ -163,16 +160,16 @@ def _says_of_put(message: Any, names: Mapping[int, str]) -> str:
             )
             return f"{output.bytes_text(size_bytes)}{many}"
         case messages.Staged():
-            return f"has {_offset(message.have)}"
+            return f"received {_offset(message.have)}"
         case messages.Commit():
-            bytes_too = ", bytes and all" if message.with_bytes else ""
+            bytes_too = ", data included" if message.with_bytes else ""
             return f"make {output.pages_text(len(message.pages))} durable{bytes_too}"
         case messages.Committed():
-            return f"fsynced, as its change {message.number:,}"
+            return f"fsynced as change {message.number:,} of this server"
         case messages.Await():
             if message.seen > _COPIES_MAX:
-                return f"tell me when it is decided, or in {message.patience_s:g} s"
-            return f"tell me of copy {message.seen + 1} or of the decision, or in {message.patience_s:g} s"
+                return f"wait up to {message.patience_s:g} s for the outcome"
+            return f"wait up to {message.patience_s:g} s for copy {message.seen + 1} or the outcome"
         case messages.Outcome():
             text = f": {_cut(message.text)}" if message.text else ""
             lost = ", the primary is lost" if message.lost else ""
@@ -183,11 +180,11 @@ def _says_of_put(message: Any, names: Mapping[int, str]) -> str:
 
 def _located(message: messages.Located, names: Mapping[int, str]) -> str:
     pages = [page for page in message.pages if page is not None]
-    table = "" if message.servers is None else f"; {len(message.servers)} servers in all"
+    table = "" if message.servers is None else f"; {len(message.servers)} servers in total"
     missing = len(message.pages) - len(pages)
     if len(message.pages) > 1:
-        total = output.bytes_text(sum(page[1] for page in pages))
-        text = f"{output.pages_text(len(pages))}, {total}" + (f", {missing} not there" if missing else "")
+        total = output.bytes_text(sum(size for _, size, *_ in pages))
+        text = f"{output.pages_text(len(pages))}, {total}" + (f", {missing} not found" if missing else "")
     elif pages:
         version, size, _, _, holders = pages[0]
         on = f"on {_servers(holders, names)}" if holders else "on no live server"
@@ -206,7 +203,7 @@ def _fetched(message: messages.Fetched) -> str:
     no_room = message.sizes.count(messages.NO_ROOM)
     return (
         f"{output.pages_text(len(good))}, {output.bytes_text(sum(good))}"
-        + (f", {not_held} not held" if not_held else "")
+        + (f", {not_held} not on this server" if not_held else "")
         + (f", {no_room} did not fit" if no_room else "")
     )
 
@@ -230,22 +227,19 @@ def _cut(text: str) -> str:
     return text if len(text) <= _TEXT_SHOWN else f"{text[: _TEXT_SHOWN - 1]}…"
 
 
-# -- at the end -----------------------------------------------------------------------------------
-
-
 def summary(trace: Trace) -> Iterator[str]:
     """Yield the lines of a trace's summary: totals, failures, and a row per request type and peer."""
     requests = trace.total("requests")
-    asked = output.counted(requests, "request")
-    answered = output.counted(trace.total("replies"), "reply")
+    request_text = output.counted(requests, "request")
+    reply_text = output.counted(trace.total("replies"), "reply")
     sent = output.bytes_text(trace.total("sent_bytes"))
     received = output.bytes_text(trace.total("received_bytes"))
-    yield f"messages   {asked}, {sent}; {answered}, {received}"
-    beside = requests - trace.deepest
+    yield f"messages   {request_text}, {sent}; {reply_text}, {received}"
+    parallel = requests - trace.deepest
     yield (
-        f"in a row   {output.counted(trace.deepest, 'round trip')}, each begun when the one before had ended"
-        + (f"; {beside:,} more beside them" if beside else "")
-        + (f"; up to {output.bytes_text(trace.peak_bytes)} on the way" if trace.peak_bytes else "")
+        f"in a row   {output.counted(trace.deepest, 'sequential round trip')}"
+        + (f"; {parallel:,} more in parallel" if parallel else "")
+        + (f"; up to {output.bytes_text(trace.peak_bytes)} in flight" if trace.peak_bytes else "")
     )
     yield f"trouble    {_trouble(trace)}"
     yield ""
@@ -267,24 +261,24 @@ def summary(trace: Trace) -> Iterator[str]:
 
 
 def _trouble(trace: Trace) -> str:
-    told = {
-        EXPIRED: "without a reply in time",
-        "moved": "asked of another server then",
-        "repeated": "asked again",
-        "errors": "answered with an error",
+    texts = {
+        EXPIRED: "timed out",
+        "moved": "retried on another server",
+        "repeated": "retried",
+        "errors": "returned an error",
         LATE: "replied too late",
     }
-    parts = [f"{trace.counters[key]:,} {text}" for key, text in told.items() if trace.counters[key]]
+    parts = [f"{trace.counters[key]:,} {text}" for key, text in texts.items() if trace.counters[key]]
     waiting = [f"#{step.request} {step.message}" for step in trace.unanswered()]
     if waiting:
-        parts.append(f"{len(waiting):,} not answered when it ended ({_some(waiting)})")
+        parts.append(f"{len(waiting):,} still pending at the end ({_some(waiting)})")
     return ", ".join(parts) or "none"
 
 
 def legend(trace: Trace, operation: str) -> Iterator[str]:
     """Yield the legend, which describes each messaging pattern and names the file that implements it."""
-    for mark, file, told in _LEGEND:
-        is_seen = {"on the way": bool(trace.peak_bytes), "copies": operation == "put"}.get(mark, True)
+    for mark, file, texts in _LEGEND:
+        is_seen = {"in flight": bool(trace.peak_bytes), "copies": operation == "put"}.get(mark, True)
         if is_seen:
-            yield f"{mark:<11}{told}"
+            yield f"{mark:<11}{texts}"
             yield f"{'':<11}{file}"

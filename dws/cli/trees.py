@@ -33,7 +33,7 @@ def relative(name: str, prefix: str) -> str:
     return name.rpartition("/")[2] if name == stem else name[len(stem) + 1 :]
 
 
-def fitting(targets: Sequence[Target], directory: Path, *, skip_unfit: bool) -> list[Target]:
+def writable_targets(targets: Sequence[Target], directory: Path, *, skip_unfit: bool) -> list[Target]:
     """Return the targets that can all be written as files under `directory`.
 
     If there are others, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
@@ -42,70 +42,70 @@ def fitting(targets: Sequence[Target], directory: Path, *, skip_unfit: bool) -> 
     lines = sorted({printable(text) for text in unfit.values()})
     if lines and not skip_unfit:
         raise DwsError(
-            f"these pages do not fit below {directory}, and nothing was written; --skip-unfit leaves them "
-            "out:\n  " + "\n  ".join(lines)
+            f"these pages cannot be saved as files under {directory}, so nothing was written; use "
+            "--skip-unfit to skip them:\n  " + "\n  ".join(lines)
         )
     for line in lines:
-        warn(f"left out: {line}")
+        warn(f"skipped: {line}")
     return [target for target in targets if target not in unfit]
 
 
 def _unfit(targets: Sequence[Target], directory: Path) -> dict[Target, str]:
     """Map each target that cannot be written to the reason. If /a and /a/b conflict, /a is rejected."""
-    disk = _Disk(directory)
+    checker = _PathChecker(directory)
     unfit: dict[Target, str] = {}
     first: dict[str, str] = {}
     for name, path in targets:
         before = first.setdefault(path, name)
         if before != name:
-            unfit[name, path] = f"{name} and {before} would both be {path}"
-        elif fault := disk.fault(path):
-            unfit[name, path] = f"{name}: {fault}"
+            unfit[name, path] = f"{name} and {before} would both be saved as {path}"
+        elif error := checker.error(path):
+            unfit[name, path] = f"{name}: {error}"
     for name, path in targets:
         parent = path.rpartition("/")[0]
         while parent and (name, path) not in unfit:
             if parent in first:
                 above = first[parent], parent
-                unfit.setdefault(above, f"{first[parent]} would be a file, and {name} a file below it")
+                unfit.setdefault(above, f"{first[parent]} would be a file, but {name} needs a directory there")
             parent = parent.rpartition("/")[0]
     return unfit
 
 
-class _Disk:
+class _PathChecker:
     """Checks whether files can be created under a directory, which need not exist yet."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        there = next(path for path in (directory, *directory.absolute().parents) if path.exists())
-        self._name_max = os.pathconf(there, "PC_NAME_MAX")
+        existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
+        self._name_max = os.pathconf(existing, "PC_NAME_MAX")
         self._folders: dict[str, str] = {"": ""}
 
-    def fault(self, path: str) -> str:
+    def error(self, path: str) -> str:
         """Return the reason why a file cannot be created at `path`, or "" if it can."""
         parent, _, name = path.rpartition("/")
-        fault = self._fault_of_folder(parent) or self._fault_of_name(name)
-        if not fault and (self._directory / path).is_dir():
-            fault = f"{self._directory / path} is a directory"
-        return fault
+        error = self._folder_error(parent) or self._name_error(name)
+        if not error and (self._directory / path).is_dir():
+            error = f"{self._directory / path} is a directory"
+        return error
 
-    def _fault_of_folder(self, path: str) -> str:
+    def _folder_error(self, path: str) -> str:
         if path not in self._folders:
             parent, _, name = path.rpartition("/")
-            fault = self._fault_of_folder(parent) or self._fault_of_name(name)
+            error = self._folder_error(parent) or self._name_error(name)
             folder = self._directory / path
-            if not fault and folder.is_symlink():
+            if not error and folder.is_symlink():
                 # The link could point anywhere, and page names are untrusted.
-                fault = f"{folder} is a symbolic link: what lies below it is not written; remove it first"
-            elif not fault and folder.exists() and not folder.is_dir():
-                fault = f"{folder} is a file, and would have to be a directory"
-            self._folders[path] = fault
+                error = f"{folder} is a symbolic link, which is not followed; remove it first"
+            elif not error and folder.exists() and not folder.is_dir():
+                error = f"{folder} is a file, but a directory is needed there"
+            self._folders[path] = error
         return self._folders[path]
 
-    def _fault_of_name(self, name: str) -> str:
+    def _name_error(self, name: str) -> str:
         try:
             size = len(os.fsencode(name))
         except UnicodeEncodeError:
-            return "the locale's character set has no such name"
+            return "the file name cannot be encoded in the locale's character set"
         if size > self._name_max:
-            return f"a file's name has at most {self._name_max} bytes here, and {name[:20]}… has {size:,}"
+            return f"file name too long: {name[:20]}… has {size:,} bytes (limit: {self._name_max} bytes)"
         return ""

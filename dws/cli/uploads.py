@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
 def tree_options(command: Callable[..., int]) -> Callable[..., int]:
     """Add the options that select which files of a directory are uploaded."""
-    follow_links = click.option("--follow-links", is_flag=True, help="Store what symbolic links lead to.")
+    follow_links = click.option("--follow-links", is_flag=True, help="Follow symbolic links.")
     exclude = click.option(
         "--exclude", metavar="GLOB", multiple=True,
-        help="Leave this out, as a line of a .gitignore would; repeatable.",
+        help="Skip files that match this .gitignore-style pattern; repeatable.",
     )  # fmt: skip
     no_hidden = click.option(
-        "--no-hidden", is_flag=True, help="Leave out what begins with a dot, but for .well-known."
+        "--no-hidden", is_flag=True, help="Skip names that start with a dot, except .well-known."
     )
     return follow_links(exclude(no_hidden(command)))
 
@@ -35,35 +35,33 @@ def tree_options(command: Callable[..., int]) -> Callable[..., int]:
     epilog="""\b
 Examples:
   dws put index.html                     store /index.html
-  dws put site --to /                    store what is in site/, as /index.html …
-  dws put a.css img --to /static         /static/a.css, and img's files below /static
-  dws put site --to /docs --dry-run      show which page each file would be
-  dws put site --to /docs --delete       … and remove pages below /docs/ whose file is gone
-  dws put site --no-hidden               without .git, .env and the like
+  dws put site --to /                    store the contents of site/ as /index.html, …
+  dws put a.css img --to /static         store a.css and the contents of img/ under /static
+  dws put site --to /docs --dry-run      show the page name that each file would get
+  dws put site --to /docs --delete       also remove pages under /docs/ that have no local file
+  dws put site --no-hidden               skip .git, .env and other hidden files
   dws put site --exclude '*.psd' --exclude /drafts
-  dws put site --to /preview --keep 30d  gone in 30 days, unless it is put again
+  dws put site --to /preview --keep 30d  expire the pages in 30 days, unless they are put again
   date | dws put - --to /now.txt         store standard input
-  dws put index.html --if-version 3.17   only if nobody has changed it since
+  dws put index.html --if-version 3.17   store only if the page is still at version 3.17
 """
 )
 @click.argument("paths", metavar="PATH...", nargs=-1, required=True)
-@click.option("--to", metavar="PREFIX", help="Where the pages go.  [default: /; for -, the page's name]")
+@click.option("--to", metavar="PREFIX", help="Target prefix, or the page name if PATH is -.  [default: /]")
 @tree_options
-@click.option(
-    "--delete", is_flag=True, help="Remove pages below PREFIX that the directory has no file for; asks first."
-)
-@click.option("-y", "--yes", is_flag=True, help="Do not ask.")
-@click.option("--copies", metavar="N", help="Store on so many servers.  [env DWS_COPIES; default: cluster's]")
+@click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+@click.option("--copies", metavar="N", help="Number of replicas.  [env DWS_COPIES; default: the cluster's]")
 @click.option(
     "--keep",
     "keep_s",
     metavar="TIME",
     callback=times.keep_seconds,
-    help="Remove the pages after so long, such as 12h or 30d.  [default: never]",
+    help="Remove the pages after this time, such as 12h or 30d.  [default: never]",
 )
-@click.option("--if-absent", is_flag=True, help="Only if none of the pages exists.")
-@click.option("--if-version", metavar="V", help="Only if the page has this version; for one page.")
-@click.option("--dry-run", is_flag=True, help="Show the plan; send nothing.")
+@click.option("--if-absent", is_flag=True, help="Store only if none of the pages exists.")
+@click.option("--if-version", metavar="V", help="Store only if the page is at version V (single page only).")
+@click.option("--dry-run", is_flag=True, help="Show what would be done, without changing anything.")
 @json_option
 @client_options
 @pass_session
@@ -100,7 +98,7 @@ def put(
     that it protected are replaced or removed before that file is stored.
     """
     if "/" in paths[1:]:
-        raise click.UsageError("/ would be all files of this machine; to say where pages go, write --to /")
+        raise click.UsageError("/ as a source would upload every file on this host; did you mean --to /?")
     condition = _condition(if_absent, if_version)
     if delete:
         mirror.check_usage(paths, to, condition, asks=not (yes or dry_run))
@@ -110,21 +108,21 @@ def put(
         options["keep_s"] = keep_s
     if "-" in paths:
         if len(paths) > 1:
-            raise click.UsageError("- (standard input) goes alone, with its name in --to")
+            raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
         _put_stdin(session, to, condition, options, dry_run)
         return exits.OK
     if no_hidden:
         exclude = (*exposure.HIDDEN_PATTERNS, *exclude)
     plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
-    released.check_ordinary(page.name for page in plan)
+    released.reject_release_names(page.name for page in plan)
     if if_version and len(plan) != 1:
-        raise click.UsageError(f"--if-version is for one page, and these are {len(plan):,}")
+        raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     may_ask = not (yes or dry_run or session.json)
     if not exposure.review(plan, to, session.settings.get("sites"), may_ask=may_ask):
         return exits.FAILED
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if change is not None and no_hidden:
-        exposure.warn_of_kept(change.there.keys() - {page.name for page in plan}, to)
+        exposure.warn_of_kept(change.kept.keys() - {page.name for page in plan}, to)
     if dry_run:
         if change is None:
             _show_plan(session, plan)
@@ -151,9 +149,9 @@ def _apply(
     if change is None:
         return _store(session, plan, first, condition, options)
     removed = change.remove(session, first, "no file was stored, and")
-    told = _store(session, plan, first, condition, options)
+    info = _store(session, plan, first, condition, options)
     removed += change.remove(session, surplus - first, "all files were stored, but")
-    return told | {"removed": removed}
+    return info | {"removed": removed}
 
 
 def _store(
@@ -177,10 +175,10 @@ def _put_one(
     conditions = None if condition is None else {name: condition}
     with session.client() as client, output.ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
-        released.warn_if_unseen(client, [name])
+        released.warn_if_hidden(client, [name])
     # An unchanged page keeps its existing version.
     version = {} if result.skipped else {"version": format_version(result.version)}
-    return _told(1, result.bytes, len(result.skipped), result.copies) | version
+    return _summary(1, result.bytes, len(result.skipped), result.copies) | version
 
 
 def _put_many(
@@ -193,10 +191,10 @@ def _put_many(
     stages = [page for page in plan if page.name in first], [page for page in plan if page.name not in first]
     stored = skipped = 0
 
-    def progress(told: "Progress") -> None:
+    def progress(update: "Progress") -> None:
         nonlocal stored
-        stored = bar.shift_pages + told.pages_done
-        bar(told)
+        stored = bar.shift_pages + update.pages_done
+        bar(update)
 
     bar = output.ProgressBar("put", pages=len(plan), total_bytes=sum(page.size for page in plan))
     with session.client() as client, bar:
@@ -210,48 +208,48 @@ def _put_many(
             if stored:
                 output.warn(
                     f"at least {stored:,} of {output.pages_text(len(plan))} were stored before this failed;"
-                    " the same command again sends only what is missing"
+                    " run the same command again to upload only the rest"
                 )
             raise
-        released.warn_if_unseen(client, (page.name for page in plan))
-    return _told(bar.shift_pages, bar.shift_bytes, skipped, result.copies)
+        released.warn_if_hidden(client, (page.name for page in plan))
+    return _summary(bar.shift_pages, bar.shift_bytes, skipped, result.copies)
 
 
 def _put_stdin(
     session: Session, name: str, condition: int | None, options: dict[str, Any], dry_run: bool
 ) -> None:
     if name.endswith("/"):
-        raise click.UsageError("- (standard input) needs the page's whole name: --to /name")
+        raise click.UsageError("- (standard input) requires a full page name: --to /name")
     check_name(name)
-    released.check_ordinary([name])
+    released.reject_release_names([name])
     if dry_run:
         return output.data(f"- → {name}")
     _report(session, _put_one(session, name, sys.stdin.buffer, condition, options), options.get("keep_s"))
-    if site_checks.holds_rules(name):  # stdin cannot be reread, so check the stored page
+    if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
             for finding in site_checks.check_pages(client, [name], session.settings.get("sites")):
                 output.warn(site_checks.as_line(finding))
 
 
-def _told(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, Any]:
+def _summary(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, Any]:
     """Return the result of a put in the form that `--json` prints."""
     return {"pages": pages, "bytes": total_bytes, "skipped": skipped, "copies": copies}
 
 
-def _report(session: Session, told: dict[str, Any], keep_s: float | None) -> None:
+def _report(session: Session, info: dict[str, Any], keep_s: float | None) -> None:
     if session.json:
-        return output.emit_json(told)
-    stored = f"stored {output.pages_text(told['pages'])}, {output.bytes_text(told['bytes'])}"
-    unchanged = f", {told['skipped']:,} of them unchanged" if told["skipped"] else ""
-    version = f", version {told['version']}" if "version" in told else ""
-    removed = f"; removed {output.pages_text(told['removed'])}" if "removed" in told else ""
+        return output.emit_json(info)
+    stored = f"stored {output.pages_text(info['pages'])}, {output.bytes_text(info['bytes'])}"
+    unchanged = f", {info['skipped']:,} of them unchanged" if info["skipped"] else ""
+    version = f", version {info['version']}" if "version" in info else ""
+    removed = f"; removed {output.pages_text(info['removed'])}" if "removed" in info else ""
     kept = f", kept until {output.time_text(time.time() + keep_s)} UTC" if keep_s else ""
-    output.data(f"{stored}{unchanged}, copies {told['copies']}/{told['copies']}{version}{kept}{removed}")
+    output.data(f"{stored}{unchanged}, copies {info['copies']}/{info['copies']}{version}{kept}{removed}")
 
 
 def _condition(if_absent: bool, if_version: str | None) -> int | None:
     if if_absent and if_version:
-        raise click.UsageError("--if-absent and --if-version exclude each other")
+        raise click.UsageError("--if-absent and --if-version are mutually exclusive")
     if if_version:
         try:
             return parse_version(if_version)

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from dws.client.findings import Finding, Seen, notice, problem
+from dws.client.findings import Finding, Observations, notice, problem
 from dws.errors import Refused
 from dws.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
 
@@ -13,86 +13,86 @@ from dws.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
 BEHIND_ENTRIES: Final = 1_000
 
 _REFUSALS: Final = {
-    "wrong-cluster": "start the server with its own cluster's --balancer, or on an empty directory",
-    "behind": "the balancer's catalog is an old copy: restore the newest, or start it with --rebuild",
-    "stale": "a server's directory is in use twice, or older than the one that it had before",
-    "refused": "another server may have its name, or it brings pages of no cluster; see the balancer's log",
-    "bad-request": "what it announces is no endpoint; see its --advertise and the balancer's log",
+    "wrong-cluster": "start the server with the --balancer of its own cluster, or with an empty directory",
+    "behind": "the balancer's catalog is outdated: restore the newest copy, or start it with --rebuild",
+    "stale": "a server's data directory is used by two processes, or was replaced with an older copy",
+    "refused": "the server's name may be taken, or its pages belong to no cluster; see the balancer's log",
+    "bad-request": "the server advertises an invalid endpoint; check its --advertise and the balancer's log",
 }
 
 _EMPTY_CATALOG: Final = (
-    "the balancer's catalog is empty: start it on the directory that it had before, or make a catalog of what"
-    " these servers hold with --rebuild"
+    "the balancer's catalog is empty: start it with its previous data directory, or with --rebuild to rebuild"
+    " the catalog from these servers"
 )
-_CLIENTS_ASTRAY: Final = (
-    "clients and gateways keep to the cluster that they began with: restart those that are to use this one"
+_RESTART_CLIENTS: Final = (
+    "clients and gateways stay with the cluster they first connected to: restart those that should use this one"
 )
 #: The reason that appears in the balancer's counter names for messages from another cluster.
 _OTHER_CLUSTER: Final = "realm"
-STRANGERS: Final = f"refused servers: {_OTHER_CLUSTER}"
+FOREIGN_SERVERS_COUNTER: Final = f"refused servers: {_OTHER_CLUSTER}"
 
 
-def of_balancers(seen: Seen) -> list[Finding]:
-    return [*_several(seen), *_counters(seen)]
+def balancer_findings(seen: Observations) -> list[Finding]:
+    return [*_high_availability(seen), *_counters(seen)]
 
 
-def _several(seen: Seen) -> Iterator[Finding]:
+def _high_availability(seen: Observations) -> Iterator[Finding]:
     """Yield findings about a cluster with several balancers: which are missing, and whether failover works.
     """
-    told = seen.later
-    if told.log:
+    status = seen.later
+    if status.log:
         yield problem(
-            "shared-log", "balancers", f"uploads and lookups wait: {told.log}",
-            "`etcdctl endpoint health --cluster` shows what is ill there; when that is mended, balancers"
-            " go on by themselves",
+            "shared-log", "balancers", f"uploads and lookups are blocked: {status.log}",
+            "check etcd with `etcdctl endpoint health --cluster`; the balancers resume automatically once it"
+            " is healthy",
         )  # fmt: skip
         return  # the leader learns about other balancers only through the shared log
     if seen.relay:
         yield problem(
-            "leader-not-reached", "balancers", relay_text(told.balancers, seen.relay),
-            f"let this host reach {told.balancers[0].endpoint}, and the two ports after it: see firewalls",
+            "leader-not-reached", "balancers", relay_text(status.balancers, seen.relay),
+            f"check that firewalls let this host reach {status.balancers[0].endpoint} and the next two ports",
         )  # fmt: skip
-    here = {each.name for each in told.balancers if each.state != AWAY}
-    for each in told.balancers:
+    online = {each.name for each in status.balancers if each.state != AWAY}
+    for each in status.balancers:
         if each.state == AWAY:
-            yield _away(each, each.name in here, told)
+            yield _away(each, each.name in online, status)
     before = {each.endpoint: each.behind for each in seen.status.balancers}
-    followers = [each for each in told.balancers if each.state == FOLLOWING]
+    followers = [each for each in status.balancers if each.state == FOLLOWING]
     for each in followers:
         if min(each.behind, before.get(each.endpoint, 0)) > BEHIND_ENTRIES:
             yield problem(
                 "balancer-behind", each.name,
-                f"follows, and is {each.behind:,} entries behind: until it has them it cannot lead",
-                "wait; if it stays behind, see its log, and give it more CPU or a faster disk",
+                f"is {each.behind:,} log entries behind the leader, and cannot take over until it catches up",
+                "wait; if it stays behind, check its log, and give it more CPU or a faster disk",
             )  # fmt: skip
-    if told.balancers and not followers:
-        leads = told.balancers[0].name
+    if status.balancers and not followers:
+        leader = status.balancers[0].name
         yield problem(
-            "no-standby", "balancers", f"only {leads} is there: if it dies, no other one can lead",
-            "start the others, with the same --peers",
+            "no-standby", "balancers", f"only {leader} is online: if it fails, no balancer can take over",
+            "start the other balancers, with the same --peers",
         )  # fmt: skip
 
 
 def relay_text(balancers: Sequence[BalancerStatus], relay: str) -> str:
     """Describe an unreachable leader and the balancer that relays to it. The leader is `balancers[0]`."""
     names = {each.endpoint: each.name for each in balancers}
-    way = names.get(relay, relay)
-    return f"{balancers[0].name} leads, and cannot be reached from here: asked by way of {way}"
+    via = names.get(relay, relay)
+    return f"the leader {balancers[0].name} is unreachable from this host; requests are relayed through {via}"
 
 
-def _away(balancer: BalancerStatus, has_namesake: bool, told: ClusterStatus) -> Finding:
-    heard = f"last heard of {balancer.heard_age_s:,.0f} s ago"
-    is_ambiguous = has_namesake or any(server.name == balancer.name for server in told.servers)
+def _away(balancer: BalancerStatus, is_name_reused: bool, status: ClusterStatus) -> Finding:
+    heard = f"last seen {balancer.heard_age_s:,.0f} s ago"
+    is_ambiguous = is_name_reused or any(server.name == balancer.name for server in status.servers)
     forget = f"dws node forget {shlex.quote(balancer.endpoint if is_ambiguous else balancer.name)}"
-    if has_namesake:
-        text = f"is here, and away from {balancer.endpoint}: {heard}"
-        step = f"if it has another address now: {forget}; or give each balancer a --name of its own"
-        return notice("balancer-moved", balancer.name, text, step)
-    step = f"see whether it runs and reaches etcd; if it will not come back: {forget}"
-    return problem("balancer-away", balancer.name, f"is away from {balancer.endpoint}: {heard}", step)
+    if is_name_reused:
+        text = f"is online, but no longer at {balancer.endpoint}: {heard}"
+        remedy = f"if its address has changed: {forget}; otherwise give each balancer a unique --name"
+        return notice("balancer-moved", balancer.name, text, remedy)
+    remedy = f"check that it is running and can reach etcd; if it will not come back: {forget}"
+    return problem("balancer-away", balancer.name, f"is offline at {balancer.endpoint}: {heard}", remedy)
 
 
-def _counters(seen: Seen) -> Iterator[Finding]:
+def _counters(seen: Observations) -> Iterator[Finding]:
     before, after = seen.status.counters, seen.later.counters
     for name, count in sorted(after.items()):
         kind, colon, what = name.partition(": ")
@@ -104,40 +104,41 @@ def _counters(seen: Seen) -> Iterator[Finding]:
         elif kind in ("refused servers", "refused clients"):
             who = kind.removeprefix("refused ")
             if what == _OTHER_CLUSTER:
-                text = f"{count:,} messages of {who} that belong to another cluster were refused"
-                step = _REFUSALS["wrong-cluster"] if who == "servers" else _CLIENTS_ASTRAY
-                step = step if seen.later.pages else _EMPTY_CATALOG
-                yield _counted("frames-refused", text, step, rising)
+                text = f"{count:,} messages from {who} that belong to another cluster were refused"
+                remedy = _REFUSALS["wrong-cluster"] if who == "servers" else _RESTART_CLIENTS
+                remedy = remedy if seen.later.pages else _EMPTY_CATALOG
+                yield _counted("frames-refused", text, remedy, rising)
                 continue
-            text = f"{count:,} frames of {who} were no requests ({what})"
-            step = f"some {who} speak another version, belong to another cluster, or have the wrong port"
-            yield _counted("frames-refused", text, step, rising)
+            text = f"{count:,} messages from {who} were not valid requests ({what})"
+            remedy = f"check for {who} that run another version, belong to another cluster, or use a wrong port"
+            yield _counted("frames-refused", text, remedy, rising)
         elif kind == "impossible":
-            text = f"servers told {count:,} times of {what}, which was passed over"
-            yield _counted("impossible", text, "the balancer's log names them; update or drain them", rising)
+            text = f"{count:,} invalid reports from servers were ignored ({what})"
+            remedy = "find the servers in the balancer's log, and upgrade or drain them"
+            yield _counted("impossible", text, remedy, rising)
     asleep = after.get("heartbeat asleep", 0)
     if asleep:
-        text = f"it was without CPU for a while, {asleep:,} times; nobody was declared dead for it"
-        yield notice("starved", "balancer", text, "give it more CPU, or fewer neighbours")
+        text = f"was starved of CPU {asleep:,} times; no server was declared dead because of that"
+        yield notice("starved", "balancer", text, "give it more CPU, or run fewer processes on its host")
 
 
-def _refused(code: str, count: int, rising: bool, told: ClusterStatus) -> Finding:
-    step = _REFUSALS.get(code, "the balancer's log says which server, and why")
-    who = [server for server in told.refused if server.code == code]
-    bring = sum(server.pages for server in who)
-    if bring and not told.pages:
-        step = _EMPTY_CATALOG
+def _refused(code: str, count: int, rising: bool, status: ClusterStatus) -> Finding:
+    remedy = _REFUSALS.get(code, "see the balancer's log for the server and the reason")
+    who = [server for server in status.refused if server.code == code]
+    pages = sum(server.pages for server in who)
+    if pages and not status.pages:
+        remedy = _EMPTY_CATALOG
     elif code == Refused.code and who:
-        step = who[0].text
-    names = f" of {', '.join(server.name for server in who)}" if who else " of servers"
-    text = f"{count:,} hellos{names} were refused ({code})"
-    if bring:
-        text += f", with {bring:,} pages"
-    return _counted("hello-refused", text, step, rising)
+        remedy = who[0].text
+    names = f" from {', '.join(server.name for server in who)}" if who else " from servers"
+    text = f"{count:,} join requests{names} were refused ({code})"
+    if pages:
+        text += f", offering {pages:,} pages"
+    return _counted("hello-refused", text, remedy, rising)
 
 
-def _counted(code: str, text: str, step: str, rising: bool) -> Finding:
+def _counted(code: str, text: str, remedy: str, rising: bool) -> Finding:
     """Return a problem if the counter is still rising, and a notice if the events are all in the past."""
     if rising:
-        return problem(code, "balancer", f"{text}, and there are more", step)
-    return notice(code, "balancer", f"{text} since its start", step)
+        return problem(code, "balancer", f"{text}, and the count is rising", remedy)
+    return notice(code, "balancer", f"{text} since the balancer started", remedy)

@@ -24,32 +24,32 @@ class Finding(Struct):
     next: str
 
 
-class Answer(Struct):
+class ServerProbe(Struct):
     """The result of probing one web server from the host that runs `dws doctor`."""
 
-    fault: str = ""
-    http_fault: str = ""
-    files: int = 0
-    files_max: int = 0
-    clock_s: float | None = None
-    certificate_s: float | None = None
-    certificate_fault: str = ""
+    error: str = ""  # why the ZeroMQ endpoint did not reply; empty if it did
+    http_error: str = ""  # why the HTTP endpoint did not respond; empty if it did
+    files: int = 0  # open file descriptors; 0 if unknown
+    files_max: int = 0  # file descriptor limit; 0 if unknown
+    clock_s: float | None = None  # how far the server's clock is ahead of the local one; None if unknown
+    certificate_s: float | None = None  # time until the TLS certificate expires, if it is valid
+    certificate_error: str = ""  # why the TLS certificate is invalid
     counters: dict[str, float] = {}
-    rejects_key: bool = False
+    rejects_key: bool = False  # the server did not reply because it rejects a key that the balancer accepts
 
 
-class Seen(Struct):
+class Observations(Struct):
     """All the data that `dws doctor` collected about a cluster."""
 
     status: ClusterStatus
-    later: ClusterStatus
-    answers: dict[int, Answer] = {}
-    balancer: str = ""
-    keyed: bool = False
-    hidden: dict[str, str] = {}
-    relay: str = ""
-    clock_s: float | None = None
-    of_sites: list[Finding] = []
+    later: ClusterStatus  # a second sample, taken shortly after `status`, to detect ongoing problems
+    probes: dict[int, ServerProbe] = {}  # by server number
+    balancer: str = ""  # the comma-separated balancer endpoints that were used; empty if unknown
+    keyed: bool = False  # True if the client used a key
+    hidden: dict[str, str] = {}  # maps an app's prefix to one page that the app hides
+    relay: str = ""  # the balancer that forwarded the requests because the leader was unreachable
+    clock_s: float | None = None  # how far the leader's clock is ahead of the local one
+    site_findings: list[Finding] = []  # findings about site rules, releases and app reservations
 
     @property
     def leader(self) -> str:
@@ -57,9 +57,9 @@ class Seen(Struct):
         return self.later.balancers[0].name if self.later.balancers else "balancer"
 
 
-def problem(code: str, where: str, text: str, step: str) -> Finding:
-    return Finding("problem", code, where, text, step)
+def problem(code: str, where: str, text: str, remedy: str) -> Finding:
+    return Finding("problem", code, where, text, remedy)
 
 
-def notice(code: str, where: str, text: str, step: str) -> Finding:
-    return Finding("notice", code, where, text, step)
+def notice(code: str, where: str, text: str, remedy: str) -> Finding:
+    return Finding("notice", code, where, text, remedy)

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from dws.client.findings import Finding, Seen, notice, problem
+from dws.client.findings import Finding, Observations, notice, problem
 from dws.key_refusals import Reason, refusals_in
 
 #: Fewer refusals in a row are normal: a node may try its previous key once before it switches.
@@ -36,7 +36,7 @@ _EXPLANATIONS: Final = {
 }
 
 
-def key_findings(seen: Seen) -> Iterator[Finding]:
+def key_findings(seen: Observations) -> Iterator[Finding]:
     """Yield a finding for each reason why the balancer or web servers keep rejecting a peer's key."""
     nodes: dict[Reason, set[str]] = defaultdict(set)
     addresses: dict[Reason, set[str]] = defaultdict(set)
@@ -52,7 +52,7 @@ def key_findings(seen: Seen) -> Iterator[Finding]:
         yield level("key-refused", "cluster", text, remedy)
 
 
-def may_be_locked_out(seen: Seen) -> bool:
+def may_be_locked_out(seen: Observations) -> bool:
     """Return True if the balancer keeps refusing a key that may be a web server's."""
     return any(
         count >= REFUSALS_MIN and reason is not Reason.EXPIRED_CLIENT
@@ -60,13 +60,13 @@ def may_be_locked_out(seen: Seen) -> bool:
     )
 
 
-def _repeated_refusals(seen: Seen) -> Iterator[tuple[str, Reason, str]]:
+def _repeated_refusals(seen: Observations) -> Iterator[tuple[str, Reason, str]]:
     """Yield the refusing node's name, the reason and the peer's address for each repeated key rejection."""
     counters: list[tuple[str, Mapping[str, float]]] = [(seen.leader, seen.later.counters)]
     counters += [
-        (server.name, answer.counters)
+        (server.name, probe.counters)
         for server in seen.later.servers
-        if (answer := seen.answers.get(server.number))
+        if (probe := seen.probes.get(server.number))
     ]
     for node, counts in counters:
         for reason, address, count in refusals_in(counts):

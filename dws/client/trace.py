@@ -46,19 +46,19 @@ BALANCER: Final = "balancer"
 _REMEMBERED_MAX: Final = 10_000
 
 #: Request types that a long operation sends in large numbers.
-_OF_MANY: Final = (Read, Stage, Fetch)
+_BULK_REQUESTS: Final = (Read, Stage, Fetch)
 #: Request types whose reply carries the requested item, so a repeat means that the reply was unusable.
-_BRINGS: Final = (Locate, Reserve, Fetch, Read, Digests)
+_DATA_REQUESTS: Final = (Locate, Reserve, Fetch, Read, Digests)
 #: Retry reasons for the request types that can be repeated even though the reply was correct.
-_NOT_RIGHT: Final[dict[Any, str]] = {
-    Locate: "no holder was good, so all names are looked up anew",
-    Reserve: "the batch is placed anew",
+_RETRY_REASONS: Final[dict[Any, str]] = {
+    Locate: "no replica could serve the page, so all names are looked up again",
+    Reserve: "the batch needs a new placement",
 }
 
 _decode_request = msgspec.msgpack.Decoder(ClientRequest | PageRequest).decode
 
 
-class Step(Struct):
+class TraceStep(Struct):
     """One row of a trace: a message or a timeout.
 
     Attributes:
@@ -86,7 +86,7 @@ class Step(Struct):
     is_routine: bool = False
 
 
-class Leg(Struct):
+class RequestStats(Struct):
     """Statistics for all requests of one type to one peer. `*_at_s` times are relative to the trace's start.
     """
 
@@ -109,12 +109,12 @@ class Leg(Struct):
 
 
 class _Request(Struct):
-    step: Step
+    step: TraceStep
     sent_at: float
     patience_s: float
     depth: int
     chunk_bytes: int | None
-    leg: Leg
+    leg: RequestStats
 
 
 class Trace:
@@ -124,7 +124,7 @@ class Trace:
     """
 
     def __init__(self, began: float, balancer: str) -> None:
-        self.legs: dict[tuple[str, str], Leg] = {}
+        self.legs: dict[tuple[str, str], RequestStats] = {}
         self.counters: Counter[str] = Counter()
         self.names: dict[int, str] = {}
         """Maps server numbers to the names that the balancer has reported so far."""
@@ -134,85 +134,83 @@ class Trace:
         """The highest number of bytes in flight at any time."""
         self.began = began
         self._peers = dict.fromkeys(listed(balancer), BALANCER)
-        self._met: set[str] = set()
+        self._known_endpoints: set[str] = set()
         self._outstanding_bytes = 0
         self._depth = 0
         self._pending: dict[int, _Request] = {}
-        self._gone: dict[int, _Request] = {}
+        self._expired: dict[int, _Request] = {}
         self._first_id, self._last_id = 1 << 64, -1
         # Failed items map to (peer, reason). Received items map to their peer: if one is requested again, the
         # peer's data was bad.
         self._failed: dict[Hashable, tuple[str, str]] = {}
-        self._came: dict[Hashable, str] = {}
+        self._received: dict[Hashable, str] = {}
         # The peer of each item in flight, and each peer's latest failure. Together they explain why an item
         # is requested elsewhere before its reply has arrived.
-        self._under_way: dict[Hashable, str] = {}
-        self._why_left: dict[str, str] = {}
+        self._in_flight: dict[Hashable, str] = {}
+        self._last_failure: dict[str, str] = {}
         self._last_note = ""
-
-    # -- events ------------------------------------------------------------------------------
 
     def sent(
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
         *, is_on_the_way: bool = True,
-    ) -> Step:  # fmt: skip
+    ) -> TraceStep:  # fmt: skip
         """Record a request. `is_on_the_way` is False if it was not sent because the queue was full."""
         content = _decoded(_decode_request, body)
         peer = self._peers.get(endpoint, endpoint)
         self._first_id, self._last_id = min(self._first_id, request_id), max(self._last_id, request_id)
         step = self._step(SENT if is_on_the_way else NOT_SENT, now, request_id, endpoint, content)
         step.control_bytes, step.data_bytes = HEADER_BYTES + len(body), data_bytes
-        step.note = self._why_again(content, peer)
+        step.note = self._retry_note(content, peer)
         if type(content) is Doubt:
-            self._why_left[peer] = f"what {_who(peer)} sent was not right"
-        if type(content) in _BRINGS:
-            _remember(self._under_way, dict.fromkeys(_subjects(content), peer))
-        step.is_new_peer = endpoint not in self._met
-        self._met.add(endpoint)
+            self._last_failure[peer] = f"{_peer_text(peer)} sent corrupt data"
+        if type(content) in _DATA_REQUESTS:
+            _remember(self._in_flight, dict.fromkeys(_subjects(content), peer))
+        step.is_new_peer = endpoint not in self._known_endpoints
+        self._known_endpoints.add(endpoint)
         chunk_bytes = content.length if type(content) is Read else None
         chunk_bytes = data_bytes if type(content) is Stage else chunk_bytes
-        step.is_routine = is_on_the_way and self._is_like_before(step)
+        step.is_routine = is_on_the_way and self._is_repetitive(step)
         leg = self._leg(step)
         leg.requests += 1
         leg.sent_bytes += step.control_bytes + data_bytes
         leg.last_at_s = step.at_s
         self._pending[request_id] = _Request(step, now, patience_s, self._depth + 1, chunk_bytes, leg)
         self.deepest = max(self.deepest, self._depth + 1)
-        self._outstand(step, chunk_bytes, 1)
+        self._track_in_flight(step, chunk_bytes, 1)
         return step
 
-    def received(self, now: float, request_id: int, body: Any, data_bytes: int) -> Step:
+    def received(self, now: float, request_id: int, body: Any, data_bytes: int) -> TraceStep:
         """Record the reply to a pending request."""
         content = _decoded(decode_reply, body)
         request = self._end(request_id)
-        step = self._about(request, UNREADABLE if content is None else REPLY, now, content)
+        step = self._follow_up(request, UNREADABLE if content is None else REPLY, now, content)
         step.control_bytes, step.data_bytes = HEADER_BYTES + len(body), data_bytes
-        self._outstand(step, request.chunk_bytes, -1)
+        self._track_in_flight(step, request.chunk_bytes, -1)
         self._learn(content)
         failed = self._failures(request.step.content, content, step.peer)
-        asked = request.step
+        sent = request.step
         _remember(self._failed, failed)
-        self._why_left |= dict(failed.values())
-        if type(asked.content) in _BRINGS:
-            came = [subject for subject in _subjects(asked.content) if subject not in failed]
-            _remember(self._came, dict.fromkeys(came, step.peer))
-        step.is_routine = asked.is_routine and bool(asked.note) if failed else type(asked.content) in _OF_MANY
+        self._last_failure |= dict(failed.values())
+        if type(sent.content) in _DATA_REQUESTS:
+            received = [subject for subject in _subjects(sent.content) if subject not in failed]
+            _remember(self._received, dict.fromkeys(received, step.peer))
+        step.is_routine = sent.is_routine and bool(sent.note) if failed else type(sent.content) in _BULK_REQUESTS
         self._add_reply(request.leg, step)
         self.counters["errors"] += type(content) is Error
         self._depth = request.depth
         return step
 
-    def expired(self, now: float, request_id: int) -> Step:
+    def expired(self, now: float, request_id: int) -> TraceStep:
         """Record that a request timed out."""
         request = self._end(request_id)
-        step = self._about(request, EXPIRED, now, request.step.content)
-        self._outstand(step, request.chunk_bytes, -1)
+        step = self._follow_up(request, EXPIRED, now, request.step.content)
+        self._track_in_flight(step, request.chunk_bytes, -1)
         # A request expires before its timeout if the leader changes.
         waited_s = min(request.patience_s, now - request.sent_at)
-        why = f"{_who(step.peer)} did not answer in {waited_s:.3g} s"
+        why = f"{_peer_text(step.peer)} did not reply in {waited_s:.3g} s"
         _remember(self._failed, dict.fromkeys(_subjects(request.step.content), (step.peer, why)))
-        _remember(self._gone, {request_id: request})
-        self._why_left[step.peer] = why
+        _remember(self._expired, {request_id: request})
+        self._last_failure[step.peer] = why
         step.is_routine = request.step.is_routine and bool(request.step.note)
         request.leg.expired += 1
         request.leg.last_at_s = step.at_s
@@ -220,21 +218,19 @@ class Trace:
         self._depth = request.depth
         return step
 
-    def late(self, now: float, request_id: int, endpoint: str, body: Any) -> Step:
+    def late(self, now: float, request_id: int, endpoint: str, body: Any) -> TraceStep:
         """Record a reply that was dropped because its request is no longer pending."""
         content = _decoded(decode_reply, body)
-        request = self._gone.get(request_id)
+        request = self._expired.get(request_id)
         if request is None:
             step = self._step(LATE, now, request_id, endpoint, content)
         else:
-            step = self._about(request, LATE, now, content)
+            step = self._follow_up(request, LATE, now, content)
         step.control_bytes = HEADER_BYTES + len(body)
         self.counters[LATE] += 1
         return step
 
-    # -- at the end ----------------------------------------------------------------------------
-
-    def unanswered(self) -> list[Step]:
+    def unanswered(self) -> list[TraceStep]:
         """Return the steps of the requests that are still pending."""
         return [request.step for request in self._pending.values()]
 
@@ -249,38 +245,36 @@ class Trace:
         assert self._outstanding_bytes == sum(waiting) <= self.peak_bytes
         assert self.total("requests") == self.total("replies") + self.total(EXPIRED) + len(waiting)
         assert self.total(EXPIRED) == self.counters[EXPIRED]
-        assert max(len(self._gone), len(self._failed), len(self._came)) <= _REMEMBERED_MAX
-
-    # -- parts ---------------------------------------------------------------------------------
+        assert max(len(self._expired), len(self._failed), len(self._received)) <= _REMEMBERED_MAX
 
     def _end(self, request_id: int) -> _Request:
         request = self._pending.pop(request_id)
         for subject in _subjects(request.step.content):
-            if self._under_way.get(subject) == request.step.peer:
-                del self._under_way[subject]
+            if self._in_flight.get(subject) == request.step.peer:
+                del self._in_flight[subject]
         return request
 
-    def _step(self, kind: str, now: float, request_id: int, endpoint: str, content: Any) -> Step:
+    def _step(self, kind: str, now: float, request_id: int, endpoint: str, content: Any) -> TraceStep:
         # A peer can send any id, so ids outside the range that this client used get the number 0.
         number = request_id - self._first_id + 1 if self._first_id <= request_id <= self._last_id else 0
         peer = self._peers.get(endpoint, endpoint)
         tag = _tag(content)
-        return Step(kind, now - self.began, number, request_id, peer, endpoint, tag, content, 0, 0)
+        return TraceStep(kind, now - self.began, number, request_id, peer, endpoint, tag, content, 0, 0)
 
-    def _about(self, request: _Request, kind: str, now: float, content: Any) -> Step:
+    def _follow_up(self, request: _Request, kind: str, now: float, content: Any) -> TraceStep:
         """Create a step for the reply to, or the timeout of, an earlier request."""
         step = self._step(kind, now, request.step.id, request.step.endpoint, content)
         step.took_s = now - request.sent_at
         return step
 
-    def _leg(self, step: Step) -> Leg:
+    def _leg(self, step: TraceStep) -> RequestStats:
         leg = self.legs.get((step.message, step.endpoint))
         if leg is None:
-            leg = self.legs[step.message, step.endpoint] = Leg(step.message, step.peer)
+            leg = self.legs[step.message, step.endpoint] = RequestStats(step.message, step.peer)
             leg.first_at_s = step.at_s
         return leg
 
-    def _add_reply(self, leg: Leg, step: Step) -> None:
+    def _add_reply(self, leg: RequestStats, step: TraceStep) -> None:
         took_s = step.took_s or 0.0
         leg.shortest_s = min(leg.shortest_s, took_s) if leg.replies else took_s
         leg.longest_s = max(leg.longest_s, took_s)
@@ -289,7 +283,7 @@ class Trace:
         leg.received_bytes += step.control_bytes + step.data_bytes
         leg.last_at_s = step.at_s
 
-    def _outstand(self, step: Step, chunk_bytes: int | None, sign: int) -> None:
+    def _track_in_flight(self, step: TraceStep, chunk_bytes: int | None, sign: int) -> None:
         if chunk_bytes is not None:
             self._outstanding_bytes += sign * chunk_bytes
             self.peak_bytes = max(self.peak_bytes, self._outstanding_bytes)
@@ -308,49 +302,47 @@ class Trace:
             self.names[server.number] = server.name
             self._peers[server.endpoint] = server.name
 
-    # -- why again -------------------------------------------------------------------------------
-
-    def _failures(self, asked: Any, content: Any, peer: str) -> dict[Hashable, tuple[str, str]]:
+    def _failures(self, sent: Any, content: Any, peer: str) -> dict[Hashable, tuple[str, str]]:
         """Map each requested item that the reply did not deliver to the peer and the reason."""
-        subjects = _subjects(asked)
+        subjects = _subjects(sent)
         if content is None:
-            return dict.fromkeys(subjects, (peer, f"what {_who(peer)} said cannot be read"))
+            return dict.fromkeys(subjects, (peer, f"the reply from {_peer_text(peer)} cannot be decoded"))
         if type(content) is Error:
             wait = f" in {content.retry_s:g} s" if content.code == TryAgain.code and content.retry_s else ""
-            return dict.fromkeys(subjects, (peer, f"{_who(peer)} said {content.code}{wait}"))
+            return dict.fromkeys(subjects, (peer, f"{_peer_text(peer)} replied {content.code}{wait}"))
         if type(content) is Fetched:
             pairs = zip(subjects, content.sizes, strict=False)
-            return {subject: (peer, _why_not(peer, size)) for subject, size in pairs if size < 0}
+            return {subject: (peer, _fetch_failure(peer, size)) for subject, size in pairs if size < 0}
         if type(content) is Located and content.later:
-            return dict.fromkeys(subjects, (peer, "no holder was ready"))
-        if type(content) is Staged and type(asked) is Stage and asked.parts:
-            last = asked.parts[-1]
+            return dict.fromkeys(subjects, (peer, "no replica was ready"))
+        if type(content) is Staged and type(sent) is Stage and sent.parts:
+            last = sent.parts[-1]
             if content.have < last.offset + last.length:
-                return dict.fromkeys(subjects, (peer, f"{peer} has less so far"))
+                return dict.fromkeys(subjects, (peer, f"{peer} has not received all earlier bytes"))
         return {}
 
-    def _why_again(self, content: Any, peer: str) -> str:
+    def _retry_note(self, content: Any, peer: str) -> str:
         """Return a note that explains why a request is a retry, or "" if it is not one."""
         for subject in _subjects(content):
             if subject in self._failed:
                 other, why = self._failed.pop(subject)
-            elif subject in self._came:
-                other = self._came.pop(subject)
-                why = _NOT_RIGHT.get(type(content), f"what {_who(other)} sent was not right")
-            elif self._under_way.get(subject, peer) != peer:
-                other = self._under_way[subject]
-                why = self._why_left.get(other, f"{_who(other)} was left")
+            elif subject in self._received:
+                other = self._received.pop(subject)
+                why = _RETRY_REASONS.get(type(content), f"{_peer_text(other)} sent corrupt data")
+            elif self._in_flight.get(subject, peer) != peer:
+                other = self._in_flight[subject]
+                why = self._last_failure.get(other, f"gave up on {_peer_text(other)}")
             else:
                 continue
             is_moved = other not in (peer, BALANCER)
             self.counters["moved" if is_moved else "repeated"] += 1
-            return f"now of {peer}: {why}" if is_moved else f"again: {why}"
+            return f"failover to {peer}: {why}" if is_moved else f"retry: {why}"
         return ""
 
-    def _is_like_before(self, step: Step) -> bool:
+    def _is_repetitive(self, step: TraceStep) -> bool:
         """Return True for a bulk request, or for a retry with the same reason as the previous request."""
         before, self._last_note = self._last_note, step.note
-        return step.note == before if step.note else type(step.content) in _OF_MANY
+        return step.note == before if step.note else type(step.content) in _BULK_REQUESTS
 
 
 def _decoded(decode: Any, body: Any) -> Any:
@@ -371,12 +363,12 @@ def _remember(table: dict[Any, Any], more: dict[Any, Any]) -> None:
         del table[next(iter(table))]
 
 
-def _who(peer: str) -> str:
+def _peer_text(peer: str) -> str:
     return f"the {peer}" if peer == BALANCER else peer
 
 
-def _why_not(peer: str, size: int) -> str:
-    return f"no room in {peer}'s reply" if size == NO_ROOM else f"{peer} does not hold it"
+def _fetch_failure(peer: str, size: int) -> str:
+    return f"it did not fit in {peer}'s reply" if size == NO_ROOM else f"{peer} does not have the page"
 
 
 def _subjects(content: Any) -> list[Hashable]:
@@ -399,9 +391,9 @@ def _subjects(content: Any) -> list[Hashable]:
     return []
 
 
-HEAD: Final = 12
-TAIL: Final = 6
-SHOWN_MAX: Final = 500
+HEAD: Final = 12  # routine steps shown at the start, and after each notable step
+TAIL: Final = 6  # routine steps shown before each notable step, and at the end
+SHOWN_MAX: Final = 500  # after this many rows, only the end of the trace is shown
 
 
 class Routine(Protocol):
