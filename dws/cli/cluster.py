@@ -53,7 +53,7 @@ Examples:
   dws status --json | jq '.servers[] | {name, state, pages}'
 """
 )
-@click.option("-w", "--watch", is_flag=True, help="Refresh every second. With --json, print a line each time.")
+@click.option("-w", "--watch", is_flag=True, help="Refresh every second. With --json, print JSON Lines.")
 @json_option
 @client_options
 @pass_session
@@ -94,12 +94,12 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
     return "\n".join(
         (
-            f"cluster   {status.cluster.hex() or 'none yet'}, epoch {status.epoch}, decision {status.decision:,},"
-            f" up {output.duration_text(status.uptime_s)}",
+            f"cluster   {status.cluster.hex() or 'none yet'}, epoch {status.epoch},"
+            f" decision {status.decision:,}, up {output.duration_text(status.uptime_s)}",
             f"pages     {output.pages_text(status.pages)}, {output.bytes_text(status.bytes_visible)}"
             + (f": {copies}" if copies else ""),
-            f"work      policy {status.policy}, {status.lookups:,} lookups, {status.open_batches:,} uploads open,"
-            f" {status.garbage:,} records to drop",
+            f"work      policy {status.policy}, {status.lookups:,} lookups,"
+            f" {status.open_batches:,} uploads open, {status.garbage:,} records to drop",
             f"servers   {summary}",
             *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
             *([f"relay     {relay_text(status.balancers, relay)}"] if relay else []),
@@ -145,7 +145,7 @@ def _pairs_text(status: ClusterStatus) -> Iterator[str]:
         for_text = output.duration_text(pair.age_s)
         yield output.printable(f"{pair.server} cannot reach {pair.other} for {for_text}; check firewalls")
     if len(status.pairs) > _PAIRS_SHOWN:
-        yield f"and {output.counted(len(status.pairs) - _PAIRS_SHOWN, 'pair')} more"
+        yield f"and {output.counted(len(status.pairs) - _PAIRS_SHOWN, 'more pair')}"
 
 
 def _repair_text(status: ClusterStatus) -> str:
@@ -194,7 +194,7 @@ def _hot_text(status: ClusterStatus) -> Iterator[str]:
         visits = output.counted(page.visits, "visit")
         yield f"{output.printable(page.name)}: {visits} per period, {page.copies} of {page.wanted} copies"
     if len(status.hot) > _HOT_SHOWN:
-        yield f"and {output.pages_text(len(status.hot) - _HOT_SHOWN)} more"
+        yield f"and {output.counted(len(status.hot) - _HOT_SHOWN, 'more page')}"
 
 
 def rebalance_text(status: RebalanceStatus) -> str:

@@ -17,7 +17,7 @@ import click
 from dws.cli import app_findings, exits, output, release_findings, site_checks
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.client.diagnosis import examine
-from dws.client.findings import ServerProbe, Finding, Observations, notice
+from dws.client.findings import Finding, Observations, ServerProbe, notice
 from dws.errors import DwsError
 from dws.messages import DEAD, ClusterStatus, ServerStatus, to_plain
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _MTIME_MAX: Final = 15_032_385_535.0
 
 
-class PlannedDownload(NamedTuple):
+class PageFile(NamedTuple):
     """A page to download and its target file. `size` is -1 if it is unknown."""
 
     name: str
@@ -100,20 +100,20 @@ def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None
             raise click.UsageError(f"-o {to} is a file, but {what} requires a new or existing directory")
 
 
-def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[PlannedDownload]:
+def _files(names: Sequence[str], to: str | None, skip_unfit: bool) -> list[PageFile]:
     """Map each page to a file in the directory `to`. For a single page, `to` may be the file itself."""
     names = list(dict.fromkeys(names))
     if len(names) == 1 and to is not None and not to.endswith("/") and not Path(to).is_dir():
-        return [PlannedDownload(names[0], -1, Path(to))]
+        return [PageFile(names[0], -1, Path(to))]
     directory = Path(to or ".")
     files = [(name, name.rpartition("/")[2]) for name in names]
     return [
-        PlannedDownload(name, -1, directory / file)
+        PageFile(name, -1, directory / file)
         for name, file in trees.writable_targets(files, directory, skip_unfit=skip_unfit)
     ]
 
 
-def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool) -> list[PlannedDownload]:
+def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit: bool) -> list[PageFile]:
     """Map every page under the prefixes to its path under `directory`."""
     pages: dict[tuple[str, str], Record] = {}
     for prefix in prefixes:
@@ -122,12 +122,12 @@ def _tree(client: "Client", prefixes: Sequence[str], directory: Path, skip_unfit
     if not pages:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
     return [
-        PlannedDownload(name, pages[name, path].size, directory / path, pages[name, path].modified)
+        PageFile(name, pages[name, path].size, directory / path, pages[name, path].modified)
         for name, path in trees.writable_targets(list(pages), directory, skip_unfit=skip_unfit)
     ]
 
 
-def _write_all(client: "Client", plan: Sequence[PlannedDownload], bar: output.ProgressBar) -> list[str]:
+def _write_all(client: "Client", plan: Sequence[PageFile], bar: output.ProgressBar) -> list[str]:
     """Download the pages to their files, and return the names of the pages that do not exist."""
     missing: list[str] = []
     for group in grouped_by_size(plan):

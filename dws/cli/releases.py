@@ -162,7 +162,7 @@ def release(session: Session, /, words: tuple[str, ...]) -> None:
     prefixes, last = words[:-1], words[-1]
     if not (last.isdecimal() and int(last)):
         raise click.UsageError(
-            "the last argument must be a release number, as in `dws release /blog 7`; see `dws releases`"
+            "the last argument must be a release number from `dws releases`, as in `dws release /blog 7`"
         )
     number = int(last)
     if not prefixes and not session.gateway:

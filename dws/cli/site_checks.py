@@ -83,23 +83,23 @@ def _roots(sites: Mapping[str, str]) -> list[str]:
 def _check(name: str, where: str, data: bytes | None, roots: Collection[str]) -> Iterator[Finding]:
     """Yield the findings for one rule file. `data` is None if the file is too large to read."""
     folder, _, file = name.rpartition("/")
-    expected = file.lower().removesuffix(".txt")
+    proper = file.lower().removesuffix(".txt")
     # Removing NUL bytes makes UTF-16 text match as ASCII.
-    has_password = expected == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
-    if has_password and file != expected:
+    has_password = proper == "_headers" and _PASSWORD.search((data or b"").replace(b"\0", b""))
+    if has_password and file != proper:
         text = "the file is misnamed, so its Basic-Auth protects nothing and visitors can read the password"
-        yield Finding("problem", "password-misplaced", where, text, f"rename it {expected}, and remove {name}")
+        yield Finding("problem", "password-misplaced", where, text, f"rename it {proper}, and remove {name}")
     elif has_password and folder.count("/") > DEPTH_MAX:
         text = f"the file is more than {DEPTH_MAX} folders deep, so its Basic-Auth protects nothing"
         yield Finding("problem", "password-misplaced", where, text, "move its rules to a parent folder")
-    elif file != expected:
-        yield Finding("notice", "rules-misplaced", where, "misnamed, so it is ignored", f"rename it {expected}")
+    elif file != proper:
+        yield Finding("notice", "rules-misplaced", where, "misnamed, so it is ignored", f"rename it {proper}")
     elif folder not in roots:
         effect = "only its Basic-Auth has an effect" if has_password else "it has no effect"
         text = f"{effect} in {folder}, unless a gateway has a site there"
         advice = f"move its rules to the {file} at the site's root, or add {folder} to [sites] in dws.toml"
         yield Finding("notice", "rules-misplaced", where, text, advice)
-    for fault in _parse_errors(file, data) if file == expected else ():
+    for fault in _parse_errors(file, data) if file == proper else ():
         yield Finding("notice", "rules-unusable", where, fault, "fix the file and upload it again")
 
 

@@ -83,7 +83,7 @@ def token(
             raise click.UsageError("--s3 and --s3-read cannot be combined with --deploy, --write or --read")
         write, read = s3, s3_read
     if not write and not read:
-        raise click.UsageError("no permission given; pass --write PREFIX or --read PREFIX, as in --write /site/")
+        raise click.UsageError("no access given; pass --write PREFIX or --read PREFIX, as in --write /site/")
     if session.keys is None:
         raise ConfigError(
             "creating a token requires the cluster's keys: set --keys FILE, DWS_KEYS or `keys` in dws.toml."

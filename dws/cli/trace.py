@@ -10,7 +10,7 @@ import click
 
 from dws.cli import output, trace_text
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, TraceStep, Trace
+from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.messages import to_plain
 from dws.names import check_name
 
@@ -99,12 +99,12 @@ def _traced(
         except BrokenPipeError:
             raise
         except BaseException as error:
-            _print_summary(session, printer, operation, "", f"{type(error).__name__}: {error}".rstrip(": "))
+            _print_end(session, printer, operation, "", f"{type(error).__name__}: {error}".rstrip(": "))
             raise
-    _print_summary(session, printer, operation, result, "")
+    _print_end(session, printer, operation, result, "")
 
 
-def _print_summary(session: Session, printer: TracePrinter, operation: str, result: str, failure: str) -> None:
+def _print_end(session: Session, printer: TracePrinter, operation: str, result: str, failure: str) -> None:
     took_s = time.monotonic() - printer.trace.began
     printer.end()
     trace = printer.trace

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from dws import messages
 from dws.cli import output
-from dws.client.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, TraceStep, Trace
+from dws.client.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
 from dws.limits import MIB
 from dws.names import format_version
 
@@ -47,8 +47,8 @@ def row(step: TraceStep, names: Mapping[int, str]) -> str:
     arrow = _ARROWS.get(step.kind, "←")
     sockets = f"DEALER {arrow} ROUTER {output.printable(step.peer)}"
     request = f"#{step.request} {step.message}"
-    detail = _description(step, names) + (f"  ! {step.note}" if step.note else "")
-    line = f"{_ms(step.at_s):>9}  {sockets:<25} {request:<16} {_frames(step):<18} {_pattern(step):<20} {detail}"
+    text = _description(step, names) + (f"  ! {step.note}" if step.note else "")
+    line = f"{_ms(step.at_s):>9}  {sockets:<25} {request:<16} {_frames(step):<18} {_pattern(step):<20} {text}"
     return output.printable(line).rstrip()
 
 
@@ -277,8 +277,8 @@ def _trouble(trace: Trace) -> str:
 
 def legend(trace: Trace, operation: str) -> Iterator[str]:
     """Yield the legend, which describes each messaging pattern and names the file that implements it."""
-    for mark, file, texts in _LEGEND:
+    for mark, file, text in _LEGEND:
         is_seen = {"in flight": bool(trace.peak_bytes), "copies": operation == "put"}.get(mark, True)
         if is_seen:
-            yield f"{mark:<11}{texts}"
+            yield f"{mark:<11}{text}"
             yield f"{'':<11}{file}"

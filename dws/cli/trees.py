@@ -66,7 +66,7 @@ def _unfit(targets: Sequence[Target], directory: Path) -> dict[Target, str]:
         while parent and (name, path) not in unfit:
             if parent in first:
                 above = first[parent], parent
-                unfit.setdefault(above, f"{first[parent]} would be a file, but {name} needs a directory there")
+                unfit.setdefault(above, f"{first[parent]} would be a file, but {name} needs a folder there")
             parent = parent.rpartition("/")[0]
     return unfit
 

@@ -25,11 +25,11 @@ _EMPTY_CATALOG: Final = (
     " the catalog from these servers"
 )
 _RESTART_CLIENTS: Final = (
-    "clients and gateways stay with the cluster they first connected to: restart those that should use this one"
+    "clients and gateways stay with their first cluster: restart those that should use this cluster"
 )
 #: The reason that appears in the balancer's counter names for messages from another cluster.
 _OTHER_CLUSTER: Final = "realm"
-FOREIGN_SERVERS_COUNTER: Final = f"refused servers: {_OTHER_CLUSTER}"
+FOREIGN_SERVERS: Final = f"refused servers: {_OTHER_CLUSTER}"
 
 
 def balancer_findings(seen: Observations) -> list[Finding]:
@@ -110,7 +110,7 @@ def _counters(seen: Observations) -> Iterator[Finding]:
                 yield _counted("frames-refused", text, remedy, rising)
                 continue
             text = f"{count:,} messages from {who} were not valid requests ({what})"
-            remedy = f"check for {who} that run another version, belong to another cluster, or use a wrong port"
+            remedy = f"check for {who} that run another version, are in another cluster, or use a wrong port"
             yield _counted("frames-refused", text, remedy, rising)
         elif kind == "impossible":
             text = f"{count:,} invalid reports from servers were ignored ({what})"

@@ -9,8 +9,8 @@ from typing import Final
 
 from dws.addresses import is_loopback, listed, parts_of
 from dws.client.apps import App, apps_of
-from dws.client.balancer_findings import FOREIGN_SERVERS_COUNTER, balancer_findings
-from dws.client.findings import ServerProbe, Finding, Observations, notice, problem
+from dws.client.balancer_findings import FOREIGN_SERVERS, balancer_findings
+from dws.client.findings import Finding, Observations, ServerProbe, notice, problem
 from dws.client.key_findings import COPY_KEYS, key_findings, may_be_locked_out
 from dws.limits import BATCH_MAX_BYTES
 from dws.messages import (
@@ -26,7 +26,7 @@ from dws.messages import (
 )
 from dws.places import is_said
 
-__all__ = ["Answer", "Finding", "Seen", "examine", "is_emptied"]
+__all__ = ["Finding", "Observations", "ServerProbe", "examine", "is_emptied"]
 
 #: A server is full (a problem) if its free space is below both this fraction of its capacity and one batch.
 FREE_SHARE: Final = 0.05
@@ -62,21 +62,23 @@ def examine(seen: Observations) -> list[Finding]:
     """Return all findings for the observed cluster, with problems before notices."""
     found = [
         *key_findings(seen), *_servers(seen), *_pairs(seen), *_copies(seen.later), *_apps(seen),
-        *balancer_findings(seen), *_hosts(seen), *seen.site_findings, *_places(seen.later), *_missing_keys(seen),
+        *balancer_findings(seen), *_hosts(seen), *seen.site_findings, *_places(seen.later), *_no_keys(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
 
 
-def _missing_keys(seen: Observations) -> Iterator[Finding]:
+def _no_keys(seen: Observations) -> Iterator[Finding]:
     endpoints = (seen.balancer, *(server.endpoint for server in seen.later.servers))
     if not seen.keyed and (reached := next((each for each in endpoints if not _is_loopback(each)), "")):
-        text = f"has no keys: anyone who can reach {reached} or another node can read, change and delete pages"
+        text = f"has no keys: anyone who reaches {reached} or another node can read, change and delete pages"
         yield notice("no-keys", "cluster", text, "enable authentication: see dws keys --help")
 
 
 def _servers(seen: Observations) -> Iterator[Finding]:
     status = seen.later
-    if not status.servers and (status.refused or status.counters.get(FOREIGN_SERVERS_COUNTER) or may_be_locked_out(seen)):
+    if not status.servers and (
+        status.refused or status.counters.get(FOREIGN_SERVERS) or may_be_locked_out(seen)
+    ):
         return  # another finding explains why the servers are rejected
     if not status.servers:
         yield problem(
@@ -106,7 +108,7 @@ def _servers(seen: Observations) -> Iterator[Finding]:
         elif any(server.incarnation for server in status.servers):
             step = "restart the dead web servers, or add more"
         else:
-            step = "none has connected since the balancer started: if they are running, check their --balancer"
+            step = "none has connected since the balancer started: check their --balancer address"
         text = f"too few live web servers ({len(live)}) for {status.copies} copies of each page: puts fail"
         yield problem("too-few-servers", "cluster", text, step)
     elif sum(_has_space(server) for server in live) < status.copies:
@@ -151,18 +153,18 @@ def _state(server: ServerStatus, is_name_reused: bool, seen: Observations) -> It
     elif server.state == CONTESTED:
         yield problem(
             "duplicate-id", name, "two processes claim this server's identity, so it gets no pages",
-            "stop the process that runs on a copy of the data directory, and never start it on that copy again",
+            "stop the process that uses a copy of the data directory, and never start it on that copy again",
         )  # fmt: skip
     elif server.state == SUSPECT:
         why = f": {server.note}" if server.note else f", {heard} by {_leader_text(seen)}"
         step = "check its process, disk and network; it is used again as soon as it responds"
         yield problem("suspect", name, f"is suspect{why}", step)
     elif server.state == JOINING and server.unanswered:
-        text = f"sends heartbeats, but the balancer cannot reach {server.endpoint}: its copies are not counted"
+        text = f"sends heartbeats, but the balancer cannot reach {server.endpoint}: its copies do not count"
         yield problem("not-reached", name, text, _address_remedy(server.endpoint, "the balancer"))
     elif server.state == JOINING:
         step = "wait; if this persists, check the logs of the balancer and the server"
-        yield problem("not-synced", name, "is not in sync yet, so its copies are not counted", step)
+        yield problem("not-synced", name, "is not in sync yet, so its copies do not count", step)
     if server.draining:
         yield _draining(server, seen.later)
 
@@ -174,7 +176,7 @@ def _leader_text(seen: Observations) -> str:
 def _dead(server: ServerStatus, forget: str, seen: Observations) -> Finding:
     """Return the finding for a dead server. The balancer cannot distinguish a crash from a network failure.
     """
-    text = f"is considered dead: {_leader_text(seen)} got its last heartbeat {server.last_beat_age_s:,.0f} s ago"
+    text = f"is considered dead: {_leader_text(seen)} last heard from it {server.last_beat_age_s:,.0f} s ago"
     probe = seen.probes.get(server.number)
     if probe is not None and not probe.error and may_be_locked_out(seen):
         return problem("dead", server.name, text, _KEYS_FIRST)
@@ -200,7 +202,7 @@ def _spread(status: ClusterStatus, live: list[ServerStatus]) -> Iterator[Finding
     stored = sum(server.bytes_stored for server in live)
     if spread.uneven > UNEVEN_SHARE and not spread.text and not spread.running:
         if stored > len(live) * BATCH_MAX_BYTES:
-            text = f"data is unevenly spread: servers differ from their fair share by up to {spread.uneven:.0%}"
+            text = f"the data on web servers differs from their fair share by up to {spread.uneven:.0%}"
             yield notice("uneven", "cluster", text, "run: dws rebalance")
 
 
@@ -306,7 +308,7 @@ def _endpoints(
         )
     if probe.http_error:
         text = f"its HTTP endpoint {server.http_endpoint} is unreachable from this host: {probe.http_error}"
-        step = "browsers are redirected to that address: check its log, its --advertise, and firewalls"
+        step = "browsers are redirected there: check its log, its --advertise, and firewalls"
         yield problem("http-unreachable", name, text, step)
 
 
@@ -476,13 +478,13 @@ def _clocks(clocks: list[tuple[str, float, bool]], keyed: bool) -> Iterator[Find
     if len(offsets) > 1 and max(offsets) - min(offsets) <= CLOCK_S < min(map(abs, offsets)):
         yield notice(
             "clock", "cluster", f"the nodes' clocks agree, and are {_skew_text(offsets[0])}",
-            f"sync this host's clock (NTP); if it is correct, sync theirs: {_skew_effect(offsets[0], True, keyed)}",
+            f"sync this host's clock (NTP); if it is right, sync theirs: {_impact(offsets[0], True, keyed)}",
         )  # fmt: skip
         return
     for name, ahead_s, is_leader in clocks:
         if abs(ahead_s) > CLOCK_S:
             level = problem if abs(ahead_s) > CLOCK_PROBLEM_S and (is_leader or keyed) else notice
-            step = f"sync its clock (NTP): {_skew_effect(ahead_s, is_leader, keyed)}"
+            step = f"sync its clock (NTP): {_impact(ahead_s, is_leader, keyed)}"
             yield level("clock", name, f"its clock is {_skew_text(ahead_s)}", step)
 
 
@@ -490,7 +492,7 @@ def _skew_text(ahead_s: float) -> str:
     return f"{abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this host's clock"
 
 
-def _skew_effect(ahead_s: float, is_leader: bool, keyed: bool) -> str:
+def _impact(ahead_s: float, is_leader: bool, keyed: bool) -> str:
     when = "early" if ahead_s > 0 else "late"
     harm = "browsers get wrong dates"
     if is_leader:

@@ -46,9 +46,9 @@ BALANCER: Final = "balancer"
 _REMEMBERED_MAX: Final = 10_000
 
 #: Request types that a long operation sends in large numbers.
-_BULK_REQUESTS: Final = (Read, Stage, Fetch)
+_BULK_TYPES: Final = (Read, Stage, Fetch)
 #: Request types whose reply carries the requested item, so a repeat means that the reply was unusable.
-_DATA_REQUESTS: Final = (Locate, Reserve, Fetch, Read, Digests)
+_DATA_TYPES: Final = (Locate, Reserve, Fetch, Read, Digests)
 #: Retry reasons for the request types that can be repeated even though the reply was correct.
 _RETRY_REASONS: Final[dict[Any, str]] = {
     Locate: "no replica could serve the page, so all names are looked up again",
@@ -163,7 +163,7 @@ class Trace:
         step.note = self._retry_note(content, peer)
         if type(content) is Doubt:
             self._last_failure[peer] = f"{_peer_text(peer)} sent corrupt data"
-        if type(content) in _DATA_REQUESTS:
+        if type(content) in _DATA_TYPES:
             _remember(self._in_flight, dict.fromkeys(_subjects(content), peer))
         step.is_new_peer = endpoint not in self._known_endpoints
         self._known_endpoints.add(endpoint)
@@ -191,10 +191,10 @@ class Trace:
         sent = request.step
         _remember(self._failed, failed)
         self._last_failure |= dict(failed.values())
-        if type(sent.content) in _DATA_REQUESTS:
+        if type(sent.content) in _DATA_TYPES:
             received = [subject for subject in _subjects(sent.content) if subject not in failed]
             _remember(self._received, dict.fromkeys(received, step.peer))
-        step.is_routine = sent.is_routine and bool(sent.note) if failed else type(sent.content) in _BULK_REQUESTS
+        step.is_routine = sent.is_routine and bool(sent.note) if failed else type(sent.content) in _BULK_TYPES
         self._add_reply(request.leg, step)
         self.counters["errors"] += type(content) is Error
         self._depth = request.depth
@@ -342,7 +342,7 @@ class Trace:
     def _is_repetitive(self, step: TraceStep) -> bool:
         """Return True for a bulk request, or for a retry with the same reason as the previous request."""
         before, self._last_note = self._last_note, step.note
-        return step.note == before if step.note else type(step.content) in _BULK_REQUESTS
+        return step.note == before if step.note else type(step.content) in _BULK_TYPES
 
 
 def _decoded(decode: Any, body: Any) -> Any:

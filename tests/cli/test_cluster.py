@@ -25,16 +25,16 @@ def test_status_tells_of_repair() -> None:
     assert "repair" not in status_text(told)
     told.repair = RepairStatus(5, 4096, 2, 10, 999, 2.0, 2048.0, 2.0, 3, 0, 1)
     shown = status_text(told)
-    for part in ("5 pages, 4.0 KiB to copy", "2 on the way", "2.0 KiB/s", "2 s left", "3 pages with a copy"):
+    for part in ("5 pages, 4.0 KiB to copy", "2 in flight", "2.0 KiB/s", "2 s left", "3 pages over-rep"):
         assert part in shown
     told.repair = RepairStatus(missing=5, text="no server has room")
-    assert "waits: no server has room" in status_text(told)
+    assert "waiting: no server has room" in status_text(told)
     told.servers[0].draining, told.servers[0].to_move = True, 7
-    assert "drained: 7 pages, 0 B left to move" in status_text(told)
+    assert "draining: 7 pages, 0 B left to move" in status_text(told)
     told.servers[0].to_move = 0
     assert "safe to stop" in status_text(told)
     told.servers[0].state = "joining"
-    assert "safe to stop" not in status_text(told) and "not known yet" in status_text(told)
+    assert "safe to stop" not in status_text(told) and "not know its pages yet" in status_text(told)
 
 
 def test_status_tells_of_places_and_hot_pages() -> None:
@@ -46,12 +46,12 @@ def test_status_tells_of_places_and_hot_pages() -> None:
     told.separation = SeparationStatus(5, 4096, 1, 10, 2048.0, 2.0)
     told.hot = [HotPage(f"/{number}", 1_000 * number, 10, 3, 4) for number in range(7)]
     for part in (
-        "north/a", "5 pages with copies too near each other, 4.0 KiB to move, 2.0 KiB/s, 2 s left",
-        "/6: 6,000 visits a period, 3 of 4 copies", "and 2 pages more",
+        "north/a", "5 pages with copies too close together, 4.0 KiB to move, 2.0 KiB/s, 2 s left",
+        "/6: 6,000 visits per period, 3 of 4 copies", "and 2 more pages",
     ):  # fmt: skip
         assert part in status_text(told)
     told.separation.text = "no server is alive in south/b"
-    assert "to move, waits: no server is alive in south/b" in status_text(told)
+    assert "to move, waiting: no server is alive in south/b" in status_text(told)
 
 
 def test_status_names_servers_that_cannot_talk() -> None:
@@ -59,9 +59,9 @@ def test_status_names_servers_that_cannot_talk() -> None:
 
     told = FakeClient().status()
     told.pairs = [SilentPair("web-1", "web-2", 40.0)]
-    assert "web-1 gets no answer from web-2 for 40 s" in status_text(told)
+    assert "web-1 cannot reach web-2 for 40 s" in status_text(told)
     told.pairs *= 12
-    assert "and 2 pairs more" in status_text(told)
+    assert "and 2 more pairs" in status_text(told)
 
 
 def test_status_tells_of_balancers() -> None:
@@ -75,31 +75,31 @@ def test_status_tells_of_balancers() -> None:
         BalancerStatus("b-3", "tcp://b-3:5600", "following", 0, 5.0),
         BalancerStatus("b-4", "tcp://b-4:5600", "away", 7, 600.0),
     ]
-    line = "balancers b-1 leading, b-2 following 1,200 entries behind, b-3 following, last heard of 5 s ago, "
+    line = "balancers b-1 leading, b-2 following 1,200 entries behind, b-3 following, last seen 5 s ago, "
     assert f"\n{line}b-4 away for 10 min\n" in status_text(told)
-    text = "b-1 leads, and cannot be reached from here: asked by way of b-2"
+    text = "the leader b-1 is unreachable from this host; requests are relayed through b-2"
     assert f"\nrelay     {text}\n" in status_text(told, "tcp://b-2:5600")
     told.balancers[3].name = "b-1"
     assert "b-1 away from tcp://b-4:5600 for 10 min" in status_text(told)
     told.balancers[3].name = "b-4"
     told.log = "no majority of etcd answers"
     shown = status_text(told)
-    assert "\nbalancers state not known: b-1, b-2, b-3, b-4\nlog       no majority of etcd answers\n" in shown
+    assert "\nbalancers state unknown: b-1, b-2, b-3, b-4\nlog       no majority of etcd answers\n" in shown
 
 
 def test_the_watch_says_when_it_has_lost_touch(run: Run, client: FakeClient) -> None:
-    from dws.cli.cluster import Watch
+    from dws.cli.cluster import StatusWatch
 
     now = [100.0]
-    watch = Watch(Session(client.connect), clock=lambda: now[0])
-    assert "LOST" not in watch.report(client)  # type: ignore[arg-type]
+    watch = StatusWatch(Session(client.connect), clock=lambda: now[0])
+    assert "NO RESPONSE" not in watch.report(client)  # type: ignore[arg-type]
     client.raises = errors.Unreachable("no answer from tcp://127.0.0.1:5600")
     now[0] += 12
     lost = watch.report(client)  # type: ignore[arg-type]
-    assert lost.startswith("LOST TOUCH with tcp://127.0.0.1:5600 for 12 s: no answer")
-    assert "what it said last, no longer certain" in lost
+    assert lost.startswith("NO RESPONSE from tcp://127.0.0.1:5600 for 12 s: no answer")
+    assert "last known status (may be out of date)" in lost
     client.raises = None
-    assert "LOST" not in watch.report(client)  # type: ignore[arg-type]
+    assert "NO RESPONSE" not in watch.report(client)  # type: ignore[arg-type]
 
 
 def test_status_tells_of_apps() -> None:
@@ -117,6 +117,6 @@ def test_status_tells_of_apps() -> None:
     assert sums.split() in [row[:15] for row in rows]
     assert f"note      shop-2\\x1b[2J: {why}" in shown and "\x1b" not in shown
     told.apps = [app("draining", draining=True, busy=1)]
-    assert "note      shop-1: drained: 1 request left" in status_text(told)
+    assert "note      shop-1: draining: 1 request left" in status_text(told)
     told.apps = [app("drained", draining=True)]
     assert "note      shop-1: drained: safe to stop" in status_text(told)

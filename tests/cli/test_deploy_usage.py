@@ -29,4 +29,4 @@ def test_the_cause_is_named(run: Run, flags: str, code: int, why: str) -> None:
 @pytest.mark.parametrize("words", ["/blog", "7 /blog", "/blog v7"])
 def test_a_release_is_named_by_its_number(run: Run, words: str) -> None:
     result = run("release", *words.split())
-    assert (result.exit_code, "end with a release's number" in result.stderr) == (2, True), result.stderr
+    assert (result.exit_code, "must be a release number" in result.stderr) == (2, True), result.stderr

@@ -88,8 +88,8 @@ def test_problems_are_1_and_say_what_to_do() -> None:
     result = run(client)
     assert result.exit_code == 1
     assert result.stdout.startswith(
-        "problem  web-3: counts as dead: the balancer last heard it 0 s ago, and it does not answer from here"
-        " either\n         next: "
+        "problem  web-3: is considered dead: the balancer last heard from it 0 s ago, and it is unreachable"
+        " from this host too\n         next: "
     )
     assert "dws node forget web-3" in result.stdout
     assert result.stdout.endswith("1 problem; 3 web servers, 10 pages\n")
@@ -109,8 +109,8 @@ def test_pages_below_the_prefix_of_an_app_are_looked_for() -> None:
     client = FakeClient(told, told)
     client.pages = ["/index.html", "/old/a.html", "/shop/a.html", "/shop/b.html"]
     result = run(client)
-    assert result.exit_code == 1 and "do not see the pages there, such as /shop/a.html" in result.stdout
-    assert result.stdout.count("do not see the pages") == 1
+    assert result.exit_code == 1 and "cannot see pages there, such as /shop/a.html" in result.stdout
+    assert result.stdout.count("cannot see pages") == 1
 
 
 def test_no_balancer_is_4() -> None:
@@ -124,29 +124,29 @@ def test_a_server_that_is_silent_here_is_told() -> None:
     client.silent.add("web-2")
     result = run(client)
     assert result.exit_code == 1
-    assert "web-2: tcp://127.0.0.1:6002 does not answer from here: web-2 did not answer" in result.stdout
+    assert "web-2: tcp://127.0.0.1:6002 is unreachable from this host: web-2 did not answer" in result.stdout
 
 
 def test_an_http_endpoint_where_nobody_listens_is_told() -> None:
     told = status(server(1, http_endpoint="http://127.0.0.1:1"), server(2))
     result = run(FakeClient(told, told))
     assert result.exit_code == 1
-    assert "its HTTP endpoint http://127.0.0.1:1 does not answer from here" in result.stdout
+    assert "its HTTP endpoint http://127.0.0.1:1 is unreachable from this host" in result.stdout
 
 
 def test_nobody_is_told_to_forget_a_server_that_answers_from_here() -> None:
     told = status(server(1), server(2), server(3, "dead", last_beat_age_s=30.0))
     result = run(FakeClient(told, told))
-    assert result.exit_code == 1 and "but it runs" in result.stdout and "forget" not in result.stdout
+    assert result.exit_code == 1 and "it is running" in result.stdout and "forget" not in result.stdout
 
 
 def test_the_clock_of_the_balancer_is_compared() -> None:
     told = status(counters={"process clock ms": int(1000 * (time.time() + 10_800))})
     result = run(FakeClient(told, told))
-    assert result.exit_code == 1 and "s ahead of the one here" in result.stdout and "--keep" in result.stdout
+    assert result.exit_code == 1 and "s ahead of this host's" in result.stdout and "--keep" in result.stdout
 
 
-@pytest.mark.parametrize(("silent", "said"), [("", "/_redirects: line 2"), ("balancer", "were not checked")])
+@pytest.mark.parametrize(("silent", "said"), [("", "/_redirects: line 2"), ("balancer", "not be checked")])
 def test_the_rules_of_sites_are_checked_if_they_can_be(silent: str, said: str) -> None:
     client = FakeClient(status(), status())
     client.pages, client.silent = ["/_redirects"], {silent}
@@ -162,7 +162,7 @@ def test_https_is_asked_by_https(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, warn_days: int, codes: list[str]
 ) -> None:
     monkeypatch.setattr(diagnosis, "CERTIFICATE_DAYS", warn_days)
-    monkeypatch.setattr(command, "_HTTP_S", 60.0)
+    monkeypatch.setattr(command, "_HTTP_TIMEOUT_S", 60.0)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(made(tmp_path) / f"{name}.pem", tmp_path / "one.key")
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as web:

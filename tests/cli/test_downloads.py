@@ -71,10 +71,10 @@ def test_pages_that_fit_no_directory_are_listed(run: Run, client: FakeClient) ->
         client.add(name)
     result = run("get", "-r", "/", "-o", "out")
     assert result.exit_code == 1
-    assert "/a would be a file, and /a/b a file below it" in result.stderr
-    assert "/x/c and /c would both be c" in run("get", "/c", "/x/c").stderr
+    assert "/a would be a file, but /a/b needs a folder there" in result.stderr
+    assert "/x/c and /c would both be saved as c" in run("get", "/c", "/x/c").stderr
     result = run("get", "-r", "/c", "/x", "-o", "out")
-    assert "would both be c" in result.stderr
+    assert "would both be saved as c" in result.stderr
     assert not Path("out").exists()
 
 
@@ -83,8 +83,8 @@ def test_pages_that_fit_no_directory_can_be_left_out(run: Run, client: FakeClien
         client.add(name, name.encode())
     result = run("get", "-r", "/", "-o", "out", "--skip-unfit")
     assert result.exit_code == 0
-    assert "left out: /a would be a file, and /a/b a file below it" in result.stderr
-    assert "left out: /a/b would be a file, and /a/b/c a file below it" in result.stderr
+    assert "skipped: /a would be a file, but /a/b needs a folder there" in result.stderr
+    assert "skipped: /a/b would be a file, but /a/b/c needs a folder there" in result.stderr
     assert written("out") == ["a/b/c", "x/a"]
     # As it was left, it is written again.
     assert run("get", "-r", "/", "-o", "out", "--skip-unfit").exit_code == 0
@@ -101,8 +101,8 @@ def test_what_the_disk_cannot_have_is_listed_before_anything_is_written(run: Run
     result = run("get", "-r", "/", "-o", "out")
     assert result.exit_code == 1
     assert "/fine: out/fine is a directory" in result.stderr
-    assert "/file/page: out/file is a file, and would have to be a directory" in result.stderr
-    assert result.stderr.count("at most 255 bytes here") == 2
+    assert "/file/page: out/file is a file, but a directory is needed there" in result.stderr
+    assert result.stderr.count("(limit: 255 bytes)") == 2
     assert written("out") == ["file"]
     assert run("get", "-r", "/", "-o", "out", "--skip-unfit").exit_code == 0
     assert written("out") == ["dir/page", "file", longest]
@@ -142,7 +142,7 @@ def test_get_never_leaves_the_directory(run: Run, client: FakeClient, tmp_path: 
 def test_a_failed_download_keeps_the_old_file(tmp_path: Path) -> None:
     target = tmp_path / "page"
     target.write_text("old")
-    with pytest.raises(errors.IntegrityError), downloads.whole_file(target) as file:
+    with pytest.raises(errors.IntegrityError), downloads.atomic_file(target) as file:
         file.write(b"new")
         raise errors.IntegrityError("digest")
     assert target.read_text() == "old"
@@ -156,5 +156,5 @@ def test_bytes_that_are_no_text_warn_on_a_terminal(capsys: pytest.CaptureFixture
     sink.write(b"\0binary")
     assert capsys.readouterr().err == ""
     downloads.TerminalWarner(terminal).write(b"\x7fELF\0")
-    assert "no text" in capsys.readouterr().err
+    assert "is binary" in capsys.readouterr().err
     assert terminal.getvalue() == b"text\0binary\x7fELF\0"

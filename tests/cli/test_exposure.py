@@ -19,8 +19,8 @@ def test_hidden_files_are_stored_and_named(run: Run, client: FakeClient) -> None
     result = run("put", ".out", "--to", "/.p/")
     assert (result.exit_code, len(client.pages)) == (0, 6)
     assert result.stderr == (
-        "dws: warning: hidden files are put too: /.p/.git/, /.p/.well-known/.y, /.p/a/.x;"
-        " dws put --no-hidden leaves them out\n"
+        "dws: warning: including hidden files: /.p/.git/, /.p/.well-known/.y, /.p/a/.x;"
+        " use dws put --no-hidden to skip them\n"
     )
 
 
@@ -44,7 +44,7 @@ def test_delete_spares_hidden_pages_and_says_so(run: Run, client: FakeClient) ->
         client.add(name)
     result = run("put", ".", "--to", "/", "--no-hidden", "--delete", "--yes")
     assert sorted(client.pages) == ["/.env", "/.git/HEAD", "/a"]
-    assert "stay: /.env, /.git/;" in result.stderr
+    assert "are kept: /.env, /.git/;" in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -85,11 +85,11 @@ def test_a_person_is_asked(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch,
     flags: str, typed: bytes, code: int, stored: int,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr(exposure, "is_attended", lambda: True)
+    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
     tree(Path(), ".env")
     result = run("put", ".", *flags.split(), stdin=typed)
     assert (result.exit_code, len(client.pages)) == (code, stored)
-    assert ("all the same?" in result.stderr) == bool(typed)
+    assert ("store them anyway?" in result.stderr) == bool(typed)
 
 
 @pytest.mark.parametrize("redirected", [None, "stdin", "stdout", "stderr"])
@@ -98,4 +98,4 @@ def test_nobody_is_there_if_a_stream_is_redirected(redirected: str | None) -> No
     with open(outer, "rb"), open(inner, "rb") as terminal, pytest.MonkeyPatch.context() as patch:
         for stream in ("stdin", "stdout", "stderr"):
             patch.setattr(f"sys.{stream}", io.StringIO() if stream == redirected else terminal)
-        assert exposure.is_attended() == (redirected is None)
+        assert exposure.is_interactive() == (redirected is None)

@@ -33,7 +33,7 @@ def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         return cast(ClusterStatus, next_one)
 
     monkeypatch.setattr(client, "status", status)
-    monkeypatch.setattr("dws.cli.maintenance._EVERY_S", 0.0)
+    monkeypatch.setattr("dws.cli.maintenance._POLL_INTERVAL_S", 0.0)
     return told
 
 
@@ -62,10 +62,10 @@ def test_node_drain_as_json_is_a_line_each_time(run: Run, statuses: list[Any]) -
 @pytest.mark.parametrize(
     ("last", "text"),
     [
-        (drained(3, "dead"), "died, with 3 pages that were not moved"),
-        (drained(0, "dead"), "all it held is on other servers"),
-        (drained(0, "dead", incarnation=0), "what it holds was not known yet"),
-        (drained(3, "alive", draining=False), "was taken back"),
+        (drained(3, "dead"), "died with 3 pages left to move"),
+        (drained(0, "dead"), "all its pages are on other servers"),
+        (drained(0, "dead", incarnation=0), "does not know which pages it stores"),
+        (drained(3, "alive", draining=False), "was cancelled"),
     ],
 )
 def test_node_drain_fails_when_it_cannot_end(run: Run, statuses: list[Any], last: Any, text: str) -> None:
@@ -77,17 +77,17 @@ def test_node_drain_fails_when_it_cannot_end(run: Run, statuses: list[Any], last
 def test_node_drain_interrupted_says_that_it_goes_on(run: Run, statuses: list[Any]) -> None:
     statuses += [drained(5), KeyboardInterrupt()]
     result = run("node", "drain", "web-1")
-    assert result.exit_code == 130 and "`dws node resume web-1` takes it back" in result.stderr
+    assert result.exit_code == 130 and "cancel with `dws node resume web-1`" in result.stderr
 
 
 def test_node_drain_need_not_wait(run: Run) -> None:
-    assert "web-1 is being drained" in run("node", "drain", "web-1", "--no-wait").stdout
+    assert "web-1 is draining" in run("node", "drain", "web-1", "--no-wait").stdout
     told = json.loads(run("node", "drain", "web-1", "--no-wait", "--json").stdout)
     assert (told["name"], told["to_move"]) == ("web-1", 3)
 
 
 def test_node_resume_and_forget(run: Run, client: FakeClient) -> None:
-    assert "web-1 is alive, and not drained" in run("node", "resume", "web-1").stdout
+    assert "web-1 is alive, and not draining" in run("node", "resume", "web-1").stdout
     assert run("node", "forget", "web-1", "--force", "--number", "7").stdout == "web-1 is forgotten\n"
     assert client.forced
     client.raises = errors.TooFewServers("without web-1 there is 1")
@@ -114,7 +114,7 @@ def test_node_drain_of_an_app_waits_until_none_of_its_processes_has_a_request_le
         with_apps(done, done, other),
     ]
     result = run("node", "drain", "shop-1")
-    assert result.exit_code == 0 and "shop-1 is safe to stop: it has answered all" in result.stdout
+    assert result.exit_code == 0 and "shop-1 is safe to stop: it has finished all" in result.stdout
     for part in ("4 requests left", "still trying: no answer from x", "2 requests left"):
         assert part in result.stderr
     assert not statuses
@@ -129,9 +129,9 @@ def test_node_drain_of_an_app_as_json(run: Run, statuses: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("last", "text"),
     [
-        (with_apps(app("dead")), "no process of shop-1 is alive any more"),
-        (with_apps(), "no process of shop-1 is alive any more"),
-        (with_apps(app()), "was taken back"),
+        (with_apps(app("dead")), "all processes of shop-1 are dead"),
+        (with_apps(), "all processes of shop-1 are dead"),
+        (with_apps(app()), "was cancelled"),
     ],
 )
 def test_node_drain_of_an_app_fails_when_it_cannot_end(
@@ -143,7 +143,7 @@ def test_node_drain_of_an_app_fails_when_it_cannot_end(
 
 
 def test_node_resume_of_an_app(run: Run) -> None:
-    assert "shop-1 is alive, and not drained" in run("node", "resume", "shop-1").stdout
+    assert "shop-1 is alive, and not draining" in run("node", "resume", "shop-1").stdout
 
 
 @pytest.mark.parametrize("wrong", [["--number", "0"], ["--number", "x"], ["--force"], ["more"]])
@@ -155,7 +155,7 @@ def test_node_drain_used_wrongly_sends_nothing(run: Run, client: FakeClient, wro
 @pytest.mark.parametrize(("time", "told"), [("", "10 min"), ("90s", "90 s"), ("2h", "2"), ("30", "30 s")])
 def test_node_pause_says_for_how_long(run: Run, client: FakeClient, time: str, told: str) -> None:
     result = run("node", "pause", "web-1", *(["--for", time] if time else []))
-    assert result.exit_code == 0 and f"web-1 may be away for {told}" in result.stdout
+    assert result.exit_code == 0 and f"web-1 may be offline for {told}" in result.stdout
 
 
 @pytest.mark.parametrize("time", ["soon", "10x", "-5m", "0", "25h", "1e9"])

@@ -63,7 +63,7 @@ def test_a_dry_run_lists_what_would_be_stored_left_and_removed(run: Run, client:
 def test_it_asks_before_it_does_anything(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert "say --yes" in run(*MIRROR).stderr  # there is nobody to ask
+    assert "pass --yes" in run(*MIRROR).stderr  # there is nobody to ask
     answer(monkeypatch)
     result = run(*MIRROR, stdin=b"n\n")
     assert result.exit_code == 1
@@ -120,7 +120,7 @@ def test_what_others_store_meanwhile_is_not_removed(
     result = run(*MIRROR, "--yes")
     assert asked["conditions"] == versions
     assert result.exit_code == 5
-    assert "the same command again goes on" in result.stderr
+    assert "run the same command again to continue" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -83,7 +83,7 @@ def test_why_names_the_page_of_a_clean_url(run: Run, client: FakeClient, page: s
     client.add(page)
     result = run("why", "/about")
     assert result.exit_code == 3
-    assert f"but there is {page}" in result.stderr
+    assert f"did you mean {page}?" in result.stderr
 
 
 def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(run: Run, client: FakeClient) -> None:

@@ -29,7 +29,7 @@ def statuses(client: FakeClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         return cast(ClusterStatus, next_one)
 
     monkeypatch.setattr(client, "status", status)
-    monkeypatch.setattr("dws.cli.rebalance._EVERY_S", 0.0)
+    monkeypatch.setattr("dws.cli.rebalance._POLL_INTERVAL_S", 0.0)
     return told
 
 
@@ -60,11 +60,11 @@ def test_as_json_it_is_a_line_each_time(run: Run, statuses: list[Any]) -> None:
 def test_interrupted_it_says_that_it_goes_on(run: Run, statuses: list[Any]) -> None:
     statuses += [spread(5), KeyboardInterrupt()]
     result = run("rebalance")
-    assert result.exit_code == 130 and "`dws rebalance --stop` ends it" in result.stderr
+    assert result.exit_code == 130 and "stop it with `dws rebalance --stop`" in result.stderr
 
 
 def test_it_need_not_wait_and_can_be_stopped(run: Run, client: FakeClient) -> None:
-    assert "being spread" in run("rebalance", "--no-wait").stdout
+    assert "rebalance started" in run("rebalance", "--no-wait").stdout
     assert json.loads(run("rebalance", "--no-wait", "--json").stdout)["running"]
     assert run("rebalance", "--stop").exit_code == 0
     assert client.rebalances == [False, False, True]

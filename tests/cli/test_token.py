@@ -51,13 +51,13 @@ def test_for_programs_it_is_json(keys: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (["--for", "1h"], "for what? Say --write PREFIX or --read PREFIX"),
+        (["--for", "1h"], "no access given; pass --write PREFIX or --read PREFIX"),
         (["--write", "/a/"], "Missing option '--for'"),
         (["--write", "/a/", "--for", "soon"], "'soon' is not a duration"),
         (["--write", "/a/", "--for", "0"], "at least 1s, up to 3660d"),
         (["--write", "", "--for", "1h"], "wanted a prefix of page names"),
         (["--write", "/a/../b/", "--for", "1h"], "has a '..' segment"),
-        (["--write", "/a/", "--for", "1h"], "a token is made with the cluster's keys"),
+        (["--write", "/a/", "--for", "1h"], "creating a token requires the cluster's keys"),
     ],
 )
 def test_what_it_refuses(arguments: list[str], why: str) -> None:
@@ -82,7 +82,7 @@ def test_for_s3_it_prints_the_variables_of_aws(keys: Path, bucket: str) -> None:
     [
         (["--s3", "/a/b/"], "for whole buckets: say /a/"),
         (["--s3", "/_dws/"], "no bucket can have the name"),
-        (["--s3", "/a/", "--read", "/a/"], "takes --s3 and --s3-read"),
+        (["--s3", "/a/", "--read", "/a/"], "--s3 and --s3-read cannot be combined"),
         (["--s3", "a" * 40, "--s3", "b" * 40], "over the bound of 128"),
     ],
 )

@@ -159,21 +159,21 @@ def test_every_message_has_a_row_with_time_sockets_pattern_and_figures() -> None
     result = run(small, "get", "/a")
     assert result.exit_code == exits.OK
     lines = result.stdout.splitlines()
-    assert lines[0] == f"get /a, by the balancer at {BALANCER_AT}"
+    assert lines[0] == f"get /a, using the balancer at {BALANCER_AT}"
     assert squeezed(lines[4:6]) == [
         "1.00 DEALER → ROUTER balancer #1 locate 43 B request where is /a?",
         "2.00 DEALER ← ROUTER balancer #1 located 180 B reply: 1.00 ms"
-        " version 3.7, 4.9 KiB, on web-2, web-1; 2 servers in all",
+        " version 3.7, 4.9 KiB, on web-2, web-1; 2 servers in total",
     ]
     assert squeezed(lines[7:9]) == [
-        "3.00 DEALER → ROUTER web-2 #2 read 50 B 4.9 KiB on the way 4.9 KiB from 0 B",
-        "4.00 DEALER ← ROUTER web-2 #2 data 38 B + 4.9 KiB 0 B on the way 4.9 KiB from 0 B, after 1.00 ms",
+        "3.00 DEALER → ROUTER web-2 #2 read 50 B 4.9 KiB in flight 4.9 KiB from 0 B",
+        "4.00 DEALER ← ROUTER web-2 #2 data 38 B + 4.9 KiB 0 B in flight 4.9 KiB from 0 B, after 1.00 ms",
     ]
-    assert "a DEALER of its own for the balancer's ROUTER for clients" in lines[3]
-    assert "a DEALER of its own for web-2's ROUTER, tcp://web-2:1" in lines[6]
-    for told in ("2 requests", "2 round trips", "trouble    none", "patterns/request_reply.py"):
+    assert "new DEALER socket for the balancer's ROUTER for clients" in lines[3]
+    assert "new DEALER socket for web-2's ROUTER, tcp://web-2:1" in lines[6]
+    for told in ("2 requests", "2 sequential round trips", "trouble    none", "patterns/request_reply.py"):
         assert told in result.stdout
-    assert "4.9 KiB, digests right" in result.stdout
+    assert "4.9 KiB, digests verified" in result.stdout
 
 
 def test_a_long_transfer_is_cut_in_the_middle_but_not_where_it_breaks() -> None:
@@ -181,9 +181,9 @@ def test_a_long_transfer_is_cut_in_the_middle_but_not_where_it_breaks() -> None:
     whole = run(large, "get", "/a", "--all").stdout.splitlines()
     assert len(short) < 80 and len(whole) > 200
     assert sum(" more of these, " in line for line in short) == 2
-    for mark in ("✗", "! now of web-1: web-2 did not answer in 1 s", "late: dropped"):
+    for mark in ("✗", "! failover to web-1: web-2 did not reply in 1 s", "late: dropped"):
         assert sum(mark in line for line in short) == sum(mark in line for line in whole) == 1
-    assert "1 without a reply in time, 1 asked of another server then, 1 replied too late" in "".join(short)
+    assert "1 timed out, 1 retried on another server, 1 replied too late" in "".join(short)
     # The sums do not depend on what is shown, nor the beginning and the end on what is left out.
     assert short[:10] == whole[:10] and short[-15:] == whole[-15:]
 
@@ -214,7 +214,7 @@ def test_many_pages_are_one_lookup() -> None:
         return {"/a": bytes(100), "/b": bytes(100)}
 
     out = run(script, "get", "/a", "/b", "/a").stdout
-    assert "get /a and 1 more" in out and "2 pages, 200 B, digests right" in out
+    assert "get /a and 1 more" in out and "2 pages, 200 B, digests verified" in out
     assert "patterns/transfer.py" not in out
 
 
@@ -245,8 +245,8 @@ def test_what_was_seen_is_told_however_it_ends(error: BaseException, code: int) 
     result = run(failing(error), "get", "/a")
     assert result.exit_code == code
     assert "failed     after " in result.stdout and type(error).__name__ in result.stdout
-    assert "! again: the balancer did not answer in 1 s" in result.stdout
-    assert "1 not answered when it ended (#2 locate)" in result.stdout
+    assert "! retry: the balancer did not reply in 1 s" in result.stdout
+    assert "1 still pending at the end (#2 locate)" in result.stdout
     last = json.loads(run(failing(error), "get", "/a", "--json").stdout.splitlines()[-1])
     assert last["event"] == "end" and last["error"].startswith(type(error).__name__)
     assert last["unanswered"] == [2]
@@ -271,7 +271,7 @@ def test_put_takes_one_file(tmp_path: Path) -> None:
     (tmp_path / "a").write_text("a")
     (tmp_path / "b").write_text("b")
     result = run(failing(AssertionError("it was run")), "put", str(tmp_path))
-    assert result.exit_code == exits.USAGE and "one file at a time" in result.stderr
+    assert result.exit_code == exits.USAGE and "requires exactly one file" in result.stderr
     assert run(failing(AssertionError()), "put", str(tmp_path / "c")).exit_code == exits.FAILED
 
 
@@ -286,47 +286,47 @@ NAMES = {1: "web-1", 2: "web-2"}
 PAGE = (VERSION, 5000, bytes(32), b"", [2, 9])
 SAYS = [
     (Locate(["/a", "/b", "/c", "/d"]), "where is /a, /b, /c and 1 more?"),
-    (Locate(["/a"], 0, [2]), "where is /a?, not of web-2 if it can be"),
+    (Locate(["/a"], 0, [2]), "where is /a?, avoiding web-2 if possible"),
     (Located(3, 9, None, [None]), "there is no such page"),
     (Located(3, 9, None, [PAGE]), "version 3.7, 4.9 KiB, on web-2, server 9"),
-    (Located(3, 9, None, [PAGE, None, PAGE]), "2 pages, 9.8 KiB, 1 not there"),
+    (Located(3, 9, None, [PAGE, None, PAGE]), "2 pages, 9.8 KiB, 1 not found"),
     (Located(3, 9, None, [(*PAGE[:4], [])], [Later(0, 0.5, "")]),
      "version 3.7, 4.9 KiB, on no live server; try again in 0.5 s"),
     (Located(3, 9, None, [(*PAGE[:4], [])], [Later(0, 0.0, "web-8")]),
      "version 3.7, 4.9 KiB, on no live server, last on web-8"),
     (Fetch([("/a", VERSION)]), "/a 3.7"),
-    (Fetched([5, 6, -1, -2]), "2 pages, 11 B, 1 not held, 1 did not fit"),
+    (Fetched([5, 6, -1, -2]), "2 pages, 11 B, 1 not on this server, 1 did not fit"),
     (Read("/a", VERSION, 3 * MIB, MIB), "1.0 MiB from 3 MiB"),
     (ReadData(7, 5), "5 B from 7 B"),
     (Digests("/a", VERSION), "digests of the chunks of /a 3.7"),
     (DigestList(1200), "1,200 digests"),
-    (Doubt([("/a", VERSION)]), "what you sent of /a 3.7 is wrong: look yourself"),
+    (Doubt([("/a", VERSION)]), "digest mismatch in /a 3.7: verify your copy"),
     (Ping(), "which epoch is it?"),
-    (Relay(encode(Ping()), 1.0), "ask the balancer that leads: which epoch is it?"),
+    (Relay(encode(Ping()), 1.0), "forward to the leader: which epoch is it?"),
     (Pong("balancer", 0, 4), "epoch 4"),
     (Reserve(bytes(16), 3, [PutPage("/a", 5000, b"")], 2, 9.0, [1]),
-     "place for /a, 4.9 KiB, 2 copies, not on web-1"),
+     "reserve space for /a, 4.9 KiB, 2 copies, not on web-1"),
     (Reserved(3, VERSION, SERVERS[1], [], 9.0, 2), "version 3.7, primary web-2, 2 copies"),
     (Reserved(3, VERSION, SERVERS[1], [], 9.0, 2, [SERVERS[0]]),
      "version 3.7, primary web-2, backup web-1, 2 copies"),
-    (Reserved(3, VERSION, None, [0], 9.0, 2), "version 3.7, nothing to send, 2 copies, 1 stored already"),
+    (Reserved(3, VERSION, None, [0], 9.0, 2), "version 3.7, nothing to send, 2 copies, 1 already stored"),
     (Stage(bytes(16), VERSION, 1, [StagePart(0, MIB, MIB)]), "1.0 MiB at 1 MiB"),
     (Stage(bytes(16), VERSION, 1, [StagePart(0, 0, 5), StagePart(1, 0, 5)]), "10 B, 2 pages"),
-    (Staged(0, 2 * MIB), "has 2 MiB"),
+    (Staged(0, 2 * MIB), "received 2 MiB"),
     (Commit(bytes(16), VERSION, 1, [CommitPage(0, "/a", 5, bytes(32), "", 0.0)]), "make 1 page durable"),
     (Commit(bytes(16), VERSION, 1, [CommitPage(0, "/a", 5, bytes(32), "", 0.0)], True),
-     "make 1 page durable, bytes and all"),
-    (Committed(8), "fsynced, as its change 8"),
-    (Await(bytes(16), 1, 1.0), "tell me of copy 2 or of the decision, or in 1 s"),
-    (Await(bytes(16), 1 << 16, 1.0), "tell me when it is decided, or in 1 s"),
+     "make 1 page durable, data included"),
+    (Committed(8), "fsynced as change 8 of this server"),
+    (Await(bytes(16), 1, 1.0), "wait up to 1 s for copy 2 or the outcome"),
+    (Await(bytes(16), 1 << 16, 1.0), "wait up to 1 s for the outcome"),
     (Outcome("open", VERSION, 1, 2, True), "open, 1 of 2 copies, the primary is lost"),
     (Outcome("visible", VERSION, 0, 0), "visible"),
     (Outcome("conflict", VERSION, 2, 2, text="too late"), "conflict, 2 of 2 copies: too late"),
-    (Error("try-again", "x" * 150, 0.2), f"try-again: {'x' * 99}…; again in 0.2 s"),
+    (Error("try-again", "x" * 150, 0.2), f"try-again: {'x' * 99}…; retry in 0.2 s"),
     (Abort(bytes(16)), ""),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize(("message", "text"), SAYS, ids=lambda value: type(value).__name__)
 def test_a_message_says_its_main_figures(message: Any, text: str) -> None:
-    assert trace_text.says(message, NAMES) == text
+    assert trace_text.describe(message, NAMES) == text

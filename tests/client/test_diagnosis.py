@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws.client.diagnosis import Answer, Seen, examine
+from dws.client.diagnosis import Observations, ServerProbe, examine
 from dws.messages import (
     BalancerStatus,
     ClusterStatus,
@@ -48,11 +48,11 @@ def balancers(*others: str, **fields: Any) -> list[BalancerStatus]:
 
 
 def found(
-    told: ClusterStatus, before: ClusterStatus | None = None, **answers: Answer
+    told: ClusterStatus, before: ClusterStatus | None = None, **answers: ServerProbe
 ) -> list[tuple[str, ...]]:
     """(level, code, where) of each finding; answers: of servers, as s1, s2, …"""
     by_number = {int(name[1:]): answer for name, answer in answers.items()}
-    findings = examine(Seen(before or told, told, by_number))
+    findings = examine(Observations(before or told, told, by_number))
     assert all(each.text and each.next for each in findings)
     return [(each.level, each.code, each.where) for each in findings]
 
@@ -231,33 +231,35 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
 }  # fmt: skip
 
 
-def texts(seen: Seen) -> str:
+def texts(seen: Observations) -> str:
     return "\n".join(f"{each.where}: {each.text}. {each.next}" for each in examine(seen))
 
 
 def test_a_balancer_that_moved_is_not_taken_for_dead_servers() -> None:
     told = status(server(1, "dead", incarnation=0), server(2, "dead", incarnation=0), uptime_s=60.0)
-    said = texts(Seen(told, told, {}, "tcp://192.0.2.7:5600"))
-    assert "web-1: has not come since the balancer's start, 60 s ago" in said
-    assert "--balancer is the address of this one, tcp://192.0.2.7:5600" in said
+    said = texts(Observations(told, told, {}, "tcp://192.0.2.7:5600"))
+    assert "web-1: has not connected since the balancer started 60 s ago" in said
+    assert "--balancer is the address of this balancer, tcp://192.0.2.7:5600" in said
 
 
 def test_a_leader_that_cannot_be_reached_from_here() -> None:
     told = status(balancers=balancers("following", "following"))
-    said = texts(Seen(told, told, relay="tcp://in-no-list:5600"))
+    said = texts(Observations(told, told, relay="tcp://in-no-list:5600"))
     assert (
-        "balancers: b-1 leads, and cannot be reached from here: asked by way of tcp://in-no-list:5600" in said
+        "balancers: the leader b-1 is unreachable from this host; requests are relayed through"
+        " tcp://in-no-list:5600" in said
     )
 
 
 def test_a_server_that_announces_itself_to_its_own_host_alone() -> None:
     told = status(server(1, "joining", unanswered=3), server(2), server(3))
-    said = texts(Seen(told, told))
-    assert "only its own host reaches 127.0.0.1" in said and "start it with --bind" in said
-    far = {2: Answer(fault="no answer")}
+    said = texts(Observations(told, told))
+    assert "127.0.0.1 (the default), which only its own host can reach" in said and "set --bind" in said
+    far = {2: ServerProbe(error="no answer")}
     told = status()
-    assert "only its own host reaches 127.0.0.1" in texts(Seen(told, told, far, "tcp://192.0.2.7:5600"))
-    assert "only its own host" not in texts(Seen(told, told, far, "tcp://127.0.0.1:5600"))
+    said = texts(Observations(told, told, far, "tcp://192.0.2.7:5600"))
+    assert "127.0.0.1 (the default), which only its own host can reach" in said
+    assert "only its own host" not in texts(Observations(told, told, far, "tcp://127.0.0.1:5600"))
 
 
 def test_servers_that_bring_pages_to_an_empty_catalog_are_not_to_be_emptied() -> None:
@@ -266,11 +268,11 @@ def test_servers_that_bring_pages_to_an_empty_catalog_are_not_to_be_emptied() ->
     empty = status(servers=[], pages=0, page_copies=[0] * 4, counters=counters, refused=refused)
     before = replace(empty, counters={"hello refused: wrong-cluster": 8})
     assert found(empty, before) == [("problem", "hello-refused", "balancer")]
-    said = texts(Seen(before, empty))
-    assert "hellos of web-1 were refused (wrong-cluster), with 70 pages" in said
+    said = texts(Observations(before, empty))
+    assert "join requests from web-1 were refused (wrong-cluster), offering 70 pages" in said
     assert "--rebuild" in said and "empty directory" not in said
     full = status(counters=counters, refused=refused)
-    assert "its own cluster's --balancer" in texts(Seen(full, full))
+    assert "--balancer of its own cluster" in texts(Observations(full, full))
 
 
 def test_servers_of_another_cluster_at_an_empty_catalog() -> None:
@@ -278,21 +280,20 @@ def test_servers_of_another_cluster_at_an_empty_catalog() -> None:
     empty = status(servers=[], pages=0, page_copies=[0] * 4, counters={"refused servers: realm": 9})
     before = replace(empty, counters={"refused servers: realm": 8})
     assert found(empty, before) == [("problem", "frames-refused", "balancer")]
-    assert "start it on the directory that it had before" in texts(Seen(before, empty))
+    assert "start it with its previous data directory" in texts(Observations(before, empty))
 
 
 def test_clients_of_the_cluster_that_was_here_before() -> None:
     told = status(counters={"refused clients: realm": 5})
     assert found(told) == [("notice", "frames-refused", "balancer")]
-    assert "restart those that are to use this one" in texts(Seen(told, told))
+    assert "restart those that should use this cluster" in texts(Observations(told, told))
 
 
 def test_a_name_that_is_taken_is_told_as_such() -> None:
     taken = RefusedServer("web-1", 0, "refused", "the name web-1 is another server's", 0.5)
     told = status(counters={"hello refused: refused": 9}, refused=[taken])
-    assert "hellos of web-1 were refused (refused) since its start. the name web-1 is" in texts(
-        Seen(told, told)
-    )
+    said = texts(Observations(told, told))
+    assert "requests from web-1 were refused (refused) since the balancer started. the name web-1 is" in said
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -311,26 +312,26 @@ def test_an_app_that_fails_just_now_is_a_problem() -> None:
     before = status(apps=[app(served=10_000)])
     after = status(apps=[app(served=10_020, failed=5)])
     assert found(after, before) == [("problem", "app-failing", "shop-1")]
-    assert "5 of its last 20 answers" in texts(Seen(before, after))
+    assert "5 of its last 20 responses" in texts(Observations(before, after))
 
 
 def test_an_app_that_waits_for_its_prefix_is_told_whom_to_drain() -> None:
     told = status(apps=[app(name="a shop"), app(name="shop-2", text=TAKEN)])
-    said = texts(Seen(told, told))
-    assert "shop-2: gets no requests: a shop (shop:app) has /shop/. to have it take over: " in said
+    said = texts(Observations(told, told))
+    assert "shop-2: gets no requests: a shop (shop:app) already serves /shop/. to let it take over: " in said
     assert "dws node drain 'a shop'" in said
 
 
 def test_pages_that_an_app_hides() -> None:
     told = status(apps=[app()])
-    [finding] = examine(Seen(told, told, hidden={"/shop/": "/shop/index.html", "/gone/": "/gone/a"}))
+    [finding] = examine(Observations(told, told, hidden={"/shop/": "/shop/index.html", "/gone/": "/gone/a"}))
     assert (finding.level, finding.code, finding.where) == ("notice", "hidden-pages", "shop-1")
     assert "such as /shop/index.html" in finding.text
 
 
 def test_servers_that_cannot_be_reached_from_here() -> None:
     told = status(server(1), server(2), server(3, "dead"))
-    silent = Answer(fault="no answer", http_fault="refused")
+    silent = ServerProbe(error="no answer", http_error="refused")
     assert found(told, s1=silent, s3=silent) == [
         ("problem", "unreachable", "web-1"),
         ("problem", "http-unreachable", "web-1"),
@@ -340,7 +341,7 @@ def test_servers_that_cannot_be_reached_from_here() -> None:
 
 @pytest.mark.parametrize("state", ["suspect", "joining", "dead", "contested"])
 def test_of_a_server_that_the_balancer_does_not_reach_its_state_is_told_alone(state: str) -> None:
-    silent = Answer(fault="no answer", http_fault="refused")
+    silent = ServerProbe(error="no answer", http_error="refused")
     told = status(server(1, state), server(2), server(3))
     codes = {code for _, code, where in found(told, status(), s1=silent) if where == "web-1"}
     assert len(codes) == 1 and codes.isdisjoint({"unreachable", "http-unreachable"})
@@ -350,55 +351,56 @@ def test_of_a_server_that_the_balancer_does_not_reach_its_state_is_told_alone(st
 def test_a_server_that_came_back_meanwhile_is_not_said_to_be_reached_by_the_balancer(
     before: dict[str, Any],
 ) -> None:
-    silent = Answer(fault="no answer", http_fault="refused")
+    silent = ServerProbe(error="no answer", http_error="refused")
     first = status(replace(server(1), **before), server(2), server(3))
     assert found(status(), first, s1=silent) == [("notice", "came-back", "web-1")]
 
 
 def test_limits_and_clocks() -> None:
-    assert found(status(), s1=Answer(files=900, files_max=1000)) == [("problem", "file-limit", "web-1")]
-    assert found(status(), s1=Answer(files=700, files_max=1000)) == []
-    assert found(status(), s2=Answer(clock_s=-60.0)) == [("notice", "clock", "web-2")]
+    assert found(status(), s1=ServerProbe(files=900, files_max=1000)) == [("problem", "file-limit", "web-1")]
+    assert found(status(), s1=ServerProbe(files=700, files_max=1000)) == []
+    assert found(status(), s2=ServerProbe(clock_s=-60.0)) == [("notice", "clock", "web-2")]
 
 
 def test_what_still_fits_on_full_servers_is_told() -> None:
     full = [server(number, bytes_free=35, bytes_stored=2 << 20) for number in (1, 2, 3)]
-    findings = {each.code: each.text for each in examine(Seen(status(*full), status(*full)))}
-    assert findings["no-room"] == "no more than 35 bytes fit on 2 web servers: larger puts fail"
-    assert "may take 35 bytes more" in findings["disk-full"]
+    findings = {each.code: each.text for each in examine(Observations(status(*full), status(*full)))}
+    assert findings["no-room"] == "at most 35 more bytes fit on 2 web servers: larger puts fail"
+    assert "35 bytes are left for uploads" in findings["disk-full"]
 
 
 def test_a_pair_that_cannot_talk_is_named_if_it_could_not_at_both_looks() -> None:
     told = status(server(1), server(2), server(3))
     torn = replace(told, pairs=[SilentPair("web-2", "web-1", 12.0)])
-    found = examine(Seen(torn, torn))
+    found = examine(Observations(torn, torn))
     (finding,) = [each for each in found if each.level == "problem"]
     assert (finding.code, finding.where) == ("silent-pair", "web-1 and web-2")
-    assert "web-2 has got no answer from web-1 for 12 s" in finding.text
+    assert "web-2 has had no reply from web-1 for 12 s" in finding.text
     assert told.servers[0].endpoint in finding.next
-    assert not examine(Seen(told, torn)) and not examine(Seen(torn, told)), "a lost connection, perhaps"
+    assert not examine(Observations(told, torn)), "a lost connection, perhaps"
+    assert not examine(Observations(torn, told)), "a lost connection, perhaps"
 
 
 def test_of_many_pairs_the_first_are_named() -> None:
     pairs = [SilentPair(f"web-{one}", f"web-{two}", 9.0) for one in range(1, 9) for two in range(9, 17)]
     torn = replace(status(server(1), server(2), server(3)), pairs=pairs)
-    found = examine(Seen(torn, torn))
+    found = examine(Observations(torn, torn))
     assert len(found) == 11 and "54 more pairs" in found[-1].text
 
 
 def test_too_few_copies_say_how_far_repair_is() -> None:
     def step(repair: RepairStatus) -> str:
         told = status(page_copies=[0, 2, 8, 0], repair=repair)
-        return examine(Seen(told, told))[0].next
+        return examine(Observations(told, told))[0].next
 
     assert "5 s left" in step(RepairStatus(missing=2, pages_s=3.0, left_s=5.0))
     assert "no server may take" in step(RepairStatus(missing=2, text="no server may take a copy"))
-    assert "begins" in step(RepairStatus(missing=2))
+    assert "is starting" in step(RepairStatus(missing=2))
 
 
 def test_a_name_is_quoted_where_it_is_to_be_typed() -> None:
     told = status(server(1), server(2), server(3, "dead", name="we b/1"))
-    [dead] = examine(Seen(told, told, {}))
+    [dead] = examine(Observations(told, told, {}))
     assert "dws node forget 'we b/1'" in dead.next
 
 
@@ -415,7 +417,7 @@ def test_a_cluster_that_others_reach_wants_keys(
     balancer: str, endpoint: str, keyed: bool, is_told: bool
 ) -> None:
     told = status(*(server(number, endpoint=endpoint) for number in (1, 2, 3)))
-    findings = examine(Seen(told, told, {}, balancer, keyed))
+    findings = examine(Observations(told, told, {}, balancer, keyed))
     assert [(each.level, each.code) for each in findings] == ([("notice", "no-keys")] if is_told else [])
 
 
@@ -426,7 +428,7 @@ def test_a_balancer_that_was_behind_for_a_moment_is_well() -> None:
 
 def test_web_servers_that_are_not_found_for_want_of_a_leader_are_not_blamed() -> None:
     told = status(balancers=balancers("away"), log="no majority of etcd answers")
-    assert found(told, s1=Answer(fault="not in time", http_fault="timed out")) == [
+    assert found(told, s1=ServerProbe(error="not in time", http_error="timed out")) == [
         ("problem", "shared-log", "balancers")
     ]
 
@@ -435,31 +437,32 @@ def test_web_servers_that_are_not_found_for_want_of_a_leader_are_not_blamed() ->
     ("leader_s", "server_s", "keyed", "level", "where", "harm"),
     [
         (0, 10_800, False, "notice", "web-1", "dates"),
-        (0, 10_800, True, "problem", "web-1", "valid ones are refused"),
-        (0, -10_800, True, "problem", "web-1", "have ended are taken"),
+        (0, 10_800, True, "problem", "web-1", "valid ones are rejected"),
+        (0, -10_800, True, "problem", "web-1", "expired ones are accepted"),
         (60, 0, False, "notice", "b-1", "too early"),
         (-10_800, 0, False, "problem", "b-1", "too late"),
-        (10_800, 10_801, True, "notice", "cluster", "set the one here"),
+        (10_800, 10_801, True, "notice", "cluster", "sync this host's clock"),
     ],
 )
 def test_what_a_wrong_clock_does(
     leader_s: float, server_s: float, keyed: bool, level: str, where: str, harm: str
 ) -> None:
     told = status(balancers=balancers("following"))
-    [finding] = examine(Seen(told, told, {1: Answer(clock_s=server_s)}, keyed=keyed, clock_s=leader_s))
+    probes = {1: ServerProbe(clock_s=server_s)}
+    [finding] = examine(Observations(told, told, probes, keyed=keyed, clock_s=leader_s))
     assert (finding.level, finding.where) == (level, where) and harm in finding.next
 
 
 @pytest.mark.parametrize("disk_full", [False, True])
 def test_no_quota_helps_a_full_disk(disk_full: bool) -> None:
     told = status(server(1), server(2, bytes_free=0, disk_full=disk_full))
-    assert ["quota" in each.next for each in examine(Seen(told, told))] == [not disk_full] * 2
+    assert ["quota" in each.next for each in examine(Observations(told, told))] == [not disk_full] * 2
 
 
 @pytest.mark.parametrize(("name", "called"), [("b-2", "b-2"), ("web-1", "tcp://b-2:5600")])
 def test_a_balancer_is_forgotten_by_its_address_if_a_web_server_has_its_name(name: str, called: str) -> None:
     told = status(balancers=balancers("away", name=name))
-    assert examine(Seen(told, told))[0].next.endswith(f"dws node forget {called}")
+    assert examine(Observations(told, told))[0].next.endswith(f"dws node forget {called}")
 
 
 @pytest.mark.parametrize(
@@ -476,13 +479,13 @@ def test_repeatedly_refused_keys_are_reported(counter: str, count: int, level: s
     counters = {f"refused key: {counter}": count}
     expected = [(level, "key-refused", "cluster")] if level else []
     assert found(status(counters=counters)) == expected
-    assert found(status(), s2=Answer(counters=counters)) == expected
+    assert found(status(), s2=ServerProbe(counters=counters)) == expected
 
 
 def test_the_address_is_not_blamed_while_node_keys_are_refused() -> None:
     absent = [server(number, "dead", incarnation=0) for number in (1, 2)]
     told = status(*absent, counters={"refused key: expired node key from 192.0.2.1": 9})
-    first, *others = examine(Seen(told, told))
+    first, *others = examine(Observations(told, told))
     assert first.code == "key-refused" and "192.0.2.1" in first.text
     assert others and all("refusing keys" in each.next for each in others)
 
@@ -490,4 +493,4 @@ def test_the_address_is_not_blamed_while_node_keys_are_refused() -> None:
 @pytest.mark.parametrize("state", ["alive", "dead"])
 def test_a_server_that_rejects_the_key_is_not_called_unreachable(state: str) -> None:
     told = status(server(1), server(2), server(3, state))
-    assert found(told, s3=Answer("no answer", rejects_key=True)) == [("problem", "keys-differ", "web-3")]
+    assert found(told, s3=ServerProbe("no answer", rejects_key=True)) == [("problem", "keys-differ", "web-3")]

@@ -26,8 +26,8 @@ from dws.client.trace import (
     UNREADABLE,
     Elided,
     Elision,
-    Step,
     Trace,
+    TraceStep,
 )
 from dws.limits import MIB
 from dws.messages import (
@@ -62,7 +62,7 @@ class Watched(Hand):
 
     def __init__(self, make: Callable[[Directory, float], Operation], library: Library) -> None:
         self.trace = Trace(100.0, BALANCER_AT)
-        self.steps: list[Step] = []
+        self.steps: list[TraceStep] = []
         self.ids: dict[int, int] = {}
         self._answer = library.answer
         library.answer = self.answer  # type: ignore[method-assign]
@@ -85,7 +85,7 @@ class Watched(Hand):
             self.seen(self.trace.received(self.now, request_id, encode(answer[0]), len(answer[1])))
         return answer
 
-    def seen(self, step: Step) -> None:
+    def seen(self, step: TraceStep) -> None:
         self.trace.check()
         self.steps.append(step)
 
@@ -174,7 +174,7 @@ def test_a_server_that_falls_silent_is_left_where_it_stood() -> None:
     hand = stream(Library(a=(LARGE, [1, 2])))
     silenced_after(hand, 5, 1)  # lookup, digests, three chunks
     hand.run()
-    assert hand.notes() == {"now of web-2: web-1 did not answer in 1 s"}
+    assert hand.notes() == {"failover to web-2: web-1 did not reply in 1 s"}
     expired = [step for step in hand.steps if step.kind == EXPIRED]
     again = [step for step in hand.steps if step.note]
     assert [step.content for step in expired] == [step.content for step in again]
@@ -190,7 +190,7 @@ def test_a_server_that_lies_is_left() -> None:
     hand.step()
     library.lying.add(1)
     hand.run()
-    assert hand.notes() == {"now of web-2: what web-1 sent was not right"}
+    assert hand.notes() == {"failover to web-2: web-1 sent corrupt data"}
     assert {step.peer for step in hand.steps if step.message == "doubt"} == {"web-1"}
     assert hand.trace.counters["moved"] == 8
 
@@ -199,11 +199,11 @@ def test_a_server_without_the_page_is_left() -> None:
     hand = read(Library(a=(b"x", [1, 2]), b=(b"y", [1, 2])), "/a", "/b")
     hand.library.empty.add(1)
     hand.run()
-    assert hand.notes() == {"now of web-2: web-1 does not hold it"}
+    assert hand.notes() == {"failover to web-2: web-1 does not have the page"}
     hand = stream(Library(a=(b"x", [1, 2])))
     hand.library.empty.add(1)
     hand.run()
-    assert hand.notes() == {"now of web-2: web-1 said not-held"}
+    assert hand.notes() == {"failover to web-2: web-1 replied not-held"}
     assert hand.trace.counters["errors"] == 1
 
 
@@ -214,7 +214,7 @@ def test_where_no_holder_is_good_everything_is_looked_up_anew() -> None:
     for _ in range(6):
         hand.step()
     locates = [step for step in hand.steps if step.message == "locate"]
-    assert locates[1].note == "again: no holder was good, so all names are looked up anew"
+    assert locates[1].note == "retry: no replica could serve the page, so all names are looked up again"
 
 
 def test_waiting_for_a_holder_is_told_once_and_then_routine() -> None:
@@ -226,7 +226,7 @@ def test_waiting_for_a_holder_is_told_once_and_then_routine() -> None:
     library.pages["/a"], library.later = (1, b"x", [1]), []
     hand.run()
     locates = [step for step in hand.steps if step.message in ("locate", "located")]
-    assert [step.note for step in locates[2:6:2]] == ["again: no holder was ready"] * 2
+    assert [step.note for step in locates[2:6:2]] == ["retry: no replica was ready"] * 2
     assert [step.is_routine for step in locates[:5]] == [False] * 4 + [True]
     assert all(step.is_routine for step in locates[4:-1]) and not locates[-1].is_routine
 
@@ -236,7 +236,7 @@ def test_a_balancer_that_is_silent_is_asked_again() -> None:
     first = trace.sent(0.5, 1, BALANCER_AT, encode(Ping()), 0, 1.0)
     silence = trace.expired(1.5, 1)
     second = trace.sent(1.5, 2, BALANCER_AT, encode(Ping()), 0, 1.0)
-    assert (first.note, second.note) == ("", "again: the balancer did not answer in 1 s")
+    assert (first.note, second.note) == ("", "retry: the balancer did not reply in 1 s")
     assert (silence.at_s, silence.took_s, trace.deepest) == (1.5, 1.0, 2)
     assert [step.request for step in trace.unanswered()] == [2]
 
@@ -247,9 +247,9 @@ REFUSED = Error("try-again", "busy", 0.05)
 @pytest.mark.parametrize(
     ("answer", "note"),
     [
-        (REFUSED, "again: web-3 said try-again in 0.05 s"),
-        (Error("not-held", "what?"), "again: web-3 said not-held"),
-        (Staged(0, 3), "again: web-3 has less so far"),
+        (REFUSED, "retry: web-3 replied try-again in 0.05 s"),
+        (Error("not-held", "what?"), "retry: web-3 replied not-held"),
+        (Staged(0, 3), "retry: web-3 has not received all earlier bytes"),
         (Staged(0, 10), ""),
     ],
 )
@@ -297,7 +297,7 @@ def test_what_cannot_be_read_is_told() -> None:
     step = trace.received(0.1, 1, b"\x93nonsense", 0)
     assert (step.kind, step.content) == (UNREADABLE, None)
     again = trace.sent(0.2, 2, BALANCER_AT, encode(Ping()), 0, 1.0)
-    assert again.note == "again: what the balancer said cannot be read"
+    assert again.note == "retry: the reply from the balancer cannot be decoded"
 
 
 def test_a_request_that_found_its_queue_full_says_so() -> None:
