@@ -1,4 +1,4 @@
-"""`python -m dws`: the same program as the console script `dws`."""
+"""The entry point for `python -m dws`, which is equivalent to the `dws` command."""
 
 from dws.cli import main
 

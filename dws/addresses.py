@@ -1,11 +1,8 @@
-"""Where a node is and what a server is called: what is legal, and what is wrong with what is not.
+"""Validation and parsing of endpoints and host names. Nothing here resolves names or opens sockets.
 
-What lives here: the one check of an endpoint, wherever it comes from: a flag, a
-file, the caller of `dws.connect`, a server's hello. The sockets of libzmq take
-more than is meant and say nothing where they resolve it later, and a number
-that is no port raises in each library as that one likes; and how the hosts that
-browsers name are compared. What must not: resolving names, sockets, and what follows
-from a fault.
+Every endpoint is validated here, whether it comes from a flag, a file, `dws.connect` or another node. libzmq
+accepts too much and fails silently when it connects later, and other libraries each raise a different
+exception for an invalid port.
 """
 
 import re
@@ -19,9 +16,9 @@ _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):
 
 
 def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 1) -> str | None:
-    """What is wrong with an endpoint SCHEME://HOST:PORT, in words that name it; None if nothing is.
+    """Return an error message if `text` is not a valid SCHEME://HOST:PORT endpoint, otherwise None.
 
-    ports: how many in a row, from that one, are to be ports.
+    `ports` is the number of consecutive ports, starting at PORT, that must be in the valid range.
     """
     match = _ENDPOINT.fullmatch(text)
     if match is None or match[1] not in schemes:
@@ -36,50 +33,50 @@ def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 
 
 
 def listed(text: str) -> list[str]:
-    """What a list such as `tcp://a:5600, tcp://b:5600` names, each once; the text if it names none."""
+    """Split a comma-separated list into its unique items. Return `[text]` if it has no items."""
     return list(dict.fromkeys(filter(None, map(str.strip, text.split(","))))) or [text]
 
 
 def endpoints_fault(text: str) -> str | None:
-    """What is wrong with endpoints that commas part, in words that name each such one; None if nothing is."""
+    """Return an error message that names each invalid endpoint in a comma-separated list, or None."""
     return "; ".join(filter(None, map(endpoint_fault, listed(text)))) or None
 
 
 def host_fault(host: str) -> str | None:
-    """What is wrong with the address or name at which a node's sockets are; None if nothing is."""
+    """Return an error message if `host` is an IPv6 address or includes a port, otherwise None."""
     if host.startswith("[") or host.count(":") > 1:
         return f"{host} is an IPv6 address, and nodes speak IPv4 only"
     return f"{host!r} has a port, which is given by itself" if ":" in host else None
 
 
 def parts_of(endpoint: str) -> tuple[str, int]:
-    """Host and port of an endpoint without fault."""
+    """Return the host and port of a valid endpoint."""
     _, _, netloc = endpoint.partition("://")
     host, _, port = netloc.rpartition(":")
     return host, int(port)
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only the machine itself reaches what listens there. Other names count as those of others."""
+    """Return True for `localhost` and 127.x.x.x. Other names are not resolved, and count as remote."""
     return host == "localhost" or host.startswith("127.")
 
 
 def host_name(netloc: str) -> str:
-    """The name or address in HOST:PORT as it is compared: without the port, in lower case."""
+    """Return the host of HOST:PORT normalized for comparison: in lower case and without the port."""
     name = netloc.strip().lower()
     if name.startswith("["):
         return name[1:].partition("]")[0]
-    # An IPv6 address may come without its brackets, and then without a port.
+    # An IPv6 address without brackets has no port.
     return (name if name.count(":") > 1 else name.partition(":")[0]).removesuffix(".")
 
 
 def origin_of(scheme: str, netloc: str) -> str:
-    """The origin of a page at HOST:PORT as browsers write it: without the scheme's usual port."""
+    """Return the origin for HOST:PORT as browsers write it, omitting the scheme's default port."""
     return f"{scheme}://{netloc.removesuffix(_USUAL_PORTS.get(scheme, '/'))}"
 
 
 def split_netloc(netloc: str) -> tuple[str, str]:
-    """Host and port of HOST:PORT as HTTP has it: an IPv6 address without its brackets; no port is empty."""
+    """Split HOST:PORT into the host (without IPv6 brackets) and the port, which is "" if absent."""
     host, colon, port = netloc.rpartition(":")
     if ":" not in host and colon:
         return host, port

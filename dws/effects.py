@@ -1,8 +1,7 @@
-"""What any machine of a node asks its shell to do; the rest is in each role's own effects.py.
+"""Effects shared by all node types. An effect is a value that describes I/O for the I/O layer to perform.
 
-What lives here: effects as plain values. What must not: doing them. A machine
-appends effects in the order in which they must happen; the shell carries each
-out and reports back by an event, never by a return value.
+A state machine returns its effects in the order in which they must happen. The I/O layer performs each one
+and reports the result as an event, never as a return value.
 """
 
 from msgspec import Struct
@@ -13,24 +12,26 @@ class Effect(Struct, gc=False):
 
 
 class Answer(Effect):
-    """Send the one reply that this token is owed."""
+    """An effect that sends the reply to the pending request identified by `token`. Each request gets one."""
 
     token: int
     message: object
 
 
 class Log(Effect):
-    """One line for the operator: level is 'info', 'warning' or 'error'."""
+    """An effect that writes one log line. `level` is 'info', 'warning' or 'error'."""
 
     level: str
     text: str
 
 
 class Purpose(Struct, frozen=True, gc=False, array_like=True, tag=True):
-    """What an effect is for: it comes back with the answer, and its type says which part takes that.
+    """A tag that is attached to an effect and returned with its result. Its type selects the result's
+    handler.
 
-    Each is defined beside the code that asks. A recording holds a digest of all effects, so a
-    purpose is encoded with its class's name, and has only fields that can be encoded."""
+    Each subclass is defined next to the code that uses it. Recordings store a digest of all effects, so a tag
+    is encoded with its class name and all its fields must be encodable.
+    """
 
 
 Effects = list[Effect]

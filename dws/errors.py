@@ -1,167 +1,163 @@
-"""What can go wrong, as types, and the codes by which errors cross the wire.
+"""The exceptions that dws raises to callers and operators, and their error codes on the wire.
 
-What lives here: the exceptions that users of the client see, and the one table
-that maps a wire code to its exception. What must not: errors of the patterns
-themselves (patterns/errors.py), which know nothing of pages.
-
-A *remote* fault (a peer's malformed message, a late reply) never leaves a node
-as an exception: it becomes an Error reply or a counted drop. What is raised
-here is raised to the caller of the client, the CLI, or a node's operator.
+A node never raises because of a peer's mistake, such as a malformed message or a late reply. It sends an
+Error reply, or drops the message and increments a counter.
 """
 
 from typing import Final
 
 
 class DwsError(Exception):
-    """The base of all that dws raises on purpose."""
+    """Base class of all dws exceptions."""
 
     code = "failed"
 
 
 class BadName(DwsError):
-    """A page name breaks a rule of names; the text says which."""
+    """A page name is invalid. The message says which naming rule it breaks."""
 
     code = "bad-name"
 
 
 class BadRequest(DwsError):
-    """The peer could not read the request or did not expect it."""
+    """The receiver could not decode the request, or did not expect it."""
 
     code = "bad-request"
 
 
 class OverBound(DwsError):
-    """Something is larger than a bound of the protocol; the text names the bound."""
+    """A size or count exceeds a protocol limit. The message states the limit."""
 
     code = "over-bound"
 
 
 class NotFound(DwsError):
-    """The catalog does not name the page: there is none."""
+    """The page does not exist."""
 
     code = "not-found"
 
 
 class Unavailable(DwsError):
-    """The page exists, but no live server holds it; the text says which held it last."""
+    """The page exists, but no live server holds a replica. The message names the servers that last held it.
+    """
 
     code = "unavailable"
 
 
 class TryAgain(DwsError):
-    """Not now, for a known reason that passes; the client retries by itself until its deadline."""
+    """A temporary failure. The client retries automatically until its deadline."""
 
     code = "try-again"
 
 
 class TooFewServers(DwsError):
-    """Fewer eligible servers than copies asked for: nothing was stored."""
+    """There are fewer eligible servers than requested replicas. Nothing was stored."""
 
     code = "too-few-servers"
 
 
 class Full(DwsError):
-    """No server has room for the upload; what was there stays readable."""
+    """No server has enough free space for the upload. Existing pages remain readable."""
 
     code = "full"
 
 
 class Conflict(DwsError):
-    """A condition of the batch does not hold; nothing of it is visible."""
+    """The precondition of a conditional write or delete failed. No page in the batch was changed."""
 
     code = "conflict"
 
 
 class SourceChanged(DwsError):
-    """A page that a put was to take bytes from has another version, or none; nothing was stored."""
+    """The source page of a server-side copy was overwritten or deleted. Nothing was stored."""
 
     code = "source-changed"
 
 
 class NeverStored(DwsError):
-    """The batch was not decided in time and now never will be."""
+    """The batch was not committed before its deadline, and is guaranteed never to be committed."""
 
     code = "never"
 
 
 class IntegrityError(DwsError):
-    """Bytes do not match their digest, on every copy that could be reached."""
+    """The data failed its checksum on every reachable replica."""
 
     code = "integrity"
 
 
 class Stale(DwsError):
-    """The request names an epoch or incarnation that has passed."""
+    """The request refers to an earlier run (epoch or incarnation) of a node that has since restarted."""
 
     code = "stale"
 
 
 class NotHeld(DwsError):
-    """This server does not hold that version of that page."""
+    """The web server does not store the requested version of the page."""
 
     code = "not-held"
 
 
 class WrongCluster(DwsError):
-    """The peer belongs to another cluster."""
+    """The remote node belongs to a different cluster."""
 
     code = "wrong-cluster"
 
 
 class WrongVersion(DwsError):
-    """The peer speaks another version of the protocol."""
+    """The remote node uses a different protocol version."""
 
     code = "wrong-version"
 
 
 class BehindCatalog(DwsError):
-    """A balancer's catalog is older than what the cluster has already seen."""
+    """A balancer's catalog is out of date: the cluster has already seen later changes."""
 
     code = "behind"
 
 
 class Refused(DwsError):
-    """The peer understood and will not do it; the text says why."""
+    """The request was understood but rejected. The message gives the reason."""
 
     code = "refused"
 
 
 class NotAllowed(Refused):
-    """The key is missing, wrong, or not for this; the text says which."""
+    """The key is missing, invalid or lacks the required role. The message says which."""
 
     code = "not-allowed"
 
 
 class Unreachable(DwsError):
-    """No answer from the endpoint named in the text, for as long as the text says."""
+    """An endpoint did not respond. The message gives the endpoint and how long the client waited."""
 
     code = "unreachable"
 
 
 class GatewayUnreachable(Unreachable):
-    """The endpoint is a gateway's URL."""
+    """An HTTP gateway did not respond. The message gives its URL."""
 
 
 class TimedOut(DwsError):
-    """The deadline passed while peers were reachable."""
+    """The operation did not finish before its deadline, although the nodes were reachable."""
 
     code = "timed-out"
 
 
 class OutcomeUnknown(DwsError):
-    """The balancer could not be asked, until the deadline, whether a put or rm took effect."""
+    """A put or rm may or may not have taken effect: the balancer was unreachable until the deadline."""
 
     code = "outcome-unknown"
 
 
 class WrongThread(DwsError):
-    """A client was used in a process, or an event loop, other than the one that made it."""
+    """A client was used in a different process or event loop from the one that created it."""
 
     code = "wrong-thread"
 
 
 class ConfigError(DwsError):
-    """A setting, or a relation between settings, is not possible; the text says which."""
+    """A setting or a combination of settings is invalid. The message gives the details."""
 
     code = "config"
 
@@ -177,6 +173,6 @@ BY_CODE: Final[dict[str, type[DwsError]]] = {
 
 
 def from_code(code: str, text: str) -> DwsError:
-    """The exception for an Error reply; an unknown code becomes a plain DwsError that shows it."""
+    """Return the exception for an Error reply. An unknown code becomes a DwsError that quotes the code."""
     kind = BY_CODE.get(code)
     return kind(text) if kind else DwsError(f"{code}: {text}")

@@ -1,7 +1,7 @@
-"""A page's extra: pairs of names and texts, which the cluster keeps and does not interpret.
+"""Encoding of a page's user metadata ("extra"): string pairs that the cluster stores but never interprets.
 
-Messages, stores and the catalog hold it packed, as a msgpack map in the order of its names. So equal pairs
-are equal bytes, a bound on it is a length, and a page without any has no bytes for it.
+Messages, stores and the catalog hold the metadata as a msgpack map sorted by key. Equal metadata therefore
+has equal bytes, and its size limit is a simple length check. Empty metadata is encoded as zero bytes.
 """
 
 from collections.abc import Mapping
@@ -16,14 +16,14 @@ _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 def pack_extra(pairs: object) -> bytes:
-    """Raises TypeError, OverBound, and BadRequest for a text that has no UTF-8."""
+    """Encode user metadata. Raise TypeError, OverBound if it is too large, or BadRequest if not UTF-8."""
     if not isinstance(pairs, Mapping):
         raise TypeError(f"extra: expected a mapping of names to texts, not {type(pairs).__name__}")
     for name, text in pairs.items():
         if not (isinstance(name, str) and isinstance(text, str)):
             raise TypeError(f"extra: expected names and texts (str), not {name!r:.80}: {text!r:.80}")
     try:
-        # msgspec takes no subclass of str, which headers of some frameworks are.
+        # msgspec rejects subclasses of str, which some web frameworks use for headers.
         packed = _encode({str(name): str(text) for name, text in pairs.items()}) if pairs else b""
     except UnicodeEncodeError as error:
         raise BadRequest(f"extra: {error.object[:80]!r} is not UTF-8") from None
@@ -37,7 +37,7 @@ def unpack_extra(packed: bytes) -> dict[str, str]:
 
 
 def is_extra(packed: bytes) -> bool:
-    """Whether readers will be able to unpack it."""
+    """Return True if `packed` is validly encoded user metadata."""
     try:
         unpack_extra(packed)
     except (msgspec.DecodeError, UnicodeDecodeError):

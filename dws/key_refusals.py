@@ -12,7 +12,7 @@ from typing import Final
 GROUP: Final = "refused key:"
 #: A count is dropped this long after its last refusal. A refused peer retries several times a second.
 RECENT_S: Final = 5.0
-#: Counts that are kept. A new one replaces the one with the oldest refusal.
+#: The maximum number of counts. A new count evicts the one whose last refusal is oldest.
 COUNTS_MAX: Final = 32
 
 _FROM: Final = " from "
@@ -26,11 +26,7 @@ class Reason(StrEnum):
 
 
 class KeyRefusals(Mapping[str, int]):
-    """A mapping from "REASON from ADDRESS" to the number of refusals in a row.
-
-    Args:
-        clock: returns monotonic seconds.
-    """
+    """A mapping from "REASON from ADDRESS" to a count of refusals. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

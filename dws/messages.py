@@ -1,13 +1,10 @@
-"""Every message that crosses a socket, in one place.
+"""Definitions and decoders of all wire protocol messages.
 
-What lives here: the shape of each message and the decoders that check it. What
-must not: behaviour, sockets, and the envelopes around a message (request ids,
-beat and job numbers), which belong to the patterns.
+A message is a msgpack array whose first element is its tag. Unknown trailing elements are ignored, so a later
+version may append fields. Size limits are part of the field types, so oversized lists are rejected during
+decoding. The envelopes (request ids, heartbeat and job numbers) are defined in the `patterns` package.
 
-A message is a msgpack array whose first element is its tag. Unknown trailing
-elements are ignored, so a later version may append fields. Bounds stand in the
-types, so that an over-long list is refused while it is decoded. The tables of
-docs/protocol.md are made from this module; tests/vectors/ holds a golden frame of each.
+The tables in docs/protocol.md are generated from this module. tests/vectors/ has a golden frame per message.
 """
 
 from typing import Annotated, Any, Final
@@ -47,7 +44,7 @@ from dws.limits import (
 )
 from patterns import heartbeat
 
-# -- states of a server, as stat, why and status name them ----------------------------
+# -- server states, as shown by stat, why and status ------------------------------------
 
 JOINING: Final = "joining"
 ALIVE: Final = heartbeat.ALIVE
@@ -56,9 +53,9 @@ DEAD: Final = heartbeat.DEAD
 CONTESTED: Final = "contested"
 DRAINING: Final = "draining"
 DRAINED: Final = "drained"
-"""Of an app's process: it has no request left, and gets none."""
+"""The state of an app process that has finished its requests and receives no new ones."""
 
-# -- states of one of several balancers --------------------------------------------------
+# -- balancer states in a high-availability cluster --------------------------------------
 
 LEADING: Final = "leading"
 FOLLOWING: Final = "following"
@@ -66,13 +63,14 @@ AWAY: Final = "away"
 
 # -- field types ---------------------------------------------------------------
 
-# msgpack itself bounds an integer to 64 bits.
+# msgpack itself limits integers to 64 bits.
 U64 = Annotated[int, Meta(ge=0)]
 Version = U64
 Epoch = Annotated[int, Meta(ge=0, lt=1 << EPOCH_BITS)]
-# Length here counts code points; names.name_fault counts bytes wherever a name enters the catalog.
+# This limit counts code points. The limit in bytes is checked wherever a name enters the catalog.
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_MAX_BYTES)]
-# Of a page that is yet to be: the receiver says which rule it breaks, so nothing is refused before.
+# The name of a page to be written. The decoder accepts any string, so that the receiver can explain the
+# error.
 NewName = str
 Text = Annotated[str, Meta(max_length=TEXT_MAX)]
 Id = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -80,45 +78,47 @@ OptionalId = Annotated[bytes, Meta(max_length=16)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 OptionalDigest = Annotated[bytes, Meta(max_length=32)]
 Size = Annotated[int, Meta(ge=0, le=PAGE_MAX_BYTES)]
-# A size or condition that may be "not known" or "none".
+# A size or a write condition, where -1 means "unknown" or "no condition".
 MaybeSize = Annotated[int, Meta(ge=-1, le=PAGE_MAX_BYTES)]
 Condition = Annotated[int, Meta(ge=-1)]
-# A bound on a float also refuses NaN.
+# A range constraint on a float also rejects NaN.
 Seconds = Annotated[float, Meta(ge=0, le=86_400)]
 Period = Annotated[float, Meta(ge=0.01, le=86_400)]
-# Seconds since 1970, from the year 1 to 9999: what calendars can show.
+# A Unix timestamp within the years 1 to 9999, the range that date libraries can display.
 Time = Annotated[float, Meta(ge=-62_135_596_800, le=TIME_MAX)]
-# When a page is removed, in seconds since 1970 by the balancer's clock; 0: never.
+# A page's expiry as a Unix timestamp on the balancer's clock. 0 means that the page never expires.
 End = Annotated[int, Meta(ge=0, le=TIME_MAX)]
 Count = U64
 ServerNo = Annotated[int, Meta(ge=0, le=65_535)]
-# As it was said (places.py); empty: none. With a server's host behind it, it is a whole place.
+# A configured topology label (see places.py), or "" for none. A WholePlace also ends with the server's host.
 Place = Annotated[str, Meta(max_length=PLACE_MAX)]
 WholePlace = Annotated[str, Meta(max_length=PLACE_MAX + TEXT_MAX)]
-# Pages with their true visits: a download is one, and what a gateway had in memory is none.
+# Visit counts for hot-page detection. A download of any size counts once. Gateway cache hits do not count.
 Demand = Annotated[list[tuple[Name, Count]], Meta(max_length=VISITS_MAX_PAGES)]
-# Stored pages with the same bytes as pages of a batch, perhaps: a server that holds one can link its file.
+# Stored pages that may have the same content as pages of a batch. A server can link their files, not copy
+# them.
 Origins = Annotated[list[tuple[Name, Version]], Meta(max_length=BATCH_MAX_PAGES)]
 ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
 Extra = Annotated[bytes, Meta(max_length=EXTRA_MAX_BYTES)]
-# Requests answered within each bound of RESPONSE_BOUNDS_S but not within the one before it, and beyond all.
+# Request counts per latency bucket of RESPONSE_BOUNDS_S (not cumulative), followed by an overflow bucket.
 Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
 
-#: Condition of a put or rm: -1 none, 0 the page must not exist, else the visible version it must have.
+#: Conditions of a put or rm. ABSENT: the page must not exist. A positive value is the required current
+#: version.
 ANY: Final = -1
 ABSENT: Final = 0
 
 
 class _Message(Struct, array_like=True, gc=False):
-    """The base of all messages: a msgpack array; never part of a reference cycle."""
+    """Base class of all messages. They are encoded as msgpack arrays and never form reference cycles."""
 
 
 class Record(_Message):
-    """One version of one page: the catalog's entry and the server's record alike.
+    """The metadata of one version of a page, as stored both in the catalog and on web servers.
 
-    copies: what its put asked for; 0: as many as the cluster is set to. The catalog's value counts; a
-        server's is read only by a rebuild.
-    expires: only the catalog's counts, since a later put may change it within one version.
+    `copies` is the requested replica count (0 for the cluster default). The catalog's value is authoritative,
+    and a web server's value is read only during a rebuild. For `expires`, only the catalog's value is valid,
+    because a later put can change the expiry without creating a new version.
     """
 
     name: Name
@@ -136,7 +136,7 @@ class Record(_Message):
 
     @property
     def extra(self) -> dict[str, str]:
-        """The names and texts that its put gave it."""
+        """The user metadata (key-value pairs) that was stored with the page."""
         return unpack_extra(self.packed_extra)
 
 
@@ -146,10 +146,10 @@ class Dropped(_Message):
 
 
 class ServerRef(_Message):
-    """Where a server's ROUTER is, and which life of it is meant.
+    """The address and incarnation (process run) of a web server.
 
-    http: its endpoint for browsers, `http://HOST:PORT`; empty if it has none.
-    level: as it told in its Hello.
+    `endpoint` is its ROUTER socket. `http` is its `http://HOST:PORT` URL, or "" if it serves no HTTP. `level`
+    is the feature level from its Hello.
     """
 
     number: ServerNo
@@ -162,11 +162,11 @@ class ServerRef(_Message):
 
 
 class Error(_Message, tag="error"):
-    """The reply to any request that failed. `code` is one of dws.errors.BY_CODE.
+    """The reply to any failed request. `code` is a key of dws.errors.BY_CODE.
 
-    leader: with `try-again`, of a balancer that does not lead: where the one that does takes the requests of
-        clients; empty if none is known, or none that answers a Relay.
-    Texts are cut to their bound wherever they are made: they quote names, which are as long.
+    A standby balancer replies `try-again` and sets `leader` to the leader's client endpoint, or to "" if no
+    leader is known or the leader did not reply to a Relay. `text` is truncated to TEXT_MAX on construction,
+    because it may quote page names that are as long as that limit.
     """
 
     code: Text
@@ -183,7 +183,8 @@ class Error(_Message, tag="error"):
 
 
 class Mark(_Message):
-    """How far a balancer has come. start: its nonce. states: how often a server's state has changed since."""
+    """A position in a balancer's history: its start nonce, last decision and count of server state changes.
+    """
 
     start: U64
     decision: Count
@@ -191,9 +192,10 @@ class Mark(_Message):
 
 
 class Hold(_Message, tag="hold"):
-    """Give me a lease, and answer when there is news, or soon. lease_s 0: I have ended mine.
+    """A long-poll request to acquire or renew a cache lease. A `lease_s` of 0 releases the lease.
 
-    serial: rises with each request of a holder. heard: `told` of the last Held, which this confirms.
+    The balancer replies as soon as pages change, or after a short wait. `serial` increases with each request
+    from a holder. `heard` acknowledges the previous Held reply by repeating its `told` field.
     """
 
     holder: Id
@@ -203,9 +205,10 @@ class Hold(_Message, tag="hold"):
 
 
 class Held(_Message, tag="held"):
-    """For lease_s from when the Hold was sent, no decision after `told` is shown unless it is confirmed.
+    """The reply to Hold, which grants a cache lease for `lease_s` seconds from the time the Hold was sent.
 
-    names: the pages that change between `heard` and `told`; None: any may.
+    During the lease, no decision after `told` becomes visible until the holder acknowledges it. `names` lists
+    the pages that changed between `heard` and `told`. None means that any page may have changed.
     """
 
     told: Mark
@@ -214,18 +217,23 @@ class Held(_Message, tag="held"):
 
 
 class Locate(_Message, tag="locate"):
-    """Where are these pages? `table` is the server table the client has; `avoid`, its complaints."""
+    """A request for the current version and the replica locations of some pages.
+
+    `table` identifies the client's cached server table. `avoid` lists servers that just failed this client.
+    """
 
     names: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
     table: U64 = 0
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
-    place: Place = ""  # the reader's
+    place: Place = ""  # the reader's location
 
 
 class Located(_Message, tag="located"):
-    """One element a name: None (there is no such page) or
-    `[version, size, digest, list_digest, [server numbers, best first]]`.
-    An empty list of servers has its reason in `later`."""
+    """The reply to Locate, with one entry in `pages` per requested name.
+
+    An entry is `[version, size, digest, list_digest, [server numbers, best first]]`, or None if the page does
+    not exist. If an entry lists no servers, `later` gives the reason.
+    """
 
     epoch: Epoch
     table: U64
@@ -235,13 +243,16 @@ class Located(_Message, tag="located"):
         Meta(max_length=LOCATE_MAX_NAMES),
     ]
     later: Annotated[list["Later"], Meta(max_length=LOCATE_MAX_NAMES)] = []
-    # with `servers`: the prefixes below which pages are private, for nodes that answer browsers
+    # The prefixes of private pages, for nodes that serve HTTP. Sent together with `servers`.
     private: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] = []
-    shown: Mark | None = None  # what this answer rests on, while anybody holds a lease
+    shown: Mark | None = None  # the balancer's position at this lookup; set only while cache leases exist
 
 
 class Later(_Message):
-    """Why page `index` has no live holder: try again in retry_s, or (0) unavailable, last on `last`."""
+    """The reason why the page at `index` of a Located reply has no live replica.
+
+    Retry after `retry_s`. If that is 0, the page is unavailable and `last` names the servers that held it.
+    """
 
     index: Count
     retry_s: Seconds
@@ -252,42 +263,45 @@ class Later(_Message):
 
 
 class PutPage(_Message):
-    """A page of a Reserve: size -1 and an empty digest mean not known yet."""
+    """One page in a Reserve request. A size of -1 or an empty digest means "not known yet"."""
 
     name: NewName
     size: MaybeSize
     digest: OptionalDigest
     condition: Condition = ANY
     content_type: ContentType = ""
-    expires: End = 0  # 0: as the Reserve's keep_s says
-    packed_extra: Extra = b""  # empty, of a page that is a batch by itself: as its Commit says
+    expires: End = 0  # 0: use `keep_s` of the Reserve
+    packed_extra: Extra = b""  # if empty in a single-page batch, the value from the Commit is used
 
 
 class Reserve(_Message, tag="reserve"):
-    """Place a batch. The same batch id again: the same version, and with `avoid` a new primary.
+    """A request to assign a version and web servers to a batch of pages, before the upload.
 
-    direct: if the batch is small, its bytes will be sent to the backups too, by the client.
+    Repeating it with the same batch id returns the same version, and a new primary if the old one is in
+    `avoid`. `direct` means that the client will upload a small batch to the backup servers itself.
     """
 
     batch: Id
     epoch: Epoch
     pages: Annotated[list[PutPage], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
-    copies: Annotated[int, Meta(ge=0, le=16)]  # 0: as many as the cluster is set to
+    copies: Annotated[int, Meta(ge=0, le=16)]  # 0: the cluster default
     deadline_s: Seconds
     avoid: Annotated[list[ServerNo], Meta(max_length=64)] = []
     direct: bool = False
-    place: Place = ""  # the writer's
-    keep_s: Annotated[float, Meta(ge=0, le=KEEP_MAX_S)] = 0.0  # from its decision on; 0: for good
+    place: Place = ""  # the writer's location
+    keep_s: Annotated[float, Meta(ge=0, le=KEEP_MAX_S)] = 0.0  # time to live after the commit; 0: no expiry
     origins: Origins = []
 
 
 class Reserved(_Message, tag="reserved"):
-    """`skip`: indexes of pages that need no bytes, since the visible version has the same digest.
+    """The reply to Reserve, with the batch's version and the servers to upload to.
 
-    `backups`: to be sent the bytes as the primary is; none if they are to copy the batch from it.
-    `knows_ends`: a balancer that does not say so has passed over `keep_s` and `expires`.
-    `absent`: indexes of pages that have no visible version now; None: not told.
-    `level`: what the balancer understands, a limits.LEVEL.
+    Attributes:
+        skip: Indexes of pages that need no upload, because the current version has the same digest.
+        backups: Servers to upload to besides the primary. Empty if they will copy the batch from the primary.
+        knows_ends: False from an older balancer, which has ignored `keep_s` and `expires`.
+        absent: Indexes of pages that do not currently exist, or None if this is not reported.
+        level: The balancer's feature level (limits.LEVEL).
     """
 
     epoch: Epoch
@@ -303,29 +317,29 @@ class Reserved(_Message, tag="reserved"):
 
 
 class Await(_Message, tag="await"):
-    """Answer when more than `seen` copies are stored, when decided, or after patience_s."""
+    """A request to wait until a batch has more than `seen` replicas or is decided, for at most `patience_s`.
+    """
 
     batch: Id
     seen: Count
     patience_s: Seconds
-    asked: Annotated[int, Meta(ge=-1)] = -1  # as in the last Outcome; -1: not told
+    asked: Annotated[int, Meta(ge=-1)] = -1  # copied from the last Outcome; -1: not given
 
 
 class Abort(_Message, tag="abort"):
-    """Decide nothing for this batch any more; answers with its Outcome, which may be 'visible'."""
+    """A request to cancel a batch. The reply is its Outcome, which is `visible` if it already committed."""
 
     batch: Id
 
 
 class Remove(_Message, tag="remove"):
-    """Take pages out of the catalog, all or none. Names the catalog does not have are a conflict
-    only where a condition asks for a version."""
+    """A request to delete pages atomically. A missing page conflicts only if a version is required."""
 
     batch: Id
     epoch: Epoch
     pages: Annotated[list["RemovePage"], Meta(min_length=1, max_length=BATCH_MAX_PAGES)]
     deadline_s: Seconds
-    decision: Annotated[int, Meta(ge=-1)] = -1  # as in the Pong before it; -1: not told
+    decision: Annotated[int, Meta(ge=-1)] = -1  # copied from the preceding Pong; -1: not given
 
 
 class RemovePage(_Message):
@@ -334,10 +348,15 @@ class RemovePage(_Message):
 
 
 class Outcome(_Message, tag="outcome"):
-    """state: open, visible, conflict, never. `lost` says that the primary died: reserve again.
-    `names`: pages in conflict, or, of a removal, those that there were not. `asked`: if it is not 0, the
-    batch waits for an Await with this number, which shows that its client is still there. `copying`: a server
-    that is well is at work on another copy."""
+    """The status of a batch: `open`, `visible` (committed), `conflict` or `never` (failed for good).
+
+    Attributes:
+        lost: True if the primary died, so the client must reserve the batch again.
+        names: The conflicting pages or, for a removal, the pages that did not exist.
+        asked: If not 0, the batch waits for an Await with this number as proof that the client is still
+            there.
+        copying: True while a healthy server is making another replica.
+    """
 
     state: Text
     version: Version
@@ -354,10 +373,10 @@ class Outcome(_Message, tag="outcome"):
 
 
 class List(_Message, tag="list"):
-    """Pages whose name starts with `prefix`, in order, after `after`.
+    """A request to list, in name order, the pages that start with `prefix` and sort after `after`.
 
-    delimiter: names that have it behind the prefix are told as their folder, which ends with the first one.
-        A folder counts once, and is left out unless it is itself after `after`.
+    Names that contain `delimiter` after the prefix are grouped into a folder, which ends at the first
+    delimiter. A folder counts as one entry, and is returned only if its own name sorts after `after`.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
@@ -367,7 +386,7 @@ class List(_Message, tag="list"):
 
 
 class Listing(_Message, tag="listing"):
-    """`delimiter`: the one that was heeded; a balancer of an earlier release heeds none."""
+    """The reply to List. `delimiter` is the delimiter that was applied. Older balancers apply none."""
 
     records: Annotated[list[Record], Meta(max_length=LIST_MAX_ENTRIES)]
     more: bool
@@ -376,7 +395,8 @@ class Listing(_Message, tag="listing"):
 
     @property
     def last(self) -> str:
-        """The page or folder after which the listing goes on; empty if it has none."""
+        """The last page or folder name, to pass as `after` in the next List, or "" if the listing is empty.
+        """
         return max(self.records[-1].name if self.records else "", self.folders[-1] if self.folders else "")
 
 
@@ -404,14 +424,15 @@ class Stated(_Message, tag="stated"):
 
 
 class Why(_Message, tag="why"):
-    """Which server would a lookup of this page choose, and why."""
+    """A request to explain which server a lookup of this page would choose."""
 
     name: Name
-    place: Place = ""  # the reader's
+    place: Place = ""  # the reader's location
 
 
 class Choice(_Message):
-    """One server's figures. load_s is None where it is not eligible; `reason` then says why."""
+    """One server's load metrics in the reply to Why. An ineligible server has None as load, and a `reason`.
+    """
 
     server: Text
     state: Text
@@ -462,17 +483,17 @@ class ServerStatus(_Message):
     note: Text
     http_endpoint: Text = ""
     draining: bool = False
-    damaged: Count = 0  # records that the server set aside since its start
-    to_move: Count = 0  # pages held there that would have too few copies without it
+    damaged: Count = 0  # corrupt records quarantined since the server started
+    to_move: Count = 0  # pages that would be under-replicated without this server
     to_move_bytes: Count = 0
-    paused_s: Seconds = 0.0  # left of a pause
-    unanswered: Count = 0  # the balancer's probes of its endpoint, in a row
+    paused_s: Seconds = 0.0  # remaining time of a pause
+    unanswered: Count = 0  # consecutive health probes without a reply
     disk_full: bool = False
     place: WholePlace = ""
 
 
 class RefusedServer(_Message):
-    """A server that says hello and is refused, and why. `pages`: what it brings."""
+    """A web server whose registration was rejected, with the error and the number of pages that it stores."""
 
     name: Text
     pages: Count
@@ -482,28 +503,31 @@ class RefusedServer(_Message):
 
 
 class RepairStatus(_Message):
-    """How far the wanted copies and those found are apart. `text`: why repair does not go on, if so."""
+    """The progress of replica repair. If repair is blocked, `text` gives the reason."""
 
-    missing: Count = 0  # pages with fewer copies than wanted, and a live holder
+    missing: Count = 0  # under-replicated pages that still have a live replica
     missing_bytes: Count = 0
-    moving: Count = 0  # of them, on the way
-    copied: Count = 0  # since this start of the balancer
+    moving: Count = 0  # under-replicated pages that are being copied now
+    copied: Count = 0  # since the balancer started
     copied_bytes: Count = 0
     pages_s: Annotated[float, Meta(ge=0)] = 0.0
     bytes_s: Annotated[float, Meta(ge=0)] = 0.0
-    left_s: Annotated[float, Meta(ge=-1)] = -1.0  # -1: not known
-    surplus: Count = 0  # pages with more copies than wanted
-    surplus_dropped: Count = 0  # copies, since this start
-    damaged: Count = 0  # records that live servers set aside
+    left_s: Annotated[float, Meta(ge=-1)] = -1.0  # -1: unknown
+    surplus: Count = 0  # over-replicated pages
+    surplus_dropped: Count = 0  # excess replicas deleted since the balancer started
+    damaged: Count = 0  # corrupt records quarantined by live servers
     text: Text = ""
 
 
 class RebalanceStatus(_Message):
-    """How far pages are spread. `uneven`: how far the server that differs most is from its fair share of
-    what is stored, as a part of it. `text`: why it waits, or how it ended."""
+    """The progress of a rebalance. `text` says why the rebalance is waiting or how it ended.
+
+    `uneven` is the largest deviation of any server from its fair share of the data, as a fraction of that
+    share.
+    """
 
     running: bool = False
-    copied: Count = 0  # pages, since it began
+    copied: Count = 0  # pages copied since the rebalance began
     copied_bytes: Count = 0
     pages_s: Annotated[float, Meta(ge=0)] = 0.0
     bytes_s: Annotated[float, Meta(ge=0)] = 0.0
@@ -512,14 +536,17 @@ class RebalanceStatus(_Message):
 
 
 class SeparationStatus(_Message):
-    """Pages that lack no copy, and whose copies could lie farther apart. `text`: why they wait, if so."""
+    """The progress of spreading replicas across failure domains. If that is blocked, `text` gives the reason.
+
+    `too_near` counts fully replicated pages whose replicas could be placed farther apart.
+    """
 
     too_near: Count = 0
     too_near_bytes: Count = 0
-    copied: Count = 0  # since this start of the balancer
+    copied: Count = 0  # since the balancer started
     copied_bytes: Count = 0
     bytes_s: Annotated[float, Meta(ge=0)] = 0.0
-    left_s: Annotated[float, Meta(ge=-1)] = -1.0  # -1: not known
+    left_s: Annotated[float, Meta(ge=-1)] = -1.0  # -1: unknown
     text: Text = ""
 
     def __post_init__(self) -> None:
@@ -535,8 +562,7 @@ class HotPage(_Message):
 
 
 class SilentPair(_Message):
-    """Two web servers that cannot talk, though the balancer reaches both. `server` gets no answer from
-    `other`."""
+    """A partial network partition: `server` gets no reply from `other`, but the balancer reaches both."""
 
     server: Text
     other: Text
@@ -544,7 +570,7 @@ class SilentPair(_Message):
 
 
 class RecentChoice(_Message):
-    """One lookup's choice, as a sample: the candidates are its live holders with their download loads."""
+    """A sampled routing decision. `candidates` lists the page's live servers with their download loads."""
 
     age_s: float
     name: Name
@@ -555,17 +581,21 @@ class RecentChoice(_Message):
 
 
 class BalancerStatus(_Message):
-    """One of several balancers. state: leading; following; or away, and then where it was left."""
+    """The status of one balancer in a high-availability cluster: `leading`, `following` or `away`.
+
+    For a balancer that is away, the other fields hold the last known values.
+    """
 
     name: Text
     endpoint: Text
     state: Text
-    behind: Count = 0  # entries of the log that it has yet to take in
+    behind: Count = 0  # log entries that this balancer has not applied yet
     heard_age_s: float = 0.0
 
 
 class AppStatus(_Message):
-    """One process of an app. text: why it gets no requests, if it runs and gets none."""
+    """The status of one app process. If the process runs but receives no requests, `text` gives the reason.
+    """
 
     name: Text
     app: Text
@@ -593,7 +623,7 @@ class ClusterStatus(_Message, tag="cluster"):
     copies: Count
     pages: Count
     bytes_visible: Count
-    # pages with 0, 1, 2, and 3 or more live copies
+    # The numbers of pages with 0, 1, 2, and 3 or more live replicas.
     page_copies: Annotated[list[Count], Meta(min_length=4, max_length=4)]
     open_batches: Count
     garbage: Count
@@ -605,8 +635,9 @@ class ClusterStatus(_Message, tag="cluster"):
     repair: RepairStatus = msgspec.field(default_factory=RepairStatus)
     rebalance: RebalanceStatus = msgspec.field(default_factory=RebalanceStatus)
     refused: Annotated[list[RefusedServer], Meta(max_length=REFUSED_MAX)] = []
-    balancers: Annotated[list[BalancerStatus], Meta(max_length=BALANCERS_MAX)] = []  # none: there is but one
-    log: Text = ""  # what is wrong with the log that several balancers share, if something is
+    # empty for a single balancer
+    balancers: Annotated[list[BalancerStatus], Meta(max_length=BALANCERS_MAX)] = []
+    log: Text = ""  # the current problem with the balancers' shared log, if any
     apps: Annotated[list[AppStatus], Meta(max_length=APPS_MAX)] = []
     pairs: Annotated[list[SilentPair], Meta(max_length=PAIRS_MAX)] = []
     separation: SeparationStatus = msgspec.field(default_factory=SeparationStatus)
@@ -614,15 +645,20 @@ class ClusterStatus(_Message, tag="cluster"):
 
 
 class Drain(_Message, tag="drain"):
-    """Copy everything off a server, which is then safe to stop; durable. `number` tells namesakes apart."""
+    """A request to copy all pages off a server, so that the server can be stopped safely.
+
+    The drain survives a balancer restart. `number` selects among servers that have the same name.
+    """
 
     server: Name
     number: ServerNo = 0
 
 
 class Pause(_Message, tag="pause"):
-    """The server will be away for a while, on purpose: until that is over nothing is copied elsewhere for it.
-    Known to this start of the balancer alone."""
+    """A request to suspend re-replication of a server's pages during planned downtime.
+
+    The pause is not persisted, so it ends when the balancer restarts.
+    """
 
     server: Name
     number: ServerNo = 0
@@ -630,14 +666,14 @@ class Pause(_Message, tag="pause"):
 
 
 class Resume(_Message, tag="resume"):
-    """Take a drain back, or a pause."""
+    """A request to cancel a server's drain or pause."""
 
     server: Name
     number: ServerNo = 0
 
 
 class Forget(_Message, tag="forget"):
-    """The server will not come back. `force`: though pages have no copy left but what may lie there."""
+    """A request to remove a dead server for good. With `force`, even if it may hold a page's last replica."""
 
     server: Name
     number: ServerNo = 0
@@ -645,7 +681,7 @@ class Forget(_Message, tag="forget"):
 
 
 class Maintained(_Message, tag="maintained"):
-    """A drain, resume or forget is durable, or a pause has begun."""
+    """The reply to Drain, Resume or Forget once the change is durable, or to Pause once the pause begins."""
 
     number: ServerNo
     name: Text
@@ -653,17 +689,18 @@ class Maintained(_Message, tag="maintained"):
     draining: bool
     to_move: Count
     to_move_bytes: Count
-    paused_s: Seconds = 0.0  # left of a pause
+    paused_s: Seconds = 0.0  # remaining time of a pause
 
 
 class Rebalance(_Message, tag="rebalance"):
-    """Spread pages over the servers until each holds about as much. `stop`: leave them as they are then."""
+    """A request to even out the stored data across servers. With `stop`, end the running rebalance instead.
+    """
 
     stop: bool = False
 
 
 class Rebalancing(_Message, tag="rebalancing"):
-    """What a rebalance has come to."""
+    """The reply to Rebalance, with the current progress."""
 
     status: RebalanceStatus
 
@@ -676,15 +713,15 @@ class Pong(_Message, tag="pong"):
     name: Text
     waiting: Count
     epoch: Epoch
-    incarnation: U64 = 0  # of a web server that answers; 0: a balancer does
-    decision: Count = 0  # of a balancer: the last that it made
+    incarnation: U64 = 0  # set by a web server; 0 from a balancer
+    decision: Count = 0  # set by a balancer: the number of its latest decision
 
 
 class Relay(_Message, tag="relay"):
-    """To a balancer that does not lead, of a client that cannot reach the one that does: ask it this, and
-    bring me its answer. An Error with an empty `leader` says that there is none.
+    """A request that a standby balancer forward a client's request to a leader that the client cannot reach.
 
-    request: any other request of a client's, encoded. within_s: how long the client waits.
+    `request` is any other encoded client request, and `within_s` is the client's timeout. The reply is the
+    leader's reply, or an Error with an empty `leader` if there is no leader.
     """
 
     request: bytes
@@ -695,9 +732,10 @@ class Relay(_Message, tag="relay"):
 
 
 class Hello(_Message, tag="hello"):
-    """A server announces itself: its ids, its endpoints, and the last truth it was told.
+    """A web server's registration request, with its ids, its endpoints and the last cluster state it saw.
 
-    level: what it understands, a limits.LEVEL. 0: it takes whole chunks alone in a Stage."""
+    `level` is its feature level (limits.LEVEL). A level 0 server accepts only whole chunks in a Stage.
+    """
 
     server: Id
     name: Name
@@ -718,7 +756,8 @@ class Hello(_Message, tag="hello"):
 
 
 class Welcome(_Message, tag="welcome"):
-    """The server is known as `number`, in this epoch; it remembers (epoch, nonce, decision)."""
+    """The reply to Hello, which assigns the server's `number`. The server stores epoch, nonce and decision.
+    """
 
     cluster: Id
     epoch: Epoch
@@ -730,7 +769,7 @@ class Welcome(_Message, tag="welcome"):
 
 
 class Change(_Message):
-    """One transaction of a server's store: what it added and what it dropped."""
+    """The records that one transaction added to and deleted from a web server's store."""
 
     number: Count
     added: list[Record]
@@ -738,38 +777,42 @@ class Change(_Message):
 
 
 class Stored(_Message, tag="stored"):
-    """Changes in order. The reply says how far the balancer has got."""
+    """A web server's report of its store changes, in order. The balancer replies with Applied."""
 
     incarnation: U64
     changes: Annotated[list[Change], Meta(max_length=256)]
 
 
 class Applied(_Message, tag="applied"):
-    """`number`: changes up to here are in the balancer's picture; -1: it is comparing, ask again later."""
+    """The reply to Stored: the balancer has applied the server's changes up to `number`.
+
+    -1 means that the balancer is resynchronizing with this server, which should retry later.
+    """
 
     number: Annotated[int, Meta(ge=-1)]
 
 
 class ReadCatalog(_Message, tag="read-catalog"):
-    """Another balancer asks for a copy of the catalog, CHUNK_BYTES at a time. copy: empty: a new one."""
+    """A balancer's request for the next CHUNK_BYTES of a catalog snapshot. An empty `copy` starts a new one.
+    """
 
     copy: OptionalId
     offset: Count
 
 
 class CatalogData(_Message, tag="catalog-data"):
-    """The data frame holds the bytes from the offset that was asked for."""
+    """The reply to ReadCatalog. The data frame holds the snapshot's bytes from the requested offset."""
 
     copy: Id
     size: Count
 
 
 class Relayed(_Message, tag="relayed"):
-    """Another balancer asks for one of its clients. The answer is a RelayReply, never that of a third one.
-    A web server looks up the sources of an Assemble in this way.
+    """A client request that a standby balancer forwards to the leader, which replies with RelayReply.
 
-    user: by which key the client is known there, for this balancer to judge; `node`: of one; empty: there
-        are no keys.
+    It is never forwarded a second time. Web servers also use this message to locate the sources of an
+    Assemble. `user` is the client's public key, which the leader authorizes. It is `node` if the sender has a
+    node key, and "" in a cluster without keys.
     """
 
     request: bytes
@@ -777,22 +820,23 @@ class Relayed(_Message, tag="relayed"):
 
 
 class RelayReply(_Message, tag="relay-reply"):
-    """reply: what the client is to get, encoded."""
+    """The reply to Relayed, which wraps the encoded reply for the client."""
 
     reply: bytes
 
 
 class CopyFailed(_Message, tag="copy-failed"):
-    """A Copy job cannot be done; the text says why. The balancer chooses another backup or source."""
+    """A web server's report that a Copy job failed. The balancer then picks another backup or source server.
+    """
 
     incarnation: U64
     batch: Id
     version: Version
     text: Text
-    source: ServerNo = 0  # the server it was to copy from; 0: not told
-    job: U64 = 0  # the Copy's
-    code: Text = ""  # an error code: `integrity` and `not-held` are the source's fault, `full` the sender's
-    silent: bool = False  # the source did not answer at all
+    source: ServerNo = 0  # the server to copy from; 0: not given
+    job: U64 = 0  # the `job` field of the Copy
+    code: Text = ""  # error code: `integrity` and `not-held` blame the source, `full` blames this server
+    silent: bool = False  # True if the source did not reply at all
 
     def __post_init__(self) -> None:
         self.text = self.text[:TEXT_MAX]
@@ -802,13 +846,16 @@ class CopyFailed(_Message, tag="copy-failed"):
 
 
 class Fetch(_Message, tag="fetch"):
-    """Whole small pages, many to a request."""
+    """A request for the full content of several small pages."""
 
     pages: Annotated[list[tuple[Name, Version]], Meta(max_length=FETCH_MAX_PAGES)]
 
 
 class Fetched(_Message, tag="fetched"):
-    """Length of each page in the data frame, in order; -1 not held here, -2 would not fit this reply."""
+    """The reply to Fetch, with the length of each page in the data frame, in request order.
+
+    -1 (NOT_HELD) marks a page that this server lacks, and -2 (NO_ROOM) a page that did not fit in the reply.
+    """
 
     sizes: list[int]
 
@@ -818,7 +865,7 @@ NO_ROOM: Final = -2
 
 
 class Read(_Message, tag="read"):
-    """A part of one page: at most CHUNK_BYTES from `offset`."""
+    """A request for a byte range of one page: at most CHUNK_BYTES, starting at `offset`."""
 
     name: Name
     version: Version
@@ -827,21 +874,21 @@ class Read(_Message, tag="read"):
 
 
 class ReadData(_Message, tag="data"):
-    """The data frame holds the bytes from `offset`."""
+    """The reply to Read. The data frame holds the page's bytes starting at `offset`."""
 
     offset: Size
     size: Size
 
 
 class Digests(_Message, tag="digests"):
-    """The list of chunk digests of a page over CHUNK_BYTES; the reply's data frame holds it."""
+    """A request for the per-chunk digests of a page that is larger than CHUNK_BYTES."""
 
     name: Name
     version: Version
 
 
 class DigestList(_Message, tag="digest-list"):
-    """The data frame holds `chunks` digests of 32 bytes, joined; none for a page of one chunk."""
+    """The reply to Digests. The data frame has `chunks` digests of 32 bytes, or none for a one-chunk page."""
 
     chunks: Count
 
@@ -853,7 +900,7 @@ class StagePart(_Message):
 
 
 class Stage(_Message, tag="stage"):
-    """Bytes of a batch for its primary; the data frame holds the parts one after the other."""
+    """An upload of page data to a batch's primary server. The data frame holds the parts, concatenated."""
 
     batch: Id
     version: Version
@@ -862,14 +909,14 @@ class Stage(_Message, tag="stage"):
 
 
 class Staged(_Message, tag="staged"):
-    """How many bytes of the last named page the server has: where to go on."""
+    """The reply to Stage. `have` is the offset at which to resume uploading the request's last page."""
 
     page: Count
     have: Size
 
 
 class Span(_Message):
-    """The bytes of one version of a stored page from `start` up to, and without, `end`."""
+    """A byte range of one version of a stored page, from `start` (inclusive) to `end` (exclusive)."""
 
     name: Name
     version: Version
@@ -882,7 +929,8 @@ class Span(_Message):
 
 
 class AssemblePart(_Message):
-    """A span, for `offset` of a new page. alone: the page has no other."""
+    """A stored byte range to copy to `offset` in a new page. `alone` is True if it is the page's only part.
+    """
 
     page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
     offset: Size
@@ -891,7 +939,10 @@ class AssemblePart(_Message):
 
 
 class Assemble(_Message, tag="assemble"):
-    """A Stage without bytes: the primary reads them from stored pages. To be repeated until it is done."""
+    """A request that the primary server build new pages from byte ranges of stored pages, with no upload.
+
+    It is used in place of Stage. The client repeats it until the reply shows that all bytes are staged.
+    """
 
     batch: Id
     version: Version
@@ -900,14 +951,17 @@ class Assemble(_Message, tag="assemble"):
 
 
 class Assembled(_Message, tag="assembled"):
-    """How much of the parts is staged. digests: once all is, of each of their pages as far as it goes."""
+    """The reply to Assemble, with the number of bytes staged so far.
+
+    Once all parts are staged, `digests` has the digest of the staged bytes of each page involved.
+    """
 
     done_bytes: Count
     digests: Annotated[list[tuple[Count, Digest]], Meta(max_length=ASSEMBLE_MAX_PARTS)] = []
 
 
 class CommitPage(_Message):
-    """What the client says of a staged page. `page` is its index in the Reserve."""
+    """The client's metadata for one uploaded page in a Commit. `page` is the page's index in the Reserve."""
 
     page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
     name: NewName
@@ -919,10 +973,10 @@ class CommitPage(_Message):
 
 
 class Commit(_Message, tag="commit"):
-    """Make the staged pages durable, in one transaction, if every digest is right.
+    """A request to verify the digests of a batch's uploaded pages and store them durably in one transaction.
 
-    with_bytes: nothing is staged before; the data frame is all pages, one after the other.
-    copies: as in the Reserve. The server stores it in its records, so that a rebuild can recover it.
+    With `with_bytes`, no Stage is needed, because the data frame holds all pages, concatenated. `copies`
+    repeats the value from the Reserve. The server stores it in its records, so that a rebuild can recover it.
     """
 
     batch: Id
@@ -938,7 +992,7 @@ class Committed(_Message, tag="committed"):
 
 
 class Unstage(_Message, tag="unstage"):
-    """Forget what was staged under this batch id."""
+    """A request to discard the uploaded but uncommitted data of a batch."""
 
     batch: Id
 
@@ -948,7 +1002,7 @@ class Unstaged(_Message, tag="unstaged"):
 
 
 class Sums(_Message, tag="sums"):
-    """Balancer asks: the sums of your manifest's buckets, and the change number they stand for."""
+    """The balancer's request for the checksums of a web server's inventory buckets, and its change number."""
 
     incarnation: U64
 
@@ -959,7 +1013,7 @@ class SumsAre(_Message, tag="sums-are"):
 
 
 class Manifest(_Message, tag="manifest"):
-    """Balancer asks: the records of one bucket, after a (version, key) cursor."""
+    """The balancer's request for the records in one inventory bucket, after a (version, key) cursor."""
 
     incarnation: U64
     bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
@@ -968,7 +1022,8 @@ class Manifest(_Message, tag="manifest"):
 
 
 class ManifestPage(_Message, tag="manifest-page"):
-    """`after` is the next cursor; empty: the bucket is done."""
+    """The reply to Manifest. `after` is the cursor for the next request, or empty at the end of the bucket.
+    """
 
     bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
     records: Annotated[list[Record], Meta(max_length=MANIFEST_MAX_RECORDS)]
@@ -976,54 +1031,63 @@ class ManifestPage(_Message, tag="manifest-page"):
 
 
 class Changes(_Message, tag="changes"):
-    """A balancer that does not lead asks: what has changed in your store since change `since`?"""
+    """A standby balancer's request for a web server's store changes after change number `since`."""
 
     incarnation: U64
     since: Count
 
 
 class ChangesAre(_Message, tag="changes-are"):
-    """`number` is the last change. Without any of those after `since` the log no longer reaches back."""
+    """The reply to Changes. `number` is the server's latest change number.
+
+    If `number` exceeds `since` but `changes` is empty, the server's change log no longer goes back that far.
+    """
 
     number: Count
     changes: Annotated[list[Change], Meta(max_length=256)]
 
 
 class Verify(_Message, tag="verify"):
-    """Balancer asks: read these records again from the disk, all their bytes, and check their digests."""
+    """The balancer's request that a web server reread these pages in full from disk and check their digests.
+    """
 
     incarnation: U64
     records: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=VERIFY_MAX_RECORDS)]
 
 
 class Verified(_Message, tag="verified"):
-    """Indexes into the request; what is in neither list is not held. A damaged record is no copy any more."""
+    """The reply to Verify, as indexes into the request. Damaged records no longer count as replicas.
+
+    A record that is in neither list is not stored on this server, or could not be read.
+    """
 
     good: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
     damaged: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
 
 
 class Reach(_Message, tag="reach"):
-    """Balancer asks: does this other web server answer you?"""
+    """The balancer's request that a web server test its connection to another web server."""
 
     incarnation: U64
     server: ServerRef
 
 
 class Reached(_Message, tag="reached"):
-    """Whether it did, within REACH_S."""
+    """The reply to Reach. `answered` is True if the other web server replied within REACH_S."""
 
     answered: bool
 
 
 class Doubt(_Message, tag="doubt"):
-    """A reader met bytes of these pages that do not have their digests: the server is to look itself."""
+    """A reader's report that these pages failed their digest check. The web server then verifies them itself.
+    """
 
     pages: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=FETCH_MAX_PAGES)]
 
 
 class NodeStats(_Message, tag="node-stats"):
-    """Asks any node for its counters and its most visited pages of this period and the last."""
+    """A request for a node's counters and its most visited pages in the current and last statistics period.
+    """
 
     top: Annotated[int, Meta(ge=0, le=1000)]
 
@@ -1033,16 +1097,17 @@ class NodeStatsAre(_Message, tag="node-stats-are"):
     period_s: float
     period_age_s: float
     counters: dict[str, float]
-    hot: list[tuple[Name, Count, Count]]  # name, visits, bytes: this period
+    hot: list[tuple[Name, Count, Count]]  # (name, visits, bytes) in the current period
     hot_last: list[tuple[Name, Count, Count]]
     response: Histogram = []
-    demand: Demand = []  # of the last period_s
+    demand: Demand = []  # covers the last `period_s` seconds
 
 
 class Visits(_Message, tag="visits"):
-    """A server's HTTP endpoint tells what it has served since its last report that was counted.
+    """A report from a web server's HTTP process of the traffic served since its last acknowledged report.
 
-    `number` rises with each report of this life of the endpoint, so that one sent twice counts once."""
+    `number` increases with each report during one run of the process, so a duplicate is counted only once.
+    """
 
     endpoint: Id
     number: Count
@@ -1051,15 +1116,15 @@ class Visits(_Message, tag="visits"):
     bytes_sent: Count
     pages: Annotated[list[tuple[Name, Count, Count]], Meta(max_length=VISITS_MAX_PAGES)]
     response: Histogram = []
-    # pages that it found damaged, for the server to look at
+    # Pages that the HTTP process found corrupt, which the web server should verify.
     damaged: Annotated[list[tuple[Name, Version]], Meta(max_length=VISITS_MAX_PAGES)] = []
-    # the sum of the times that `response` counts
+    # The sum of the response times that the `response` histogram counts.
     response_s: Annotated[float, Meta(ge=0)] = 0.0
-    demand: Demand = []  # what it served beside the server, which has not counted that itself
+    demand: Demand = []  # visits served without involving the web server, which has not counted them
 
 
 class Counted(_Message, tag="counted"):
-    """`number` is the server's, as the balancer knows it; -1 before it is welcome."""
+    """The reply to Visits. `number` is the server's number in the cluster, or -1 until it has registered."""
 
     number: Annotated[int, Meta(ge=-1, le=65_535)]
     epoch: Epoch
@@ -1069,9 +1134,10 @@ class Counted(_Message, tag="counted"):
 
 
 class Copy(_Message, tag="copy"):
-    """Fetch records from `source`, check them, store them in one transaction.
+    """A job to fetch records from `source`, verify them and store them in one transaction.
 
-    job: 0: a stored batch, all of it. Else the repair's number for it: visible pages of any versions.
+    If `job` is 0, the records are one complete uploaded batch. Otherwise `job` is the number of a repair job,
+    and the records are committed pages that may have different versions.
     """
 
     start_nonce: U64
@@ -1083,7 +1149,7 @@ class Copy(_Message, tag="copy"):
 
 
 class Drop(_Message, tag="drop"):
-    """Delete these records, in one transaction: what the catalog does not name, or one copy too many."""
+    """A job to delete records in one transaction: garbage that is not in the catalog, or excess replicas."""
 
     start_nonce: U64
     decision: Count
@@ -1094,11 +1160,15 @@ class Drop(_Message, tag="drop"):
 
 
 class AppHello(_Message, tag="app-hello"):
-    """A process of an app announces itself, once a second, to every balancer.
+    """An app process's registration, which it sends to every balancer once a second.
 
-    app: what is served, `MODULE:NAME`. name: what people call it; processes of one start share it. room:
-        requests that it works on at once. since: when it was started, by its host's clock. draining: it was
-        told that it is drained. ending: it was told to stop, which ends a drain of its name with it.
+    Attributes:
+        app: The application, as `MODULE:NAME`.
+        name: The display name, shared by all processes that one command started.
+        room: The maximum number of concurrent requests.
+        since: The process's start time, on its host's clock.
+        draining: True if a balancer has notified the process that it is being drained.
+        ending: True if the process is shutting down. A drain of its name ends with the process.
     """
 
     peer: Id
@@ -1113,32 +1183,35 @@ class AppHello(_Message, tag="app-hello"):
 
 
 class AppWelcome(_Message, tag="app-welcome"):
-    """draining: it is to get no new requests. text: why it gets none, if there is another reason."""
+    """The reply to AppHello. If `draining` is True, the app process receives no new requests.
+
+    `text` gives any other reason why the process receives no requests.
+    """
 
     draining: bool
     text: Text = ""
 
 
 class AppBeat(_Message, tag="app-beat"):
-    """A process's figures, once a second. Counts rise for ever within its life."""
+    """An app process's heartbeat with metrics, sent once a second. Counters reset only when it restarts."""
 
-    busy: Count  # requests that it has
+    busy: Count  # requests in progress
     served: Count
-    failed: Count  # answered with 5xx
+    failed: Count  # responses with a 5xx status
     bytes_sent: Count
-    response_s: Annotated[float, Meta(ge=0)]  # the sum of the times that `response` counts
+    response_s: Annotated[float, Meta(ge=0)]  # sum of the response times that `response` counts
     response: Histogram
     cpu_share: Annotated[float, Meta(ge=0, le=4096)]
 
 
 class Apps(_Message, tag="apps"):
-    """Which apps are there? `table` is the one that the asker has."""
+    """A request for the list of app processes. `table` identifies the version that the sender has cached."""
 
     table: U64 = 0
 
 
 class AppRef(_Message):
-    """One process of an app that takes requests. room: of them at once."""
+    """The address of one app process. `room` is its maximum number of concurrent requests."""
 
     prefix: Name
     app: Text
@@ -1149,9 +1222,11 @@ class AppRef(_Message):
 
 
 class AppsAre(_Message, tag="apps-are"):
-    """apps: None if the asker has them. settled: a balancer that has started a moment ago may not have heard
-    of all. reserved: prefixes whose pages stay hidden while no app runs there; None from a balancer of an
-    earlier release."""
+    """The reply to Apps. `apps` is None if the sender's cached list is still current.
+
+    `settled` is False if the balancer has just started and may not know all processes yet. `reserved` lists
+    the prefixes whose pages stay hidden even while no app runs there. It is None from an older balancer.
+    """
 
     table: U64
     apps: Annotated[list[AppRef], Meta(max_length=APPS_MAX)] | None
@@ -1160,13 +1235,17 @@ class AppsAre(_Message, tag="apps-are"):
 
 
 class AppRequest(_Message, tag="app-request"):
-    """A visitor's request, with the beginning of its body.
+    """An HTTP request that is forwarded to an app, with the first part of its body.
 
-    call: its number, in all items that follow; never the same again on this connection.
-    path: below the app's prefix, decoded. root: what comes before it in the URL.
-    size: of the body; -1: not known. more: the rest of the body follows. hold: begin with an AppGo only.
-    raw_path: root and path as they came, not decoded; empty if that is not told.
-    websocket: it asks for one. After an answer 101, body and answer are the bytes of the connection.
+    Attributes:
+        call: The request id, used in all later messages about it. It is never reused on a connection.
+        root: The part of the URL path before `path`.
+        path: The percent-decoded path below the app's prefix.
+        size: The body size, or -1 if unknown.
+        more: True if more of the body follows.
+        hold: True if the app must not start the request until it receives AppGo.
+        raw_path: `root` and `path` as received, without decoding, or "" if not given.
+        websocket: True for a WebSocket upgrade. After a 101 response, both bodies carry the raw connection.
     """
 
     call: U64
@@ -1187,13 +1266,13 @@ class AppRequest(_Message, tag="app-request"):
 
 
 class AppGo(_Message, tag="app-go"):
-    """Begin what was held. From now on it may have taken effect."""
+    """An instruction to start a request that was sent with `hold`. From then on it may have side effects."""
 
     call: U64
 
 
 class AppBody(_Message, tag="app-body"):
-    """More of the request's body. An AppTaken says that there is room for more; 1 MiB may go before it."""
+    """The next part of an HTTP request body. Up to 1 MiB may be sent before an AppTaken allows more."""
 
     call: U64
     data: bytes
@@ -1201,31 +1280,32 @@ class AppBody(_Message, tag="app-body"):
 
 
 class AppNext(_Message, tag="app-next"):
-    """More of the answer, as soon as there is some."""
+    """A request for the next part of an app's HTTP response, as soon as it is available."""
 
     call: U64
 
 
 class AppLeave(_Message, tag="app-leave"):
-    """The visitor is gone."""
+    """A notice to an app that the HTTP client has disconnected."""
 
     call: U64
 
 
 class AppHeld(_Message, tag="app-held"):
-    """The request is there, and has not begun."""
+    """An app's confirmation that it has received a request and has not started it."""
 
     call: U64
 
 
 class AppRefused(_Message, tag="app-refused"):
-    """The request has not begun here, and will not."""
+    """An app's notice that it has not started a request and never will."""
 
     call: U64
 
 
 class AppHead(_Message, tag="app-head"):
-    """The answer, or its beginning. more: ask for the rest by AppNext."""
+    """The status, headers and first data of an app's response. If `more` is True, AppNext fetches the rest.
+    """
 
     call: U64
     status: Annotated[int, Meta(ge=100, le=999)]
@@ -1239,7 +1319,8 @@ class AppTaken(_Message, tag="app-taken"):
 
 
 class AppPart(_Message, tag="app-part"):
-    """broken: the app failed; the answer has no end."""
+    """The next part of an app's response body. `broken` means that the app failed and the body is truncated.
+    """
 
     call: U64
     data: bytes
@@ -1248,15 +1329,19 @@ class AppPart(_Message, tag="app-part"):
 
 
 class AppTalk(_Message, tag="app-talk"):
-    """All that an HTTP process has for a process of an app at this moment. An AppTold answers it as soon as
-    there is something to tell, and within 0.2 s in any case."""
+    """A batch of all pending messages from an HTTP process to an app process.
+
+    The app replies with AppTold as soon as it has something to send, and always within 0.2 s.
+    """
 
     items: list[AppRequest | AppGo | AppBody | AppNext | AppLeave]
 
 
 class AppTold(_Message, tag="app-told"):
-    """All that a process of an app has for the caller at this moment. busy: what it has to do for others, in
-    requests."""
+    """The reply to AppTalk: a batch of all pending messages from an app process to an HTTP process.
+
+    `busy` is the app's current load from other callers, as a number of requests.
+    """
 
     items: list[AppHeld | AppRefused | AppHead | AppTaken | AppPart]
     busy: Count
@@ -1266,15 +1351,15 @@ class AppTold(_Message, tag="app-told"):
 
 
 class Beat(_Message, tag="beat", kw_only=True):
-    """A server's figures, four times a second. Counts rise for ever within one incarnation.
+    """A web server's heartbeat with metrics, sent four times a second. Counters reset only when it restarts.
 
-    Made by keywords, since two figures that were swapped would pass every check. On the wire it is an array
-    in this order: a new figure goes last, with a default, and is filled in by webserver/webserver.py.
+    The fields are keyword-only, because two swapped numbers would pass every check. On the wire they form an
+    array in this order, so add new fields at the end, with a default, and set them in webserver/webserver.py.
     """
 
-    number: Count  # last change
-    sums_digest: U64  # over the 256 bucket sums at that change
-    served: Count  # pages
+    number: Count  # the latest change number
+    sums_digest: U64  # hash of the 256 bucket checksums at that change
+    served: Count  # pages served
     failed: Count
     waiting: Count
     service_s: Annotated[float, Meta(ge=0, le=3600)]
@@ -1282,18 +1367,18 @@ class Beat(_Message, tag="beat", kw_only=True):
     bytes_stored: Count
     bytes_free: Count
     pages: Count
-    visits: Count  # this period so far
-    visits_last: Count  # the whole last period
+    visits: Count  # in the current statistics period
+    visits_last: Count  # in the previous statistics period
     period_left_s: Seconds
     cpu_share: Annotated[float, Meta(ge=0, le=4096)]
     bytes_sent: Count
-    last_write_age_s: float  # since the last good disk write; -1: none yet
+    last_write_age_s: float  # time since the last successful disk write; -1: none yet
     last_read_age_s: float
-    damaged: Count = 0  # records set aside since the server's start
-    write_wait_s: Seconds = 0.0  # how long the disk has owed an answer to the oldest write; 0: to none
-    read_wait_s: Seconds = 0.0  # likewise, of reads that do not happen in the loop
-    refuses: Text = ""  # what the disk refuses at once, and why, if that is the answer that it owes
-    disk_full: bool = False  # it takes no new pages, whatever the quota allows
+    damaged: Count = 0  # corrupt records quarantined since the server started
+    write_wait_s: Seconds = 0.0  # how long the oldest pending disk write has waited; 0: none is pending
+    read_wait_s: Seconds = 0.0  # the same for reads outside the event loop
+    refuses: Text = ""  # the failing disk operation and its error, if the disk fails instead of hanging
+    disk_full: bool = False  # the server accepts no new pages, regardless of its quota
 
 
 # -- codecs --------------------------------------------------------------------------------
@@ -1322,8 +1407,8 @@ Job = Copy | Drop
 _encoder = msgspec.msgpack.Encoder()
 encode = _encoder.encode
 
-# What a decoder raises, for `except`. Texts that are not UTF-8 and nesting without end (in fields
-# that are passed over, too) end in exceptions that are not msgspec's own.
+# The exceptions that a decoder can raise. Invalid UTF-8 and excessive nesting (even in ignored fields) raise
+# built-in exceptions instead of msgspec's own.
 MalformedMessage: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 decode_client_request = msgspec.msgpack.Decoder(ClientRequest).decode
 decode_balancer_reply = msgspec.msgpack.Decoder(BalancerReply).decode
@@ -1341,7 +1426,7 @@ decode_change = msgspec.msgpack.Decoder(Change).decode
 
 
 def to_plain(message: Any) -> Any:
-    """A message as dicts and lists, for --json output and logs; bytes become hex."""
+    """Convert a message to dicts and lists for --json output and logs. Bytes become hex strings."""
     if isinstance(message, Struct):
         return {name: to_plain(getattr(message, name)) for name in message.__struct_fields__}
     if isinstance(message, bytes):

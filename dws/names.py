@@ -1,9 +1,7 @@
-"""Page names and versions: what is legal, and how they are written.
+"""Validation, formatting and hashing of page names and versions.
 
-What lives here: the check of a name (a URL path: absolute, UTF-8, never
-normalised), the parts of a version number, and the keys that both are hashed
-to. What must not: anything that turns a name into a file path. Stores address
-pages by `page_key`, so no name can climb out of a directory.
+A page name is an absolute URL path in UTF-8 and is never normalized. Stores address pages by `page_key` and
+never turn a name into a file path, which rules out path traversal.
 """
 
 import re
@@ -22,24 +20,23 @@ _SUMS: Final = struct.Struct(f">{MANIFEST_BUCKETS}Q")
 _unpack_tail: Final = struct.Struct(">Q").unpack_from
 _GOLDEN: Final = 0x9E3779B97F4A7C15
 
-# One or more non-empty segments; the root page is "/". A trailing slash would
-# be an empty last segment, so "/docs/" is no name: edges map it to an index.
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
+#: Page names below this prefix are rejected, apart from the internal prefixes that follow.
 RESERVED_PREFIX: Final = "/_dws/"
-#: The only pages below it are the S3 gateway's own records and the reservations of app prefixes. Visitors
-#: can neither read nor write them.
+#: Internal pages: the S3 gateway's records and the app prefix reservations. Visitors cannot read or write
+#: them.
 HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
 RESERVATIONS_PREFIX: Final = f"{RESERVED_PREFIX}apps/"
 _INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX)
-#: In any folder: the pages that its releases consist of (releases.py).
+#: The subfolder, allowed in any folder, that stores the pages of that site's releases.
 RELEASES_FOLDER: Final = "/_dws-releases/"
-#: Folders in the prefix of a site with releases: each costs a name in every lookup.
+#: The maximum folder depth of a site with releases. Each level adds one name to every lookup.
 SITE_DEPTH_MAX: Final = 8
 
 
 def check_sendable(names: list[str]) -> None:
-    """Raises BadName for one that no message can carry. It costs less than `check_name`."""
+    """Raise BadName for any name that cannot be encoded in a message. This is cheaper than `check_name`."""
     for name in names:
         is_utf8 = name.isascii() or not any("\ud800" <= letter <= "\udfff" for letter in name)
         if not (is_utf8 and 0 < len(name) <= NAME_MAX_BYTES):
@@ -47,14 +44,18 @@ def check_sendable(names: list[str]) -> None:
 
 
 def check_name(name: str) -> None:
-    """Raise BadName, saying which rule it breaks, unless `name` is a legal page name."""
+    """Raise BadName, with the reason, if `name` is not a valid page name."""
     fault = name_fault(name)
     if fault:
         raise BadName(f"page name {name[:80]!r}: {fault}")
 
 
 def name_fault(name: str) -> str | None:
-    """The rule that `name` breaks, or None if it is legal."""
+    """Return the reason why `name` is not a valid page name, or None if it is valid.
+
+    A valid name has one or more non-empty segments, so "/docs/" is invalid. The HTTP layer maps it to an
+    index.
+    """
     if not name.startswith("/"):
         return "must start with '/'"
     try:
@@ -78,17 +79,17 @@ def name_fault(name: str) -> str | None:
 
 
 def is_in_releases(name: str) -> bool:
-    """Whether it is the folder of some site's releases, or lies in one."""
+    """Return True if `name` is a site's releases folder or is inside one."""
     return RELEASES_FOLDER in f"{name}/"
 
 
 def site_of(name: str) -> str:
-    """Return the site that a page of its releases belongs to: `/blog` for `/blog/_dws-releases/state`."""
+    """Return the site that owns a page in a releases folder: `/blog` for `/blog/_dws-releases/state`."""
     return name.partition(RELEASES_FOLDER)[0]
 
 
 def site_name_fault(name: str) -> str | None:
-    """As `name_fault`, where visitors come: a hidden page is no page of a site."""
+    """Return the reason why visitors may not use `name`, or None. Internal pages count as invalid here."""
     if is_in_releases(name):
         return f"lies in {RELEASES_FOLDER}, which is reserved"
     return f"{RESERVED_PREFIX} is reserved" if name.startswith(_INTERNAL_PREFIXES) else name_fault(name)
@@ -105,20 +106,19 @@ def reserved_app_prefix(name: str) -> str:
 
 
 def below(text: str) -> str:
-    """The prefix `/site/` of this name and all names below it, however it is written: `site` or `//site/./`.
-    Raises ValueError where no page can be."""
+    """Normalize a prefix such as `site` or `//site/./` to `/site/`. Raise ValueError if it is invalid."""
     if not text.strip():
         raise ValueError("wanted a prefix of page names, such as /site/, or / for all")
     segments = [segment for segment in text.strip().split("/") if segment not in ("", ".")]
     prefix = "".join(f"/{segment}" for segment in segments) + "/"
-    # What is reserved has a prefix, too, and no pages.
+    # Validate the prefix inside a dummy name, so that reserved prefixes are accepted too.
     if fault := name_fault(f"/-{prefix}-"):
         raise ValueError(f"no page lies below {text.strip()[:80]!r}: its name {fault}")
     return prefix
 
 
 def checked_site(text: str) -> str:
-    """The site of a prefix, however that is written. Raises BadName."""
+    """Normalize a site prefix to the form `/blog` ("" for the root). Raise BadName if it is invalid."""
     if "://" in text:
         raise BadName(f"{text[:80]!r} is a URL: a site is a prefix, such as /blog")
     try:
@@ -133,40 +133,43 @@ def checked_site(text: str) -> str:
 
 
 def check_path(site: str, path: str) -> None:
-    """Raises BadName unless a release can have a file there."""
+    """Raise BadName if `path` is not a valid path for a file in a release of `site`."""
     name = site + path if path.startswith("/") else path
     if fault := site_name_fault(name):
         raise BadName(f"page name {name[:80]!r}: {fault}")
 
 
 def is_below(name: str, prefix: str) -> bool:
-    """Whether it is the name that the prefix (as `below` has it) is of, or one below it: for `/site/` `/site`
-    and `/site/a.html` are, and `/site-b` and `/Site/a.html` are not."""
+    """Return True if `name` is the folder `prefix` (with a trailing slash) or is inside that folder.
+
+    The prefix `/site/` matches `/site` and `/site/a.html`, but not `/site-b` or `/Site/a.html`.
+    """
     return name.startswith(prefix) or name == prefix[:-1]
 
 
 def is_content_type(text: str) -> bool:
-    """Whether it can stand in an HTTP header: printable ASCII. May be empty."""
+    """Return True if `text` is empty or printable ASCII, and therefore safe in an HTTP header."""
     return text.isascii() and text.isprintable()
 
 
 def page_key(name: str) -> bytes:
-    """16 bytes that stand for a name in every store: BLAKE3-128 of its UTF-8."""
+    """Return the 16-byte storage key of a page name: the BLAKE3-128 hash of its UTF-8 encoding."""
     digest: bytes = blake3(name.encode()).digest(16)
     return digest
 
 
 def bucket_of(version: int) -> int:
-    """The manifest bucket, 0..255, of a record: the lowest byte of its version, so that a batch's records
-    lie in one, where a store writes them side by side, and batches go round all of them."""
+    """Return a record's manifest bucket (0 to 255), which is the lowest byte of its version.
+
+    A batch's records thus share a bucket and are written together, and batches rotate through all buckets.
+    """
     return version & _BUCKET_MASK
 
 
 def record_hash(key: bytes, version: int) -> int:
-    """What a held record adds to its bucket's sum: 64 bits.
+    """Return the 64-bit hash that a stored record adds to its bucket's checksum.
 
-    The key is already uniform, so mixing the version in by a multiplication
-    (Fibonacci hashing) is enough to tell two versions of one page apart.
+    The key is already uniform, so one multiplication (Fibonacci hashing) is enough to mix in the version.
     """
     (tail,) = _unpack_tail(key, 8)
     mixed: int = (tail ^ (version * _GOLDEN)) * _GOLDEN & _MASK_64
@@ -174,7 +177,7 @@ def record_hash(key: bytes, version: int) -> int:
 
 
 def sums_digest(sums: list[int]) -> int:
-    """64 bits that stand for a manifest's 256 bucket sums: what a heartbeat carries."""
+    """Return the 64-bit hash of a manifest's 256 bucket checksums, which is sent in heartbeats."""
     return int.from_bytes(blake3(_SUMS.pack(*sums)).digest(8))
 
 
@@ -191,12 +194,12 @@ def epoch_of(version: int) -> int:
 
 
 def format_version(version: int) -> str:
-    """`epoch.counter`, as users see it."""
+    """Format a version for display as `epoch.counter`."""
     return f"{version >> COUNTER_BITS}.{version & _COUNTER_MASK}"
 
 
 def parse_version(text: str) -> int:
-    """The version that `epoch.counter` names; ValueError if it is not one."""
+    """Parse a version in the form `epoch.counter`. Raise ValueError if it is invalid."""
     epoch, dot, counter = text.partition(".")
     if not (dot and epoch.isascii() and epoch.isdigit() and counter.isascii() and counter.isdigit()):
         raise ValueError(f"version {text!r} is not of the form EPOCH.COUNTER, such as 3.17")

@@ -1,10 +1,7 @@
-"""Where a server or a reader is: a path from the widest area to the narrowest, such as `north/room-2`.
+"""Topology labels ("places"): paths from the widest failure domain to the narrowest, such as `north/room-2`.
 
-What lives here: how a place is written, and how near two are. What must not: what follows from that
-(balancer/spread.py for copies, balancer/lookup.py for readers).
-
-A web server's whole place ends with the host that it announces, whatever else was said. So two servers on one
-machine are known to be together without any setting.
+A web server's full label always ends with its advertised host, so two servers on the same host are recognized
+as sharing a failure domain without any configuration.
 """
 
 import re
@@ -18,8 +15,7 @@ _PUNCTUATION: Final = " ._-"
 
 
 def parse_place(text: str) -> str:
-    """As it is compared and shown: in lower case, without empty parts or spaces around them. Empty: none.
-    Raises ValueError."""
+    """Normalize a topology label to lower case, without empty parts or extra spaces. Raise ValueError."""
     spelled = unicodedata.normalize("NFC", text.lower())
     parts = [part for each in re.split(r"[/\\]", spelled) if (part := " ".join(each.split()))]
     place = "/".join(parts)
@@ -32,18 +28,18 @@ def parse_place(text: str) -> str:
 
 
 def whole_place(said: str, endpoint: str) -> str:
-    """Of a web server that was given this place, or none, and announces this endpoint."""
+    """Return a web server's full topology label: its configured label, if any, followed by its host."""
     host = host_name(endpoint.partition("://")[2])
     return said if said.rpartition("/")[2] == host else f"{said}/{host}".removeprefix("/")
 
 
 def is_said(whole: str) -> bool:
-    """Whether a web server's whole place is more than its host."""
+    """Return True if a web server's full topology label has a configured part, and not just the host."""
     return "/" in whole
 
 
 def nearness(one: str, other: str) -> int:
-    """How many parts two places have in common, from the widest on."""
+    """Return the number of leading path components that two topology labels have in common."""
     count = 0
     for mine, theirs in zip(one.split("/"), other.split("/"), strict=False):
         if not mine or mine != theirs:

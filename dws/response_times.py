@@ -1,8 +1,4 @@
-"""Histograms of response times, as nodes tell them: how they are summed and read.
-
-What lives here: sums, and the time within which a share of requests was answered. Bounds are
-`RESPONSE_BOUNDS_S`. What must not: when they are asked for, and how they are shown.
-"""
+"""Sums and quantiles of response time histograms, whose buckets are defined by `RESPONSE_BOUNDS_S`."""
 
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
@@ -14,7 +10,7 @@ BUCKETS: Final = len(RESPONSE_BOUNDS_S) + 1
 
 
 def added(histograms: Iterable[Sequence[int]]) -> list[int]:
-    """Bucket by bucket; those of another shape (another version's) are left out."""
+    """Return the sum of the histograms. Those with another bucket count (from other versions) are skipped."""
     total = [0] * BUCKETS
     for counts in histograms:
         if len(counts) == BUCKETS:
@@ -24,10 +20,10 @@ def added(histograms: Iterable[Sequence[int]]) -> list[int]:
 
 
 def quantile(counts: Sequence[int], share: float) -> float | None:
-    """The response time that this share of requests stayed within, in seconds; None if there were none.
+    """Estimate the `share` quantile (0 to 1) of the response time in seconds. Return None if there is no
+    data.
 
-    Within a bucket requests are taken to be spread evenly. Beyond the last bound nothing is known but
-    the bound itself.
+    The value is interpolated linearly within a bucket, and is capped at the highest bucket boundary.
     """
     total = sum(counts)
     if total == 0:

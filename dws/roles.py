@@ -1,8 +1,4 @@
-"""Which role may send which message, in a cluster that has keys.
-
-What lives here: the roles, and the one table of what each message takes. What must not: keys, and how a
-sender is known.
-"""
+"""Authorization roles, and the role that each message requires in a cluster with keys."""
 
 from typing import Any, Final, get_args
 
@@ -58,21 +54,21 @@ READ: Final = "read"
 WRITE: Final = "write"
 ADMIN: Final = "admin"
 NODE: Final = "node"
-#: Those that a client can have. Nodes have the file.
+#: The roles that a client key can have. Only the cluster key file grants the node role.
 CLIENT_ROLES: Final = (READ, WRITE, ADMIN)
-#: Each may do what those before it may.
+#: All roles, from least to most privileged. Each role includes the permissions of the roles before it.
 ROLES: Final = (*CLIENT_ROLES, NODE)
 
-#: Whoever adds a request says here what it takes; without a line nobody may send it.
+#: The minimum role for each request type. Add every new request here, or nobody will be allowed to send it.
 TAKES: Final[dict[type[Any], str]] = {
     # to the balancer
     Locate: READ, Apps: READ, List: READ, Stat: READ, Why: READ, Status: READ,
-    Relay: READ,  # what is in it takes what it always takes, at the balancer that answers
+    Relay: READ,  # the leader checks the wrapped request separately
     Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE,
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN,
     Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Beat: NODE,
     AppHello: NODE, AppBeat: NODE, Relayed: NODE,
-    Hold: NODE,  # a holder can make writers wait
+    Hold: NODE,  # a lease holder can delay writes
     # to an app
     AppTalk: NODE,
     # to both
@@ -84,7 +80,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Reach: NODE,
 }  # fmt: skip
 
-#: The messages that a role may send.
+#: The message types that each role may send.
 ALLOWED: Final[dict[str, frozenset[type[Any]]]] = {
     role: frozenset(kind for kind, taken in TAKES.items() if ROLES.index(taken) <= ROLES.index(role))
     for role in ROLES
@@ -92,6 +88,6 @@ ALLOWED: Final[dict[str, frozenset[type[Any]]]] = {
 
 
 def requests() -> set[type[Any]]:
-    """Every message that is sent to a node unasked."""
+    """Return all message types that a node can receive, other than replies."""
     kinds = (messages.ClientRequest, messages.ServerRequest, messages.PageRequest, messages.Job)
     return {each for kind in kinds for each in get_args(kind)} | {Beat, AppBeat, AppTalk}

@@ -1,11 +1,8 @@
-"""Tokens: what whoever has one may write and read over HTTP, and until when.
+"""Access tokens, which grant read or write access to page prefixes over HTTP until they expire.
 
-What lives here: how a token is made and read. What must not: requests (access.py), clocks, and where the keys
-come from. No text of an error has a token, or a part of one, in it.
-
-A token is a JSON Web Token (RFC 7519), signed with a key that the cluster's nodes derive from their secrets.
-`kid` names the secret; the claims `write` and `read` are lists of prefixes, as dws/names.py::below has them,
-and there is always an `exp`.
+A token is a JSON Web Token (RFC 7519), signed with a key derived from a cluster secret. `kid` identifies the
+secret, the `write` and `read` claims are lists of prefixes such as `/site/`, and `exp` is required. Error
+messages never contain any part of a token.
 """
 
 from collections.abc import Iterable
@@ -19,21 +16,20 @@ from dws.errors import ConfigError
 from dws.names import is_below
 from dws.nodes.keys import Secret
 
-#: Room for some 30 prefixes. Servers and proxies on the way take heads of 8 KiB at least.
+#: Enough for about 30 prefixes. HTTP servers and proxies accept at least 8 KiB of request headers.
 TOKEN_MAX_CHARS: Final = 4096
 
 _ALGORITHM: Final = "HS256"
-#: Seconds since 1970; until the year 9999.
+#: A Unix timestamp, up to the year 9999.
 _Time = Annotated[float, Meta(ge=0, lt=253_402_300_800)]
 
 
 class BadToken(Exception):
-    """`str` says what is wrong with it, as the end of "the token …"."""
+    """A token is invalid. The message is worded to follow "the token", as in "has expired"."""
 
 
 class Grant(Struct, frozen=True):
-    """What a token allows: whoever may write below a prefix may also read there. until: seconds since
-    1970."""
+    """A token's permissions and its expiry (`until`, a Unix timestamp). Write access implies read access."""
 
     write: tuple[str, ...]
     read: tuple[str, ...]
@@ -54,7 +50,7 @@ class _Claims(Struct, frozen=True):
 
 
 def issue(grant: Grant, secret: Secret) -> str:
-    """Raises ConfigError if it would be too long to be sent."""
+    """Return a signed token for `grant`. Raise ConfigError if the token would be too long."""
     claims = {"write": grant.write, "read": grant.read, "exp": int(grant.until)}
     shown = {name: value for name, value in claims.items() if value}
     token = jwt.encode(shown, secret.signing(), algorithm=_ALGORITHM, headers={"kid": secret.key_id()})
@@ -67,7 +63,7 @@ def issue(grant: Grant, secret: Secret) -> str:
 
 
 def check(token: str, secrets: Iterable[Secret], now: float) -> Grant:
-    """What it allows now. secrets: those that are valid. Raises BadToken."""
+    """Verify a token against the valid `secrets` and return its permissions. Raise BadToken if invalid."""
     if len(token) > TOKEN_MAX_CHARS:
         raise BadToken(f"is longer than {TOKEN_MAX_CHARS} characters")
     try:
@@ -88,7 +84,7 @@ def check(token: str, secrets: Iterable[Secret], now: float) -> Grant:
 
 
 def _claims(token: str, key: bytes) -> _Claims:
-    # Times are compared here, with the time that the caller says it is.
+    # PyJWT's time checks are disabled, because `check` compares the times with the caller's clock.
     options: Any = {"require": ["exp"], "verify_exp": False, "verify_nbf": False, "verify_iat": False}
     try:
         claims = jwt.decode(token, key, algorithms=[_ALGORITHM], options=options)
