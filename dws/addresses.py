@@ -11,7 +11,7 @@ from typing import Final
 PORT_MAX: Final = 65_535
 EXAMPLE: Final = "tcp://127.0.0.1:5600"
 
-_USUAL_PORTS: Final = {"http": ":80", "https": ":443"}
+_DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,9})", re.ASCII)
 
 
@@ -22,13 +22,13 @@ def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 
     """
     match = _ENDPOINT.fullmatch(text)
     if match is None or match[1] not in schemes:
-        return f"{text!r} is not an endpoint, such as {EXAMPLE.replace('tcp', schemes[0])}"
-    if match[1] == "tcp" and (fault := host_fault(match[2])):
-        return fault
-    most = PORT_MAX + 1 - ports
-    if not 1 <= int(match[3]) <= most:
-        why = f", since the next {ports - 1} belong to it" if ports > 1 else ""
-        return f"{text!r} has no possible port: wanted 1 to {most}{why}"
+        return f"{text!r} is not an endpoint; expected a value such as {EXAMPLE.replace('tcp', schemes[0])}"
+    if match[1] == "tcp" and (error := host_fault(match[2])):
+        return error
+    max_port = PORT_MAX + 1 - ports
+    if not 1 <= int(match[3]) <= max_port:
+        why = f", because the next {ports - 1} ports are also used" if ports > 1 else ""
+        return f"{text!r} has an invalid port: expected 1 to {max_port}{why}"
     return None
 
 
@@ -45,8 +45,8 @@ def endpoints_fault(text: str) -> str | None:
 def host_fault(host: str) -> str | None:
     """Return an error message if `host` is an IPv6 address or includes a port, otherwise None."""
     if host.startswith("[") or host.count(":") > 1:
-        return f"{host} is an IPv6 address, and nodes speak IPv4 only"
-    return f"{host!r} has a port, which is given by itself" if ":" in host else None
+        return f"{host} is an IPv6 address, but nodes support only IPv4"
+    return f"{host!r} must not include a port; specify the port separately" if ":" in host else None
 
 
 def parts_of(endpoint: str) -> tuple[str, int]:
@@ -72,7 +72,7 @@ def host_name(netloc: str) -> str:
 
 def origin_of(scheme: str, netloc: str) -> str:
     """Return the origin for HOST:PORT as browsers write it, omitting the scheme's default port."""
-    return f"{scheme}://{netloc.removesuffix(_USUAL_PORTS.get(scheme, '/'))}"
+    return f"{scheme}://{netloc.removesuffix(_DEFAULT_PORTS.get(scheme, '/'))}"
 
 
 def split_netloc(netloc: str) -> tuple[str, str]:

@@ -18,17 +18,17 @@ _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 def pack_extra(pairs: object) -> bytes:
     """Encode user metadata. Raise TypeError, OverBound if it is too large, or BadRequest if not UTF-8."""
     if not isinstance(pairs, Mapping):
-        raise TypeError(f"extra: expected a mapping of names to texts, not {type(pairs).__name__}")
+        raise TypeError(f"extra: expected a mapping of str to str, got {type(pairs).__name__}")
     for name, text in pairs.items():
         if not (isinstance(name, str) and isinstance(text, str)):
-            raise TypeError(f"extra: expected names and texts (str), not {name!r:.80}: {text!r:.80}")
+            raise TypeError(f"extra: keys and values must be str, got {name!r:.80}: {text!r:.80}")
     try:
         # msgspec rejects subclasses of str, which some web frameworks use for headers.
         packed = _encode({str(name): str(text) for name, text in pairs.items()}) if pairs else b""
     except UnicodeEncodeError as error:
         raise BadRequest(f"extra: {error.object[:80]!r} is not UTF-8") from None
     if len(packed) > EXTRA_MAX_BYTES:
-        raise OverBound(f"a page's extra has at most {EXTRA_MAX_BYTES:,} bytes, this one {len(packed):,}")
+        raise OverBound(f"extra metadata is too large: {len(packed):,} bytes (limit: {EXTRA_MAX_BYTES:,})")
     return packed
 
 

@@ -45,9 +45,9 @@ def check_sendable(names: list[str]) -> None:
 
 def check_name(name: str) -> None:
     """Raise BadName, with the reason, if `name` is not a valid page name."""
-    fault = name_fault(name)
-    if fault:
-        raise BadName(f"page name {name[:80]!r}: {fault}")
+    reason = name_fault(name)
+    if reason:
+        raise BadName(f"page name {name[:80]!r}: {reason}")
 
 
 def name_fault(name: str) -> str | None:
@@ -63,13 +63,13 @@ def name_fault(name: str) -> str | None:
     except UnicodeEncodeError:
         return "is not valid UTF-8"
     if size > NAME_MAX_BYTES:
-        return f"is {size:,} bytes long, over the bound of {NAME_MAX_BYTES:,}"
+        return f"is {size:,} bytes long (limit: {NAME_MAX_BYTES:,})"
     if _CONTROL.search(name):
-        return "holds a control character"
+        return "contains a control character"
     if is_below(name, RESERVED_PREFIX) and not name.startswith(_INTERNAL_PREFIXES):
         return f"{RESERVED_PREFIX} is reserved"
     if name == "/":
-        return "names no page: a name has at least one segment"
+        return "must have at least one path segment"
     for segment in name[1:].split("/"):
         if segment == "":
             return "has an empty segment"
@@ -91,7 +91,7 @@ def site_of(name: str) -> str:
 def site_name_fault(name: str) -> str | None:
     """Return the reason why visitors may not use `name`, or None. Internal pages count as invalid here."""
     if is_in_releases(name):
-        return f"lies in {RELEASES_FOLDER}, which is reserved"
+        return f"is inside {RELEASES_FOLDER}, which is reserved"
     return f"{RESERVED_PREFIX} is reserved" if name.startswith(_INTERNAL_PREFIXES) else name_fault(name)
 
 
@@ -108,25 +108,25 @@ def reserved_app_prefix(name: str) -> str:
 def below(text: str) -> str:
     """Normalize a prefix such as `site` or `//site/./` to `/site/`. Raise ValueError if it is invalid."""
     if not text.strip():
-        raise ValueError("wanted a prefix of page names, such as /site/, or / for all")
+        raise ValueError("expected a page name prefix such as /site/, or / for all pages")
     segments = [segment for segment in text.strip().split("/") if segment not in ("", ".")]
     prefix = "".join(f"/{segment}" for segment in segments) + "/"
     # Validate the prefix inside a dummy name, so that reserved prefixes are accepted too.
-    if fault := name_fault(f"/-{prefix}-"):
-        raise ValueError(f"no page lies below {text.strip()[:80]!r}: its name {fault}")
+    if reason := name_fault(f"/-{prefix}-"):
+        raise ValueError(f"invalid prefix {text.strip()[:80]!r}: the name {reason}")
     return prefix
 
 
 def checked_site(text: str) -> str:
     """Normalize a site prefix to the form `/blog` ("" for the root). Raise BadName if it is invalid."""
     if "://" in text:
-        raise BadName(f"{text[:80]!r} is a URL: a site is a prefix, such as /blog")
+        raise BadName(f"{text[:80]!r} is a URL; expected a site prefix such as /blog")
     try:
         site = below(text).removesuffix("/")
     except ValueError as error:
         raise BadName(str(error)) from None
     if site.count("/") > SITE_DEPTH_MAX:
-        raise BadName(f"a site with releases lies at most {SITE_DEPTH_MAX} folders deep")
+        raise BadName(f"a site with releases can be at most {SITE_DEPTH_MAX} folders deep")
     if site:
         check_path("", site)
     return site
@@ -135,8 +135,8 @@ def checked_site(text: str) -> str:
 def check_path(site: str, path: str) -> None:
     """Raise BadName if `path` is not a valid path for a file in a release of `site`."""
     name = site + path if path.startswith("/") else path
-    if fault := site_name_fault(name):
-        raise BadName(f"page name {name[:80]!r}: {fault}")
+    if reason := site_name_fault(name):
+        raise BadName(f"page name {name[:80]!r}: {reason}")
 
 
 def is_below(name: str, prefix: str) -> bool:

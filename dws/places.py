@@ -20,17 +20,17 @@ def parse_place(text: str) -> str:
     parts = [part for each in re.split(r"[/\\]", spelled) if (part := " ".join(each.split()))]
     place = "/".join(parts)
     if len(place) > PLACE_MAX or len(parts) > PLACE_MAX_PARTS:
-        raise ValueError(f"a place has at most {PLACE_MAX} characters in {PLACE_MAX_PARTS} parts")
+        raise ValueError(f"place is too long (limit: {PLACE_MAX} characters and {PLACE_MAX_PARTS} parts)")
     for character in "".join(parts):
         if character not in _PUNCTUATION and unicodedata.category(character)[0] not in "LMN":
-            raise ValueError(f"{text!r} is not a place, such as north/room-2: it has {character!r}")
+            raise ValueError(f"invalid character {character!r} in place {text!r} (example: north/room-2)")
     return place
 
 
-def whole_place(said: str, endpoint: str) -> str:
+def whole_place(configured: str, endpoint: str) -> str:
     """Return a web server's full topology label: its configured label, if any, followed by its host."""
     host = host_name(endpoint.partition("://")[2])
-    return said if said.rpartition("/")[2] == host else f"{said}/{host}".removeprefix("/")
+    return configured if configured.rpartition("/")[2] == host else f"{configured}/{host}".removeprefix("/")
 
 
 def is_said(whole: str) -> bool:

@@ -82,7 +82,7 @@ TAKES: Final[dict[type[Any], str]] = {
 
 #: The message types that each role may send.
 ALLOWED: Final[dict[str, frozenset[type[Any]]]] = {
-    role: frozenset(kind for kind, taken in TAKES.items() if ROLES.index(taken) <= ROLES.index(role))
+    role: frozenset(kind for kind, required in TAKES.items() if ROLES.index(required) <= ROLES.index(role))
     for role in ROLES
 }
 

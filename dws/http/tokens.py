@@ -52,12 +52,12 @@ class _Claims(Struct, frozen=True):
 def issue(grant: Grant, secret: Secret) -> str:
     """Return a signed token for `grant`. Raise ConfigError if the token would be too long."""
     claims = {"write": grant.write, "read": grant.read, "exp": int(grant.until)}
-    shown = {name: value for name, value in claims.items() if value}
-    token = jwt.encode(shown, secret.signing(), algorithm=_ALGORITHM, headers={"kid": secret.key_id()})
+    nonempty = {name: value for name, value in claims.items() if value}
+    token = jwt.encode(nonempty, secret.signing(), algorithm=_ALGORITHM, headers={"kid": secret.key_id()})
     if len(token) > TOKEN_MAX_CHARS:
         raise ConfigError(
-            f"a token for so many prefixes has {len(token):,} characters, over the bound of"
-            f" {TOKEN_MAX_CHARS:,}: make several, or name a folder above them"
+            f"the token would be too long: {len(token):,} characters (limit: {TOKEN_MAX_CHARS:,});"
+            " create several tokens, or use a common parent folder as the prefix"
         )
     return token
 
@@ -67,14 +67,14 @@ def check(token: str, secrets: Iterable[Secret], now: float) -> Grant:
     if len(token) > TOKEN_MAX_CHARS:
         raise BadToken(f"is longer than {TOKEN_MAX_CHARS} characters")
     try:
-        head = jwt.get_unverified_header(token)
+        header = jwt.get_unverified_header(token)
     except jwt.InvalidTokenError:
-        raise BadToken("is none, or not all of one") from None
-    if head.get("alg") != _ALGORITHM:
-        raise BadToken("is not signed as this cluster signs")
-    key = next((secret.signing() for secret in secrets if secret.key_id() == head.get("kid")), None)
+        raise BadToken("is malformed or truncated") from None
+    if header.get("alg") != _ALGORITHM:
+        raise BadToken("uses an unsupported signature algorithm")
+    key = next((secret.signing() for secret in secrets if secret.key_id() == header.get("kid")), None)
     if key is None:
-        raise BadToken("is of another cluster, or of keys that are no longer valid")
+        raise BadToken("was signed by another cluster, or with a key that is no longer valid")
     claims = _claims(token, key)
     if now < claims.nbf:
         raise BadToken("is not valid yet")
@@ -90,8 +90,8 @@ def _claims(token: str, key: bytes) -> _Claims:
         claims = jwt.decode(token, key, algorithms=[_ALGORITHM], options=options)
         return msgspec.convert(claims, _Claims)
     except jwt.InvalidSignatureError:
-        raise BadToken("was changed after it was signed") from None
+        raise BadToken("has an invalid signature") from None
     except jwt.MissingRequiredClaimError:
-        raise BadToken("does not say when it ends") from None
+        raise BadToken("has no expiry time (exp claim)") from None
     except (jwt.InvalidTokenError, msgspec.ValidationError):
-        raise BadToken("does not say what it allows as tokens of this cluster do") from None
+        raise BadToken("has invalid claims") from None
