@@ -1,5 +1,4 @@
-"""Processes: the sockets, threads and clocks around the machines.
+"""The node processes: the I/O layer (sockets, threads and clocks) around the state machines.
 
-Start with balancer.py or webserver.py, each the whole of one node; client.py is what
-`dws.connect` returns, and supervisor.py runs a cluster on one machine.
+Start reading at balancer.py or webserver.py, the entry points of the two main node types.
 """

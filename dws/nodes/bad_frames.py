@@ -1,7 +1,4 @@
-"""What a node answers to frames that are no request of its version and cluster.
-
-What lives here: the one typed reply that both kinds of node give.
-"""
+"""Error replies to frames that are malformed, or meant for another cluster or protocol version."""
 
 from dws.errors import BadRequest, WrongCluster, WrongVersion
 from dws.messages import Error, encode
@@ -10,7 +7,7 @@ from patterns.zeromq.service import Service
 
 
 def refuse(service: Service, peer: bytes, frame: bytes, reason: str) -> None:
-    """Tell a peer why it is not answered; nothing if it cannot be told, or sent a reply."""
+    """Send an Error reply for a rejected frame, unless the frame has no request id or is itself a reply."""
     if request_id_of(frame) is None or frame[1:3] == bytes((VERSION, REPLY)):
         return
     if reason == "realm":

@@ -1,8 +1,4 @@
-"""The balancer's process from start to end: it opens or rebuilds its catalog, and serves until it is stopped.
-
-What must not live here: sockets (balancer_node.py), and the lives of a balancer that shares its catalog
-(one_of_several.py).
-"""
+"""The entry point of a balancer process, which opens or rebuilds the catalog and serves until stopped."""
 
 import logging
 import os
@@ -28,7 +24,7 @@ _log = logging.getLogger("dws.balancer")
 
 
 def serve(settings: BalancerSettings) -> int:
-    """Run until SIGINT, SIGTERM or SIGHUP. Raises DwsError if it cannot start."""
+    """Run a balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     if settings.peers not in ("", NO_PEERS):
         from dws.nodes.one_of_several import serve_one_of_several
 
@@ -68,7 +64,7 @@ def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
 
 
 def _rebuild(settings: BalancerSettings, host: str) -> bool:
-    """Gather what the servers hold and write a new catalog of it. False if it was interrupted."""
+    """Build a new catalog from the web servers' inventories. Return False if interrupted."""
     epoch, expected = 0, []
     if LmdbCatalogStore.exists(settings.data):
         old = LmdbCatalogStore(settings.data)
@@ -76,7 +72,7 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
         old.close()
     machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic())
     node = BalancerNode(settings, machine, host, NO_REALM, own_log(lambda decisions: []))
-    # The balancer that follows is to be found where this was announced.
+    # After the rebuild, the balancer must listen on the port that was just announced.
     settings.port = int(node.endpoint.rpartition(":")[2])
     try:
         node.run("waiting for web servers to rebuild the catalog from")
@@ -97,5 +93,5 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
 def own_log(
     commit: Callable[[Sequence[Decision]], Sequence[int]], rest: Callable[[], float | None] = lambda: None
 ) -> MakeLog:
-    """commit: makes decisions durable, in the writer's thread. rest: as of Writer."""
+    """Return a factory for a single balancer's decision log. See `LocalLog` for the arguments."""
     return lambda context, handle, used, endpoint: OwnLog(context, commit, handle, used, rest)

@@ -1,10 +1,8 @@
-"""The catalogs of several balancers on one machine, when there are to be more balancers, or one.
+"""Selection of the catalog to keep when a local cluster switches between one balancer and several.
 
-What lives here: which of them goes on, before any balancer is started. What must not: how balancers that run
-share one (one_of_several.py).
-
-Whatever was acknowledged is in the newest. One balancer goes on with that. Several go on with their log in
-etcd, unless the first has been alone since: then its catalog is the newest, and the others begin with a copy.
+This runs before any balancer starts. The newest catalog contains every acknowledged write, so a single
+balancer continues with that catalog. Several balancers continue from their log in etcd, unless the first
+balancer has run alone in the meantime. In that case its catalog is the newest, and the others copy it.
 """
 
 from collections.abc import Iterator
@@ -21,7 +19,10 @@ FIRST: Final = balancer_name(1)
 
 
 def take_newest(data: Path) -> str:
-    """Give the first balancer the newest catalog in this directory. Whose it was, if it was another's."""
+    """Copy the newest catalog under `data` to the first balancer.
+
+    Return the source balancer's name, or "" if no copy was needed.
+    """
     here = _catalogs(data)
     newest = max(here, key=_how_far, default=data / FIRST)
     if newest.name == FIRST or (data / FIRST in here and _how_far(newest) == _how_far(data / FIRST)):
@@ -38,7 +39,7 @@ def take_newest(data: Path) -> str:
 
 
 def has_been_alone(data: Path) -> bool:
-    """Whether the first balancer's catalog follows no log: what is in etcd, and in the others, is older."""
+    """Return True if the first balancer last ran alone, so that etcd and the other catalogs are outdated."""
     if not SharedLmdbCatalogStore.exists(data / FIRST):
         return False
     with closing(SharedLmdbCatalogStore(data / FIRST)) as store:
@@ -58,7 +59,7 @@ def _catalogs(data: Path) -> list[Path]:
 
 
 def _how_far(directory: Path) -> tuple[int, int]:
-    """Epochs rise with each balancer that leads, and decisions are numbered."""
+    """Return a catalog's (epoch, decision number), which is higher for a newer catalog."""
     with closing(SharedLmdbCatalogStore(directory)) as store:
         return store.head.epoch, store.head.decision
 

@@ -1,9 +1,4 @@
-"""A web server's connections to its balancers.
-
-What lives here: the sockets by which balancers are asked, which addresses their names
-have, what the log tells of a connection, and that one is made anew where libzmq has
-given up. What must not: what is said, and which balancer is followed.
-"""
+"""A web server's connections to its balancers, including DNS refresh and reconnection."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -25,17 +20,21 @@ from patterns.zeromq.sockets import is_readable
 
 _log = logging.getLogger("dws.balancers")
 
-#: How often names are looked up, and what a look-up found is asked for.
+#: The interval between DNS lookups, and the interval for polling a lookup that is in progress.
 _NAMES_EVERY_S: Final = 10.0
 _FOUND_EVERY_S: Final = 0.1
 
 
 class BalancerLinks:
-    """Each balancer has a number, by which the machine knows it. Where a name has other addresses than
-    before, a new one takes over the number of one that is gone.
+    """A node's connections to all balancers. The state machine identifies each balancer by an index.
 
-    balancers: their endpoints for clients. beats: the PUB that all of them hear. key: by which this node
-    connects. happened: called with events for the machine, from the reactor and from `look_up`.
+    When a host name resolves to different addresses, a new address reuses the index of a removed address.
+
+    Args:
+        balancers: The balancers' client endpoints.
+        beats: The PUB socket that sends heartbeats to all balancers.
+        key: Returns the key that this node connects with.
+        on_event: Receives the events for the state machine. It is called from the reactor and `look_up`.
     """
 
     def __init__(
@@ -58,15 +57,15 @@ class BalancerLinks:
         self._links = [self._connect(number, balancer) for number, balancer in enumerate(balancers)]
 
     def endpoint(self, number: int) -> str:
-        """Where this balancer takes requests of web servers."""
+        """Return the endpoint at which balancer `number` accepts requests from web servers."""
         return self._links[number].endpoint
 
     def silent(self, number: int) -> None:
-        """What this balancer was asked has not been answered."""
+        """Record that a request to balancer `number` timed out."""
         self._links[number].silent()
 
     def look_up(self, now: float) -> None:
-        """To be called a few times a second: connects to balancers that a name has come to stand for."""
+        """Refresh the DNS results and connect to new balancer addresses. Call this a few times a second."""
         if not self._addresses.named or now < self._look_up_at:
             return
         balancers = self._addresses.look_up(now)
@@ -86,7 +85,7 @@ class BalancerLinks:
                 self._happened(BalancerAdded())
 
     def close(self) -> None:
-        """Before the calls are closed."""
+        """Stop monitoring the connections. Call this before closing the `Calls` object."""
         for link in self._links:
             link.unwatch()
         self._beats.unwatch()
@@ -115,7 +114,7 @@ class _Beats:
     def disconnect(self, endpoint: str) -> None:
         self._endpoints.discard(endpoint)
         with suppress(zmq.ZMQError):
-            # Where libzmq has given up there is no such connection.
+            # The connection no longer exists if libzmq has stopped reconnecting.
             self._socket.disconnect(endpoint)
 
     def unwatch(self) -> None:
@@ -132,7 +131,7 @@ class _Beats:
 
 
 class _Link:
-    """came_up: called whenever the connection was (re)made."""
+    """The connection to one balancer. `came_up` is called after each connect or reconnect."""
 
     def __init__(
         self,
@@ -166,7 +165,7 @@ class _Link:
         self._beats.disconnect(self._beats_endpoint)
 
     def _prepare(self, socket: "zmq.Socket[bytes]") -> None:
-        # Or one that comes back after an hour would find a thousand hellos of each server.
+        # Do not queue while disconnected, or a balancer that returns would get thousands of stale hellos.
         socket.setsockopt(zmq.IMMEDIATE, 1)
         self._monitor = RekeyingMonitor(socket, self._secure)
         self._reactor.add(self._monitor.socket, self._drain, 1, is_told=True)
@@ -176,7 +175,7 @@ class _Link:
         self._monitor.close()
 
     def silent(self) -> None:
-        """It may have other keys than we, or one of us none. If it is connected it stands by, or hangs."""
+        """Check for a key mismatch after a timeout. A connected balancer is just on standby or hung."""
         if self._is_up:
             return
         self._refusals.silent(self.endpoint)
@@ -194,7 +193,7 @@ class _Link:
                 else:
                     _log.warning("lost the balancer at %s: serving on, and trying again", self.endpoint)
             if came_up:
-                # A send may overlook for a moment that there is a connection now; this does not.
+                # Polling makes libzmq notice the new connection, which a send could briefly miss.
                 is_readable(self._socket)
                 self._came_up()
         if self._monitor.rekey():

@@ -1,8 +1,6 @@
-"""A balancer's sockets, threads and clock around dws.balancer.
+"""The balancer's I/O layer, which feeds events to the state machine and performs its effects.
 
-What lives here: carrying out effects and bringing events. What must not: any
-decision, and where decisions become durable (decision_log.py, shared_log.py). The
-loop's thread owns all sockets.
+It makes no decisions of its own. The event loop's thread owns all sockets.
 """
 
 import gc
@@ -63,7 +61,7 @@ _log = logging.getLogger("dws.balancer")
 
 _ROUND_ANSWERS = 64
 
-#: Makes the node's log, from what it needs of the node, and the endpoint for clients.
+#: A factory for the node's decision log. The last argument is the node's client endpoint.
 MakeLog = Callable[["zmq.Context[zmq.Socket[bytes]]", Handle, Used, str], DecisionLog]
 
 
@@ -83,7 +81,10 @@ class BalancerSettings(Struct):
 def make_machine(
     settings: BalancerSettings, store: CatalogStore, now: float, warm: Warm | None = None
 ) -> "tuple[Balancer, Recorder | None]":
-    """A machine that is recorded begins with the catalog alone, as it will in `dws sim replay`."""
+    """Create the balancer's state machine, and its recorder if recording is enabled.
+
+    A recorded balancer ignores `warm` and starts from the catalog alone, as it will in `dws sim replay`.
+    """
     if settings.record is not None:
         from dws.nodes.recording import recorded_balancer
 
@@ -97,7 +98,8 @@ def make_machine(
 
 
 class _Link:
-    """The sockets to one server: PUSH for jobs, watched; its DEALER is one of the calls' links."""
+    """The monitored PUSH socket that sends jobs to one web server. `Calls` owns the server's DEALER socket.
+    """
 
     def __init__(self, push: "zmq.Socket[bytes]", monitor: RekeyingMonitor, connect: Connect) -> None:
         self.push = push
@@ -107,10 +109,12 @@ class _Link:
 
 
 class BalancerNode:
-    """machine: the Balancer, or the Rebuild or Standby that comes before it on the same sockets.
+    """A balancer's sockets and event loop.
 
-    cluster: the realm of all frames.
-    recorder: what the machine is to be driven through, if it is recorded.
+    Args:
+        machine: The state machine: a Balancer, or the Rebuild or Standby that precedes it.
+        cluster: The cluster id, which is the realm in every frame.
+        recorder: If given, all events pass through this recorder on their way to the state machine.
     """
 
     def __init__(
@@ -173,7 +177,7 @@ class BalancerNode:
             "process": OwnProcess(),
             **guard.counters,
         }
-        """What the sockets counted, for reports."""
+        """The socket and process counters, for status reports."""
         self._links: dict[int, _Link] = {}
         self._log = make_log(self._context, self.handle, used, self.endpoint)
         self.front.log_refusal = self._log.refusal
@@ -205,15 +209,14 @@ class BalancerNode:
             self.front.locate = recorder.locate
 
     def replace(self, machine: Balancer | Standby, recorder: "Recorder | None", cluster: bytes) -> None:
-        """From now on another machine decides, on the same sockets. What the one before has asked for is
-        dropped."""
+        """Switch to another state machine on the same sockets, dropping the old one's pending requests."""
         for number in list(self._links):
             self._unlink(number)
         self.join(cluster)
         self._take_machine(machine, recorder)
 
     def join(self, cluster: bytes) -> None:
-        """From now on this is the realm of all frames."""
+        """Set the cluster id (realm) for all frames from now on."""
         self.cluster = cluster
         for service in self._services:
             service.replier.realm = cluster
@@ -232,7 +235,7 @@ class BalancerNode:
         _log.info("balancer stops")
 
     def close(self) -> None:
-        """Finish writing what was decided, then let go of everything, also if that failed."""
+        """Flush the pending decisions, then release all resources, even if the flush fails."""
         try:
             self._log.close()
         finally:
@@ -310,7 +313,7 @@ class BalancerNode:
                 self._do_reply(self.front.relayed(tag, None))
         self._log.on_round()
         if now >= self.machine.wake_at():
-            # Before any silence is judged.
+            # Read the queued heartbeats first, so that no live server is marked as unresponsive.
             self._drain_beats(self._settings.config.round_beats)
             self._reactor.used(self._beats)
             for step in self.front.poll(now):
@@ -318,7 +321,7 @@ class BalancerNode:
             is_ordering = isinstance(self.machine, Balancer) and self.machine.listings.is_ordering
             self.handle(Tick(time.time()))
             if is_ordering:
-                # Else the collector would look at all names that were put in order, a million in one go.
+                # Otherwise the garbage collector would scan up to a million newly indexed names at once.
                 gc.freeze()
 
     def _wake_at(self) -> float:
@@ -341,14 +344,14 @@ class BalancerNode:
             if link is not None:
                 link.push.send(effect.frame, zmq.NOBLOCK)
         except zmq.Again:
-            # Its queue is full; the job is issued again when it is overdue.
+            # The send queue is full. The job is reissued when it times out.
             self.machine.counters["jobs not pushed"] += 1
 
     def _do_ask(self, effect: Ask) -> None:
         link = self._links.get(effect.server)
         deadline = time.monotonic() + effect.timeout_s
         if link is None:
-            # Nobody to send it to: it expires like any other that is not answered.
+            # There is no connection to the server, so let the request time out normally.
             self._calls.requester.request(b"", (self.machine, effect.tag), deadline)
             return
         self._calls.call(link.pages_endpoint, encode(effect.message), (self.machine, effect.tag), deadline)
@@ -362,7 +365,7 @@ class BalancerNode:
         try:
             self._link(effect)
         except zmq.ZMQError as error:
-            # No endpoint, or too many sockets: this server cannot be used, the others can.
+            # The endpoint is invalid or there are too many sockets. Other servers are not affected.
             self.machine.counters["servers not connected"] += 1
             _log.error("cannot connect to server %d: %s", effect.server, error)
 

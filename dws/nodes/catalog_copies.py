@@ -1,10 +1,7 @@
-"""Copies of a catalog, from one balancer to another that is too far behind their log.
+"""Transfer of catalog snapshots to a balancer that is too far behind to catch up from the shared log.
 
-What lives here: making a copy in a thread and handing it out by pieces; fetching one. What must not: when
-that is needed (dws/balancer/succession.py).
-
-A copy is a file beside the catalog. There is one at a time, for all that ask; it goes when nobody has asked
-for it for a while.
+A snapshot is a file next to the catalog. Only one exists at a time, and all requesting balancers share it. It
+is deleted when it has not been requested for a while.
 """
 
 import os
@@ -28,14 +25,13 @@ from patterns.zeromq.curve import Secure
 
 _KEPT_S: Final = 30.0
 _RETRY_S: Final = 0.2
-#: A fetch gives up after so long without a new piece. To make a copy of a large catalog may
-#: take that.
+#: A download fails after this long without new data. Snapshotting a large catalog can take this long.
 _PROGRESS_S: Final = 120.0
 _ANSWER_S: Final = 5.0
 
 
 class CatalogCopies:
-    """The side that has the catalog. `answer` and `close` belong to the node's loop."""
+    """The sending side of catalog snapshots. Call `answer` and `close` only from the node's event loop."""
 
     def __init__(self, store: SharedLmdbCatalogStore) -> None:
         self._store = store
@@ -75,7 +71,7 @@ _GONE: Final = Error(Stale.code, "this copy of the catalog is gone: begin anew")
 
 
 class _Copy:
-    """One copy, and the thread that makes it, and deletes it when nobody has asked for it for a while."""
+    """One catalog snapshot, with the thread that creates it and deletes it after an idle period."""
 
     def __init__(self, store: SharedLmdbCatalogStore, path: Path) -> None:
         self.id = os.urandom(16)
@@ -96,7 +92,7 @@ class _Copy:
         try:
             self._store.copy_to(self._path)
             self.is_made = True
-        except Exception as error:  # told to the next balancer that asks
+        except Exception as error:  # reported to the next balancer that requests the snapshot
             self.failure = str(error) or type(error).__name__
         while (left_s := self.asked_at + _KEPT_S - time.monotonic()) > 0 and not self._ending.wait(left_s):
             pass
@@ -105,9 +101,10 @@ class _Copy:
 
 
 def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], bool]) -> Iterator[bytes]:
-    """Another balancer's catalog, by pieces. endpoint: where it takes the requests of web servers.
+    """Download another balancer's catalog and yield it in chunks. `endpoint` is its port for web servers.
 
-    Raises what it answers, TimedOut if nothing comes or it is not wanted any more.
+    Raise the error that the balancer returns, or TimedOut if the download stalls or `is_wanted` returns
+    False.
     """
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     poller = zmq.Poller()
@@ -139,7 +136,7 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
 def _ask(
     calls: Calls[None], poller: zmq.Poller, endpoint: str, request: ReadCatalog
 ) -> tuple[CatalogData | Error | None, bytes]:
-    """None: no answer came in time."""
+    """Send one request and return the reply and its data. The reply is None after a timeout."""
     deadline = time.monotonic() + _ANSWER_S
     calls.call(endpoint, encode(request), None, deadline)
     while (left_s := deadline - time.monotonic()) > 0:

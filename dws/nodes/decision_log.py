@@ -1,8 +1,4 @@
-"""Where a balancer's decisions become durable: in its own catalog, if it is the only one.
-
-What lives here: what the balancer's node needs of a log, and the simple one. What must not: the log that
-several balancers share (shared_log.py).
-"""
+"""The interface for persisting a balancer's decisions (catalog changes), and the single-balancer log."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
@@ -15,39 +11,42 @@ from dws.stores.interface import Decision
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer
 
-#: Decisions that may wait, and those that share a transaction.
+#: The maximum number of queued decisions (RuntimeError beyond it), and of decisions per transaction.
 QUEUE_DECISIONS: Final = 100_000
 _BATCH_DECISIONS: Final = 1_000
 
-#: To be told of a socket's use (Readiness.used).
+#: A callback that notifies the reactor that a socket was used outside its handler (Readiness.used).
 Used = Callable[["zmq.Socket[bytes]"], None]
 Handle = Callable[[Any], None]
 
 
 class DecisionLog(Protocol):
-    """Belongs to the node's loop. Tells it `Persisted` of each decision, in order."""
+    """A durable log that emits a `Persisted` event per decision, in order. Use it only from the event loop.
+    """
 
     @property
     def refusal(self) -> Callable[[], Error | None] | None:
-        """What a client is told instead of an answer; None: clients are always answered."""
+        """A function that returns the error with which to reject clients now. None if it never rejects."""
 
     def attend(self, reactor: Reactor) -> None:
-        """Have what comes back taken in by the node's loop."""
+        """Register the log's sockets with the node's event loop."""
 
     def submit(self, decision: Decision) -> None: ...
 
     def wake_at(self) -> float | None:
-        """When `on_round` next has something to do, by time.monotonic."""
+        """Return the time.monotonic() value at which `on_round` next has work, or None."""
 
     def on_round(self) -> None: ...
 
     def close(self) -> None:
-        """Finish writing what was decided. Raises what kept it from that."""
+        """Flush the pending decisions, and raise any error that prevents this."""
 
 
 class OwnLog:
-    """commit: makes decisions durable, in a thread of its own; returns the number of each. rest: as of
-    Writer."""
+    """The decision log of a single balancer, which writes directly to the local catalog.
+
+    The writer thread calls `commit` to persist decisions and get their numbers, and calls `rest` when idle.
+    """
 
     refusal: Callable[[], Error | None] | None = None
 
@@ -75,7 +74,7 @@ class OwnLog:
         return None
 
     def on_round(self) -> None:
-        """There is nothing to do."""
+        """Do nothing, because this log has no timers."""
 
     def close(self) -> None:
         self._writer.close()

@@ -1,8 +1,4 @@
-"""Endpoints, and the file by which a node says that it is up.
-
-What lives here: the three ports of a balancer, binding to a given or a free
-port with an error that helps, and node.json. What must not: protocol.
-"""
+"""Helpers for binding ports, and for the node.json file in which a running node publishes its endpoint."""
 
 import json
 import os
@@ -18,21 +14,21 @@ from dws.errors import ConfigError, Refused
 from dws.stores.store_directory import make_directory
 from dws.stores.whole_files import write_whole
 
-#: The balancer's ports: clients on the first, servers on the next, heartbeats on the third.
+#: A balancer uses three consecutive ports: for clients, for web servers and for heartbeats.
 SERVERS_OFFSET: Final = 1
 BEATS_OFFSET: Final = 2
 _TRIES: Final = 50
 
 
 def endpoints_of(text: str) -> list[str]:
-    """The endpoints that commas part, each once; ConfigError, which names each that is none."""
+    """Split a comma-separated list into unique endpoints. Raise ConfigError naming all invalid ones."""
     if fault := endpoints_fault(text):
         raise ConfigError(fault)
     return listed(text)
 
 
 def with_offset(endpoint: str, offset: int) -> str:
-    """The endpoint `offset` ports further; ConfigError if it is none."""
+    """Return `endpoint` with `offset` added to its port. Raise ConfigError if the result is invalid."""
     if fault := endpoint_fault(endpoint, ports=1 + offset):
         raise ConfigError(fault)
     host, port = parts_of(endpoint)
@@ -40,7 +36,7 @@ def with_offset(endpoint: str, offset: int) -> str:
 
 
 def advertised(bind: str, advertise: str) -> str:
-    """The host that others are told; a wildcard is never told."""
+    """Return the host to advertise to other nodes. Raise ConfigError if it is a wildcard address."""
     host = advertise or bind
     if host in ("0.0.0.0", "*", "::"):
         raise ConfigError(f"bound to {bind}, so others cannot know the address: give --advertise HOST")
@@ -48,7 +44,7 @@ def advertised(bind: str, advertise: str) -> str:
 
 
 def bind(socket: "zmq.Socket[bytes]", host: str, port: int) -> int:
-    """Bind to a port (0: a free one) and return it."""
+    """Bind `socket` to `port`, or to any free port if that is 0, and return the port."""
     try:
         socket.bind(f"tcp://{host}:{port or '*'}")
     except zmq.ZMQError as error:
@@ -60,14 +56,13 @@ def bind(socket: "zmq.Socket[bytes]", host: str, port: int) -> int:
 
 
 def bind_in_a_row(sockets: "list[zmq.Socket[bytes]]", host: str, port: int) -> int:
-    """Bind sockets to consecutive ports from `port` (0: wherever that many are free); the first one."""
+    """Bind sockets to consecutive ports starting at `port` (0 for any free range). Return the first port."""
     if port:
         for offset, socket in enumerate(sockets):
             bind(socket, host, port + offset)
         return port
     for _ in range(_TRIES):
-        # Below what Linux gives to outgoing connections: one of those could take the port of a balancer that
-        # is being started again.
+        # Stay below Linux's ephemeral range, or an outgoing connection could take the port during a restart.
         first = random.randrange(20_000, 32_000, 4)
         bound = []
         try:
@@ -82,7 +77,7 @@ def bind_in_a_row(sockets: "list[zmq.Socket[bytes]]", host: str, port: int) -> i
 
 
 def announce(data: Path, role: str, name: str, endpoint: str) -> None:
-    """Write node.json: this process is up and can be reached there."""
+    """Write node.json, which shows that this process is running and gives its endpoint."""
     said = {"schema": 1, "role": role, "name": name, "pid": os.getpid(), "endpoint": endpoint}
     make_directory(data)
     write_whole(data / "node.json", json.dumps(said) + "\n")

@@ -1,10 +1,7 @@
-"""Members of etcd for the balancers of a cluster on one machine.
+"""Configuration and startup of the etcd members that back the balancers of a single-host cluster.
 
-What lives here: which members there are, on which ports of loopback, and how one is run. What must not: when
-they start and stop (supervisor.py), and what balancers keep there.
-
-Members know each other by their addresses ever after, so these are written down in etcd.json before the first
-start, and there stay as many as there were then.
+etcd members remember each other's addresses permanently. The addresses are therefore saved in etcd.json
+before the first start, and the number of members never changes afterwards.
 """
 
 import os
@@ -30,16 +27,16 @@ _BINARY: Final = "etcd"
 _TRIES: Final = 50
 
 _FLAGS: Final = (
-    # A leader that died is missed after half a second; a member that comes back disturbs nobody.
+    # Detect a dead leader in half a second. Pre-vote keeps a returning member from forcing an election.
     *("--heartbeat-interval", "100", "--election-timeout", "500", "--pre-vote"),
-    # Entries of its log are in memory until then; some have hundreds of kilobytes.
+    # etcd keeps log entries in memory until the next snapshot, and some have hundreds of kilobytes.
     *("--snapshot-count", "5000", "--quota-backend-bytes", str(2 << 30)),
     *("--logger", "zap", "--log-outputs", "stderr", "--log-level", "warn"),
 )
 
 
 class EtcdMember(Struct, frozen=True):
-    """One port is for its clients, one for the other members."""
+    """The address of one etcd member. `port` is for clients and `peer_port` is for the other members."""
 
     name: str
     port: int
@@ -53,7 +50,7 @@ class _Told(Struct, frozen=True):
 
 
 def check_installed() -> None:
-    """Raise ConfigError if there is no etcd, or nothing to ask it with."""
+    """Raise ConfigError if the etcd binary or its Python client is not installed."""
     if shutil.which(_BINARY) is None:
         raise ConfigError(
             "several balancers share etcd, and there is no program of that name: install it (Debian: apt"
@@ -64,7 +61,7 @@ def check_installed() -> None:
 
 
 def members_in(data: Path, balancers: int) -> tuple[EtcdMember, ...]:
-    """Those of the cluster in this directory; at its first start as many as balancers, and an odd number."""
+    """Load the cluster's etcd members, or create one per balancer, rounded up to an odd number."""
     file = data / _FILE
     try:
         return msgspec.json.decode(file.read_bytes(), type=_Told).members
@@ -80,19 +77,20 @@ def members_in(data: Path, balancers: int) -> tuple[EtcdMember, ...]:
 
 
 def are_in(data: Path) -> bool:
-    """Whether the cluster in this directory has, or had, several balancers."""
+    """Return True if the cluster in `data` has ever run with several balancers."""
     return (data / _FILE).exists()
 
 
 def forget(data: Path) -> None:
-    """Have `members_in` begin anew, with nothing in etcd."""
+    """Delete all etcd data and the member list, so that the next start creates an empty etcd cluster."""
     for directory in data.glob("etcd-[0-9]*"):
         shutil.rmtree(directory)
     (data / _FILE).unlink(missing_ok=True)
 
 
 def _free_ports(count: int) -> list[int]:
-    """Below what Linux gives to outgoing connections: one of those could take it while a member is down."""
+    """Return consecutive free ports below the ephemeral range, where outgoing connections cannot take them.
+    """
     for _ in range(_TRIES):
         first = random.randrange(20_000, 32_000 - count)
         ports = list(range(first, first + count))
@@ -102,21 +100,21 @@ def _free_ports(count: int) -> list[int]:
 
 
 def peers_of(members: tuple[EtcdMember, ...]) -> str:
-    """As --peers of the balancers."""
+    """Return the balancers' --peers value for these etcd members."""
     return f"etcd://{','.join(f'{member.host}:{member.port}' for member in members)}"
 
 
 def flags_of(member: EtcdMember, members: tuple[EtcdMember, ...]) -> list[str]:
-    """As a node, with the role before them: what `run` is told."""
+    """Return the `dws serve` arguments that start this etcd member."""
     cluster = ",".join(f"{each.name}=http://{each.host}:{each.peer_port}" for each in members)
     own = ["--name", member.name, "--port", str(member.port), "--peer-port", str(member.peer_port)]
     return ["etcd", *own, "--cluster", cluster]
 
 
 def run(member: EtcdMember, data: Path, cluster: str) -> NoReturn:
-    """Become this member: the process goes on as etcd, with whatever it is tied to.
+    """Replace this process with etcd, running as `member`. etcd inherits the lifeline to the parent.
 
-    cluster: as --initial-cluster of etcd has it; that says on which host this one is.
+    `cluster` is the value for etcd's --initial-cluster, which also determines this member's host.
     """
     check_installed()
     peer = dict(each.split("=", 1) for each in cluster.split(","))[member.name]
@@ -128,6 +126,6 @@ def run(member: EtcdMember, data: Path, cluster: str) -> NoReturn:
         *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
         *("--initial-cluster", cluster, "--initial-cluster-token", "dws"),
     ]
-    # Settings of another etcd on this machine, for which there are no flags here, would count.
+    # Drop ETCD_* variables meant for another etcd on this host, which would override etcd's defaults.
     environment = {key: value for key, value in os.environ.items() if not key.startswith("ETCD_")}
     os.execvpe(_BINARY, arguments, environment)

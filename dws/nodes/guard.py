@@ -1,8 +1,4 @@
-"""One node's sockets with keys, or without.
-
-What lives here: what both kinds of node do with a keyring, if they have one, and what the log says of it.
-What must not: who may do what (keyring.py).
-"""
+"""CURVE encryption and authentication for a node's sockets."""
 
 import logging
 from collections.abc import Mapping
@@ -27,9 +23,9 @@ _FAILURES_A_ROUND: Final = 1024
 
 
 class Guard:
-    """Made before the node's sockets. path: the nodes' file; None: no keys.
+    """The security setup of one node's sockets. Create it before the sockets.
 
-    Raises ConfigError if the file has no keys.
+    `path` is the cluster key file, or None to run without keys. An invalid file raises ConfigError.
     """
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", path: Path | None) -> None:
@@ -44,15 +40,15 @@ class Guard:
 
     @property
     def connecting(self) -> Secure | None:
-        """For sockets that connect to other nodes."""
+        """The function that secures a socket before it connects to another node, or None without keys."""
         return self.keyring.secure if self.keyring is not None else None
 
     def listening(self, port: str) -> Secure | None:
-        """For sockets that are bound; port: of which kind (keyring.py)."""
+        """Return the function that secures a listening socket, or None. `port` is keyring.ALL or NODES."""
         return self.keyring.listening(port) if self.keyring is not None else None
 
     def attend(self, reactor: Reactor) -> None:
-        """Have questions of who may connect answered in the node's loop."""
+        """Register the authentication (ZAP) handler with the node's event loop."""
         if self._zap is not None:
             reactor.add(self._zap.socket, self._zap.drain, _ROUND)
 
@@ -64,12 +60,12 @@ class Guard:
             reactor.add(monitor.socket, monitor.drain, _FAILURES_A_ROUND, is_told=True)
 
     def refresh(self) -> None:
-        """Each round."""
+        """Reload the keys if they have changed. Call this on every event loop iteration."""
         if self.keyring is not None:
             self.keyring.refresh()
 
     def warn(self, bind: str) -> None:
-        """Once, of a node that is open to others."""
+        """Log a warning if the node listens on a non-loopback address without keys."""
         if self.keyring is None and not is_loopback(bind):
             _log.warning(
                 "listens on %s without keys: whoever reaches its ports can read, change and delete every"

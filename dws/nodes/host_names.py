@@ -1,10 +1,8 @@
-"""What the hosts that endpoints name are: whether they have an address, and which.
+"""DNS lookups for the hosts in endpoints. They run in threads, because the system resolver can block.
 
-libzmq looks names up whenever it connects, and says nothing where there is none: its caller waits for an
-answer that never comes. Of several addresses it takes the first. What lives here: look-ups before that, whose
-outcome can be told, and the addresses of balancers that share a name. What must not: connecting. The
-system's resolver takes its time where no name server answers, and blocks its caller, so it is asked in
-threads.
+libzmq resolves a name on each connect, but reports no failures, so the caller waits forever for a reply. It
+also uses only the first address. This module reports failed lookups, and finds all the addresses of balancers
+that share a host name.
 """
 
 import logging
@@ -22,15 +20,18 @@ from dws.errors import Unreachable
 
 _log = logging.getLogger("dws.hosts")
 
-#: What the resolver says of a name that does not exist, or has no IPv4 address. Anything else may pass.
+#: Resolver errors for a name that does not exist or has no IPv4 address. Other errors may be temporary.
 _NOBODY: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
-#: From one look-up of balancers' names to the next, while none of them leads.
+#: The minimum interval between lookups of the balancers' names while no leader is known.
 _AGAIN_S: Final = 3.0
 _ADDRESS: Final = re.compile(r"[0-9.]+", re.ASCII)
 
 
 def look_up(endpoints: str, within_s: float) -> str:
-    """Raises Unreachable if none of these hosts exists. What is in doubt, in words, unless one is known."""
+    """Resolve the hosts of comma-separated endpoints. Raise Unreachable if none of the hosts exists.
+
+    Return "" as soon as one host resolves, or a description of the problem if the result is inconclusive.
+    """
     told: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
     waits = _hosts(endpoints)
 
@@ -58,7 +59,7 @@ def look_up(endpoints: str, within_s: float) -> str:
 
 
 def log_unknown(endpoints: str) -> None:
-    """For a node, which goes on trying and is not to wait: the log tells of each host that does not exist."""
+    """Log an error for each host in `endpoints` that does not resolve. This does not block or raise."""
 
     def tell(host: str) -> None:
         fault = _fault(host)
@@ -70,21 +71,24 @@ def log_unknown(endpoints: str) -> None:
 
 
 class Addresses:
-    """Endpoints, with one for each address of a name that has several. A name that has one stays a name:
-    libzmq looks it up again whenever it connects, so that the host it stands for may move."""
+    """A resolver that expands each endpoint whose host has several addresses into one endpoint per address.
+
+    A name with a single address is left unchanged, so that libzmq resolves it on each connect and the host
+    can move.
+    """
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         self._found = {endpoint: [endpoint] for endpoint in endpoints}
         self.named = [each for each in endpoints if not _ADDRESS.fullmatch(parts_of(each)[0])]
-        """Those that may have several addresses."""
+        """The endpoints that use a host name and not an IP address."""
         self.are_coming = False
-        """Whether a look-up is under way that may tell more."""
+        """True while a lookup is in progress, so a later call may return more addresses."""
         self._is_looking = False
         self._look_at = 0.0
 
     def look_up(self, now: float) -> list[str]:
-        """As far as they are known. Has them looked up, unless that is under way or has just been done; what
-        is found is told next time."""
+        """Return the endpoints known so far, and start a background lookup unless one is running or recent.
+        """
         self.are_coming = self._is_looking
         found = list(dict.fromkeys(each for found in self._found.values() for each in found))
         if self.named and not self.are_coming and now >= self._look_at:
@@ -99,7 +103,7 @@ class Addresses:
             try:
                 addresses = dict.fromkeys(_addresses(host))
             except OSError:
-                # What was known of it may still hold.
+                # Keep the previous addresses, which may still be valid.
                 continue
             several = [f"tcp://{each}:{port}" for each in addresses]
             self._found[endpoint] = several if len(several) > 1 else [endpoint]
@@ -127,7 +131,7 @@ def _fault(host: str) -> socket.gaierror | None:
 
 
 def _addresses(host: str) -> list[str]:
-    """Raises gaierror."""
+    """Return the IPv4 addresses of `host`, or raise socket.gaierror."""
     try:
         found = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
     except UnicodeError:

@@ -1,7 +1,6 @@
-"""The packages that HTTP needs: whether they are installed, and how they would be.
+"""Checks for the optional HTTP dependencies (the pip extra `http`), without importing them.
 
-What lives here: a command that works wherever dws itself was installed from, since it names the packages
-of the extra `http` and not dws. What must not: importing any of them.
+The suggested install command names the packages and not dws itself, so it works however dws was installed.
 """
 
 import importlib.metadata
@@ -19,18 +18,18 @@ def is_installed() -> bool:
 
 
 def has_tokens() -> bool:
-    """Whether tokens can be checked: an extra of an earlier release came without that."""
+    """Return True if PyJWT is installed. The `http` extra of earlier releases did not include it."""
     return importlib.util.find_spec("jwt") is not None
 
 
 def has_s3() -> bool:
-    """The same for the checksums of S3."""
+    """Return True if the HTTP dependencies and awscrt, which computes S3 checksums, are installed."""
     return is_installed() and importlib.util.find_spec("awscrt") is not None
 
 
 def how_to_install() -> str:
     packages = _packages()
-    # Without a distribution this is a bare checkout.
+    # If there is no package metadata, dws is running from a source checkout.
     wanted = shlex.join(packages) if packages else "'.[http]'"
     return f'HTTP needs the extra "http": {shlex.quote(sys.executable)} -m pip install {wanted}'
 

@@ -1,8 +1,4 @@
-"""Why a node that is silent does not talk to us: it has keys and we have none, or the other way round.
-
-What lives here: the words, as an error for a client, and in the log of a node. What must not: how it is found
-out (patterns/zeromq/handshake.py).
-"""
+"""Diagnosis of nodes that do not respond because of a key mismatch, such as keys on one side only."""
 
 import logging
 import threading
@@ -23,13 +19,15 @@ _WITHIN_S: Final = 2.0
 
 
 def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllowed | None:
-    """What keeps this key, or no key, from connecting to a cluster: the first of its balancers that is there
-    tells. None: nothing does, nobody is there, or that was not found out in time."""
+    """Probe the balancers, and return the error that explains why `key` (or having no key) is rejected.
+
+    The first balancer that responds decides. Return None if it accepts the key, or if none responds in time.
+    """
     found: SimpleQueue[tuple[str, Handshake]] = SimpleQueue()
     until = time.monotonic() + timeout_s
     balancers = listed(endpoints)
     for endpoint in balancers:
-        # The system's resolver may block its caller for longer.
+        # Use threads, because the system resolver can block for longer than the timeout.
         threading.Thread(
             target=lambda endpoint=endpoint: found.put((endpoint, _look(endpoint, key, timeout_s))),
             name="dws-refused",
@@ -52,7 +50,7 @@ def _look(endpoint: str, key: ClientKey | None, timeout_s: float) -> Handshake:
 
 
 def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
-    """Empty if it is no refusal."""
+    """Return the error message for a handshake result, or "" if the handshake was not rejected."""
     role = key.role if key else ""
     where = f"the cluster at {endpoint}"
     ask = "`dws keys show ROLE` on one of its hosts prints one"
@@ -65,9 +63,10 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
 
 
 class RefusalLog:
-    """For a node, whose loop must not wait: the log says once why another one refuses it.
+    """A logger that reports, once, why another node rejects this node's key.
 
-    key: by which it connects now. Its own thread looks, one at a time.
+    Probes run one at a time in a background thread, so the event loop never blocks. `key` returns the current
+    key.
     """
 
     def __init__(self, key: Callable[[], ClientKey] | None) -> None:
@@ -77,15 +76,17 @@ class RefusalLog:
         self._given_up = self._had_no_keys = False
 
     def silent(self, endpoint: str) -> None:
-        """A node there has not answered."""
+        """Start a probe of `endpoint` after a request to it timed out, unless a probe ran recently."""
         now = time.monotonic()
         if now >= self._look_at:
             self._look_at = now + _AGAIN_S
             threading.Thread(target=self._tell, args=[endpoint], name="dws-refused", daemon=True).start()
 
     def given_up(self) -> bool:
-        """Whether libzmq has: a socket with keys tries a peer without any only once. To be asked once, by who
-        then makes it anew."""
+        """Return True if the caller must recreate its socket, and reset that flag.
+
+        libzmq never reconnects a socket with keys after it has met a peer without keys.
+        """
         given_up, self._given_up = self._given_up, False
         return given_up
 
@@ -99,6 +100,6 @@ class RefusalLog:
             _log.error("refused: %s", text)
         self._told = text
         had_no_keys = found is Handshake.HAS_NO_KEYS
-        # It may have got some since the socket was made anew.
+        # The peer may have been given keys since the socket was last recreated.
         self._given_up = had_no_keys or self._had_no_keys
         self._had_no_keys = had_no_keys

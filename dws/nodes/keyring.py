@@ -1,10 +1,7 @@
-"""A cluster's keys as one of its nodes uses them.
+"""Authentication and authorization of a node's peers, based on the cluster key file.
 
-What lives here: which key may use which port and send what, by the nodes' file as it is now. What must not:
-how the file is written (keys.py), and what a message takes (dws/roles.py).
-
-The file is read again when it changes. A peer connected as a node stays one; a client's key is looked at with
-each message, so that it ends when it should, whatever is connected by it.
+The file is reloaded when it changes. A peer that connected with a node key stays authorized. A client key is
+checked on every message, so that it expires on time even on open connections.
 """
 
 import logging
@@ -23,18 +20,21 @@ from patterns.zeromq.curve import Secure, listen
 
 _log = logging.getLogger("dws.keys")
 
-#: Kinds of port: for all who have a key, and for nodes alone.
+#: The two kinds of port: open to any valid key, or only to node keys.
 ALL: Final = "all"
 NODES: Final = "nodes"
 
 _LOOK_EVERY_S: Final = 1.0
-#: A refused peer tries again several times a second.
+#: A rejected peer retries several times a second, so repeated log messages are suppressed for this long.
 _TELL_EVERY_S: Final = 60.0
 _TOLD_MAX: Final = 100
 
 
 class Keyring:
-    """Raises ConfigError if there are no keys in the file, or if others may read it. now: the time of day."""
+    """A node's current view of the cluster keys. `now` returns the wall-clock time.
+
+    The constructor raises ConfigError if the key file is invalid or is accessible to other users.
+    """
 
     def __init__(self, path: Path, now: Callable[[], datetime] = lambda: datetime.now(UTC)) -> None:
         self._path = path
@@ -52,16 +52,14 @@ class Keyring:
         """The key with which this node connects to other nodes."""
         self._judge()
         self.secure = self.key.secure
-        """Gives the node's current key to a socket, before the socket connects."""
-
-    # -- towards others --------------------------------------------------------------------------
+        """The function that sets the node's current key on a socket, before the socket connects."""
 
     def listening(self, port: str) -> Secure:
-        """What a socket needs that will be bound to a port of this kind."""
+        """Return the function that secures a listening socket. `port` is ALL or NODES."""
         return lambda socket: listen(socket, self._keys.identity, port)
 
     def admit(self, port: str, public: bytes, address: str) -> str:
-        """For the context's ZapHandler."""
+        """Authenticate a connection for the ZAP handler. Return its user id, or "" to reject it."""
         self.refresh()
         role = self._roles.get(public)
         if role == NODE:
@@ -82,7 +80,7 @@ class Keyring:
         return Reason.EXPIRED_NODE if role == NODE else Reason.EXPIRED_CLIENT
 
     def refusal(self, user: str, message: Any) -> Error | None:
-        """Why this user may not send this message; None if he may."""
+        """Return an Error if `user` is not allowed to send `message`, otherwise None."""
         if type(message) in self._allowed.get(user, ()):
             return None
         role = self._roles.get(user.encode())
@@ -94,21 +92,17 @@ class Keyring:
         return Error(NotAllowed.code, text)
 
     def secrets(self) -> list[Secret]:
-        """Those that are valid now, for tokens."""
+        """Return the currently valid secrets, which are used to verify tokens."""
         self.refresh()
         return self._valid
 
-    # -- towards nodes ---------------------------------------------------------------------------
-
     def _node_key(self) -> ClientKey:
-        """By which this node is known to the others now."""
+        """Return the key with which this node currently authenticates to other nodes."""
         self.refresh()
         return self._keys.node(self._now())
 
-    # -- the file --------------------------------------------------------------------------------
-
     def refresh(self) -> None:
-        """To be called now and then; looks at the file and the time once a second."""
+        """Reload the key file if it changed, and drop expired keys. This runs at most once a second."""
         now = time.monotonic()
         if now < self._look_at:
             return
@@ -142,7 +136,7 @@ class Keyring:
             self._valid = valid
 
     def _tell(self, text: str) -> None:
-        """In the log, but not each time."""
+        """Log a warning, unless the same warning was logged recently."""
         now = time.monotonic()
         self._told = {each: until for each, until in self._told.items() if until > now}
         if text not in self._told and len(self._told) < _TOLD_MAX:
@@ -151,12 +145,12 @@ class Keyring:
 
 
 def keyring_of(path: Path | None) -> Keyring | None:
-    """None: a cluster without keys."""
+    """Load the keyring from `path`, or return None if `path` is None (a cluster without keys)."""
     return Keyring(path) if path is not None else None
 
 
 def _mark(path: Path) -> tuple[int, ...]:
-    """Changes with the file."""
+    """Return a tuple of file attributes that changes whenever the file changes."""
     try:
         found = path.stat()
     except OSError:

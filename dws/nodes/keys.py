@@ -1,14 +1,11 @@
-"""The keys of a cluster: one file for its nodes, one line for each client.
+"""Cluster keys: a key file for the nodes, and a one-line key for each client role.
 
-What lives here: what is derived from the secrets, when each is valid, and how both are written. What must
-not: which message takes which role, sockets, and the command line.
+The key file holds the cluster's identity, with which clients authenticate the nodes, and one or more secrets.
+The keys of all roles and the token signing key are derived from each secret. After a rotation, nodes accept
+the new secret at once, but start using it only later, when all of them should have the new file. Old and new
+keys overlap, so nobody is rejected during a rotation.
 
-The nodes' file has the cluster's identity, by which clients know its nodes, and one or more secrets. From
-each secret come the keys of all roles, and the one that signs tokens. A new secret is accepted at once, and
-used by the nodes themselves some time later, when all of them have the new file. So old and new keys are
-valid side by side for a while, and nobody is refused in between.
-
-A client's line has the identity and the secret key of its role; no other role's can be made of it.
+A client key holds the cluster's public key and one role's secret key. Other roles cannot be derived from it.
 """
 
 import binascii
@@ -33,7 +30,7 @@ from patterns.zeromq.rotation import Rotating
 
 _SECRET_BYTES: Final = 32
 _CHECK_BYTES: Final = 4
-#: What a derived key is for is part of it: no two purposes share one.
+#: The context prefix for key derivation. Each purpose is appended to it, so no two purposes share a key.
 _PURPOSE: Final = "dws cluster keys 1: "
 _ALWAYS: Final = datetime(9999, 1, 1, tzinfo=UTC)
 _HEADING: Final = """\
@@ -44,7 +41,7 @@ _HEADING: Final = """\
 
 @dataclass(frozen=True)
 class ClientKey:
-    """What a client needs: `server` is the public key of the cluster's nodes."""
+    """A client's credentials for one role. `server` is the public key of the cluster's nodes."""
 
     role: str
     server: bytes
@@ -52,7 +49,7 @@ class ClientKey:
 
     @classmethod
     def parse(cls, line: str) -> Self:
-        """The key of such a line; ConfigError says what is wrong with it, and never repeats it."""
+        """Parse a one-line key. Raise ConfigError if it is invalid, without quoting the key."""
         role, _, encoded = line.strip().partition("-")
         if role not in ROLES:
             raise ConfigError(f"this is no key: one begins with {', '.join(CLIENT_ROLES)} and a '-'")
@@ -69,11 +66,11 @@ class ClientKey:
 
     @classmethod
     def load(cls, path: Path) -> Self:
-        """The key in a file that has such a line and no more."""
+        """Load a key from a file that contains only the one-line key."""
         return cls.parse(_secret_text(path))
 
     def secure(self, socket: "zmq.Socket[bytes]") -> None:
-        """Before it connects."""
+        """Set this key on a socket. Call this before the socket connects."""
         dial(socket, self.server, self.pair)
 
     def line(self) -> str:
@@ -98,7 +95,7 @@ class RotatingKey:
 
 @dataclass(frozen=True)
 class Secret:
-    """Valid until `until`, that moment not included. Nodes use it themselves from `used_from` on."""
+    """A cluster secret, valid until `until` (exclusive). Nodes connect with it from `used_from` onwards."""
 
     value: bytes = field(repr=False)
     used_from: datetime
@@ -108,21 +105,21 @@ class Secret:
         return KeyPair.of(_derived(self.value, role))
 
     def signing(self) -> bytes:
-        """The key that signs and checks tokens."""
+        """Return the key that signs and verifies tokens."""
         return _derived(self.value, "tokens")
 
     def for_s3(self) -> bytes:
-        """The key from which the secret keys of S3 are made."""
+        """Return the key from which S3 secret access keys are derived."""
         return _derived(self.value, "s3")
 
     def key_id(self) -> str:
-        """Names the secret in a token, and gives nothing away."""
+        """Return the id that identifies this secret in a token without revealing the secret."""
         return _derived(self.value, "key id").hex()[:16]
 
 
 @dataclass(frozen=True)
 class ClusterKeys:
-    """`secrets`: the newest first, at least one."""
+    """The contents of the cluster key file: the cluster's identity and one or more secrets, newest first."""
 
     identity: KeyPair
     secrets: tuple[Secret, ...]
@@ -132,7 +129,10 @@ class ClusterKeys:
         return cls(KeyPair.of(token_bytes(_SECRET_BYTES)), (Secret(token_bytes(_SECRET_BYTES), now),))
 
     def rotated(self, now: datetime, overlap: timedelta) -> Self:
-        """With a new secret; those before end after `overlap`. Half of it is for copying the file."""
+        """Return a copy with a new secret, in which the old secrets expire after `overlap`.
+
+        Nodes switch to the new secret halfway through, which leaves time to distribute the file.
+        """
         new = Secret(token_bytes(_SECRET_BYTES), now + overlap / 2)
         before = (replace(secret, until=min(secret.until, now + overlap)) for secret in self.valid(now))
         return type(self)(self.identity, (new, *before))
@@ -141,23 +141,23 @@ class ClusterKeys:
         return [secret for secret in self.secrets if now < secret.until]
 
     def roles(self, now: datetime) -> dict[bytes, str]:
-        """The role of each public key that is valid."""
+        """Return the role of each public key that is valid at `now`."""
         return {secret.pair(role).public: role for secret in self.valid(now) for role in ROLES}
 
     def client(self, role: str, now: datetime) -> ClientKey:
-        """What a client of this role is given: the key that lasts longest."""
+        """Return the client key for `role`, derived from the newest secret, which stays valid longest."""
         return ClientKey(role, self.identity.public, self.valid(now)[0].pair(role))
 
     def node(self, now: datetime) -> ClientKey:
-        """By which a node is a client of others, some of which may not know the newest secret yet."""
+        """Return the key that a node connects with. It avoids secrets that other nodes may not have yet."""
         valid = self.valid(now)
         known = next((secret for secret in valid if secret.used_from <= now), valid[-1])
         return ClientKey(NODE, self.identity.public, known.pair(NODE))
 
     @classmethod
     def load(cls, path: Path) -> Self:
-        """The keys in this file; ConfigError says what is wrong with it, and never repeats what it has."""
-        import tomllib  # few of those who load this module have such a file
+        """Load the cluster key file. Raise ConfigError if it is invalid, without quoting its contents."""
+        import tomllib  # imported lazily, because most users of this module have no key file
 
         text = _secret_text(path)
         try:
@@ -182,13 +182,13 @@ class ClusterKeys:
 
     @classmethod
     def load_or_make(cls, path: Path) -> Self:
-        """The same; if there is no such file, it is made, with the keys of a new cluster."""
+        """Load the cluster key file, first creating it with new keys if it does not exist."""
         if not path.exists():
             cls.new(datetime.now(UTC)).save(path)
         return cls.load(path)
 
     def save(self, path: Path) -> None:
-        """Durably, and for the file's owner alone."""
+        """Write the key file durably, with access for its owner only."""
         lines = [_HEADING, f'identity = "{_encoded(z85.decode(self.identity.secret))}"']
         for secret in self.secrets:
             lines += [
@@ -199,7 +199,7 @@ class ClusterKeys:
 
 
 def _secret_text(path: Path) -> str:
-    """What is in a file that nobody but its owner may read."""
+    """Return the text of a key file. Raise ConfigError if it is unreadable or other users have access."""
     try:
         if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
             raise ConfigError(f"others than its owner may read {path}: chmod 600 {path}")
@@ -211,7 +211,7 @@ def _secret_text(path: Path) -> str:
 
 
 def admin_key(path: Path) -> ClientKey:
-    """By which whoever may read the nodes' file may do all that a client can."""
+    """Return the admin client key that is derived from the cluster key file at `path`."""
     return ClusterKeys.load(path).client(ADMIN, datetime.now(UTC))
 
 

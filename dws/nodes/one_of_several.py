@@ -1,7 +1,6 @@
-"""The process of one of several balancers: it stands by, leads, and begins anew whenever another one leads.
+"""The process of a high-availability balancer, which starts as a standby and may become the leader.
 
-What lives here: the lives of such a balancer, one after the other, and the machine that each has at which
-time. What must not: which one leads (dws/balancer/succession.py), sockets (balancer_node.py).
+A balancer that loses leadership reopens its catalog and starts over as a standby.
 """
 
 import logging
@@ -39,7 +38,7 @@ _AGAIN_S: Final = 1.0
 
 
 def serve_one_of_several(settings: BalancerSettings) -> int:
-    """Run until SIGINT, SIGTERM or SIGHUP. Raises DwsError if it cannot start, or must not go on."""
+    """Run the balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start or continue."""
     if settings.rebuild:
         raise Refused(
             "a catalog that several balancers share is not rebuilt by one of them: stop them all, rebuild "
@@ -54,14 +53,14 @@ def serve_one_of_several(settings: BalancerSettings) -> int:
             return 0
         if left.error:
             raise Refused(left.text)
-        # A balancer that listened on a free port is to be found there again.
+        # Keep the same port across runs, even if it was chosen automatically.
         settings.port = life.port
         if left.copy and not _copy_from(settings, life.leader):
             return 0
 
 
 def _copy_from(settings: BalancerSettings, leader: str) -> bool:
-    """Replace this balancer's catalog with the leader's. False if the process is to end."""
+    """Replace this balancer's catalog with the leader's. Return False if the process should exit."""
     stopped = threading.Event()
     interrupts.take(lambda *_: stopped.set())
     keyring = keyring_of(settings.keys)
@@ -73,7 +72,7 @@ def _copy_from(settings: BalancerSettings, leader: str) -> bool:
             _log.info("the catalog is copied from %s", leader)
         except DwsError as error:
             _log.warning("the catalog cannot be copied from %s: %s; trying on", leader, error)
-    # Also after a failure: the leader may be another one by then.
+    # Start over after a failure too, because the leader may have changed by then.
     return not stopped.wait(_AGAIN_S)
 
 
@@ -82,7 +81,7 @@ def _realm(store: SharedLmdbCatalogStore) -> bytes:
 
 
 class _Life:
-    """One opening of the catalog, from standing by to the end of leading."""
+    """One run of a high-availability balancer, from opening the catalog as a standby until it steps down."""
 
     def __init__(self, settings: BalancerSettings, host: str) -> None:
         self._settings = settings
@@ -101,12 +100,12 @@ class _Life:
 
     @property
     def leader(self) -> str:
-        """The leader, as far as this balancer has heard: where it takes the requests of clients."""
+        """The client endpoint of the last known leader, or "" if no leader is known."""
         leader = self._succession.leader
         return leader.endpoint if leader is not None else ""
 
     def run(self) -> Leave | None:
-        """None: the process was told to end."""
+        """Run the node. Return the Leave effect that ended the run, or None if a signal stopped it."""
         pages = len(self._standby.catalog.pages)
         try:
             self._node.run(f"stands by; one of several, which share {self._settings.peers}; {pages} pages")
@@ -136,7 +135,7 @@ class _Life:
 
     def _told(self, event: Any) -> None:
         if self._node.cluster != _realm(self._store):
-            # Of an empty catalog the log has told it just now.
+            # The catalog was empty and has just received its cluster id from the shared log.
             self._node.join(_realm(self._store))
         self._node.handle(event)
 

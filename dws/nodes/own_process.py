@@ -1,8 +1,4 @@
-"""What this process uses of the machine, and its clock, as counts beside those of its sockets.
-
-What lives here: readings of the operating system, taken when somebody asks. What
-must not: their names in Prometheus (http/metrics.py knows the keys).
-"""
+"""Resource usage of the current process, reported as node counters. Prometheus metrics rely on the keys."""
 
 import errno
 import resource
@@ -13,9 +9,9 @@ import psutil
 
 
 class OwnProcess(Mapping[str, int]):
-    """Read anew each time; for `counted_elsewhere` under the name "process".
+    """A mapping of this process's CPU time, clock, memory and open files, read from the OS on each access.
 
-    Without a file descriptor left to read them by, figures are 0, and as many files open as can be.
+    If no file descriptor is free for a reading, "open files" reports the limit and other values report 0.
     """
 
     def __init__(self) -> None:

@@ -1,12 +1,7 @@
-"""One node as a process: started, watched, stopped; its log and its delays.
+"""Running a node as a child process, with restart backoff and log rotation.
 
-What lives here: `NodeProcess`, which runs one node at a time under one name, and
-`Backoff`, which says when to start it again. What must not: which nodes there
-are, and in what order (supervisor.py).
-
-A node is exec'ed in a session of its own, so that Ctrl-C on the terminal reaches
-the supervisor alone, and tied to it by a lifeline. Its stderr and stdout go to
-its log, appended, so that it can be cut while the node writes.
+Each node runs in its own session, so Ctrl-C reaches only the supervisor. A lifeline pipe makes the node exit
+when the supervisor dies. The node's output is appended to its log, so the log can be truncated while in use.
 """
 
 import json
@@ -25,20 +20,23 @@ from msgspec import Struct
 import dws
 from dws.nodes.endpoints import withdraw
 
-# A log is cut when it is this large, and so many older ones are kept.
+# The size at which a log is rotated, and the number of old logs that are kept.
 LOG_MAX_BYTES: Final = 16 << 20
 LOGS_KEPT: Final = 3
 TAIL_LINES: Final = 15
 _TAIL_BYTES: Final = 16 << 10
 
 
-#: A node that was up for so long does not die of its start: the next one is not put off.
+#: A process that ran for this long is not in a crash loop, so it is restarted without delay.
 STEADY_S: Final = 10.0
 
 
 class Backoff:
-    """How long to wait before the next start: not at all after a first crash, then from first_s on, doubling
-    up to most_s, until it has been up for a while."""
+    """Exponential backoff for restarting a process.
+
+    The first restart is immediate. The delay then doubles from `first_s` up to `most_s`, and resets once the
+    process stays up for STEADY_S.
+    """
 
     def __init__(self, first_s: float = 3.0, most_s: float = 60.0) -> None:
         self._first_s = first_s
@@ -46,7 +44,7 @@ class Backoff:
         self._next_s = 0.0
 
     def after(self, up_s: float) -> float:
-        """The delay after a node ended that had been up for so long."""
+        """Return the restart delay for a process that exited after running for `up_s` seconds."""
         if up_s >= STEADY_S:
             self._next_s = 0.0
         delay = self._next_s
@@ -54,41 +52,45 @@ class Backoff:
         return delay
 
 
-#: In place of a file's name.
+#: The access log path that means standard output.
 STANDARD_OUTPUT: Final = "-"
 
 
 class AccessLogSettings(Struct, frozen=True):
-    """path: a file, or STANDARD_OUTPUT; empty: no log. proxies: networks that may say who the visitor is."""
+    """The access log settings of a node that serves HTTP.
+
+    `path` is a file, STANDARD_OUTPUT, or "" for no log. `proxies` lists the networks of trusted reverse
+    proxies.
+    """
 
     path: str = ""
     proxies: tuple[str, ...] = ()
 
 
 def tls_flags(cert: Path | None, key: Path | None) -> list[str]:
-    """How a node that speaks HTTP is told its certificate."""
+    """Return the command-line flags that pass a TLS certificate and key to a child node."""
     return [*(["--tls-cert", str(cert)] if cert else []), *(["--tls-key", str(key)] if key else [])]
 
 
 def again_text(delay_s: float) -> str:
-    """For people: when a node is started again."""
+    """Return the log phrase that says when a process will be restarted."""
     return f"starting it again in {delay_s:g} s" if delay_s else "starting it again"
 
 
 class NodeProcess:
-    """One name's process, and the next one after it. Not safe for use by several threads at once."""
+    """The child process of one named node, across restarts. This class is not thread-safe."""
 
     def __init__(
         self, name: str, role: str, arguments: Sequence[str], data: Path, log: Path, backoff: Backoff
     ) -> None:
-        """`arguments` are those of `dws serve`; `data` is where the node writes its node.json."""
+        """Prepare to run `dws serve` with `arguments`. The node writes its node.json in `data`."""
         self.name = name
         self.role = role
         self.arguments = list(arguments)
         self.data = data
         self.log = log
         self.shares_stdout = False
-        """Whether its standard output is ours, and not its log."""
+        """If True, the node's stdout goes to the supervisor's stdout and not to the log file."""
         self.endpoint = ""
         self.starts = 0
         self.restart_at: float | None = None
@@ -98,12 +100,10 @@ class NodeProcess:
         self._started_at = 0.0
         self._log_from = 0
 
-    # -- life -----------------------------------------------------------------------------
-
     def start(self) -> None:
-        """Start it; its endpoint is known once `announced` is true."""
+        """Start the process. Its endpoint is known once `announced` returns True."""
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        # What one that was killed has left may name the pid that this one gets, in a container say.
+        # Remove any stale node.json. The new process could get the same pid, for example in a container.
         withdraw(self.data)
         read, write = os.pipe()
         try:
@@ -134,26 +134,26 @@ class NodeProcess:
         return self._process.pid if self._process is not None else None
 
     def exit_code(self) -> int | None:
-        """None while it runs, or before it ever did; below zero, the signal that ended it."""
+        """Return the exit code (negative for a signal), or None if the process is running or not started."""
         return self._process.poll() if self._process is not None else None
 
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
     def announced(self) -> bool:
-        """Whether this very process has written where it is."""
+        """Return True once the current process has published its endpoint in node.json."""
         if not self.endpoint:
             try:
                 told: dict[str, Any] = json.loads((self.data / "node.json").read_text("utf-8"))
             except (OSError, ValueError):
                 return False
-            # That of a process that ends only now says another pid.
+            # Ignore a file written by a previous process that is still exiting.
             if told.get("pid") == self.pid:
                 self.endpoint = str(told["endpoint"])
         return bool(self.endpoint)
 
     def ended(self) -> float:
-        """Take note that it ended; the delay before the next start."""
+        """Record that the process has exited, and return the delay before its restart."""
         self._close_lifeline()
         delay = self._backoff.after(time.monotonic() - self._started_at)
         self._process = None
@@ -166,17 +166,20 @@ class NodeProcess:
             self._process.send_signal(number)
 
     def reap(self) -> None:
-        """Wait for the end of a process that was killed; `exit_code` then tells it."""
+        """Wait for a killed process to exit, so that `exit_code` returns its status."""
         if self._process is not None:
             self._process.wait()
 
     def terminate(self) -> None:
-        """Ask it to stop; one that was stopped is woken to hear it."""
+        """Send SIGTERM, and then SIGCONT so that a suspended process can handle it."""
         self.signal(signal.SIGTERM)
         self.signal(signal.SIGCONT)
 
     def wait(self, until: float) -> bool:
-        """Whether it has ended by then. One that has not is killed, which is whole too: disks are fsynced."""
+        """Wait for the process to exit, and return True. At `until`, kill it and return False.
+
+        Killing a node is safe, because all acknowledged data is already fsynced.
+        """
         if self._process is None:
             return True
         try:
@@ -196,10 +199,8 @@ class NodeProcess:
             os.close(self._lifeline)
             self._lifeline = None
 
-    # -- its log ----------------------------------------------------------------------------
-
     def tail(self) -> list[str]:
-        """The last lines of the log since the last start."""
+        """Return the last lines that the node has logged since it was last started."""
         try:
             with self.log.open("rb") as log:
                 size = log.seek(0, os.SEEK_END)
@@ -209,11 +210,11 @@ class NodeProcess:
             return []
 
     def last_error(self) -> str:
-        """The last error among the last lines, or nothing."""
+        """Return the latest ERROR line among the last lines of the log, or "" if there is none."""
         return next((line for line in reversed(self.tail()) if " ERROR " in line), "")
 
     def rotate_log(self) -> None:
-        """Begin a new log, at the supervisor's start: NAME.log becomes NAME.log.1, and so on."""
+        """Rotate the log when the supervisor starts: NAME.log becomes NAME.log.1, and so on."""
         if self.log.exists() and self.log.stat().st_size:
             for number in range(LOGS_KEPT - 1, 0, -1):
                 older = self.log.with_name(f"{self.log.name}.{number}")
@@ -222,17 +223,17 @@ class NodeProcess:
             self.log.replace(self.log.with_name(f"{self.log.name}.1"))
 
     def cut_log(self) -> None:
-        """Keep a log that grows while its node runs within bounds: copied away, then emptied in place."""
+        """Copy a running node's log to NAME.log.1 and truncate it, if it exceeds LOG_MAX_BYTES."""
         try:
             if self.log.stat().st_size > LOG_MAX_BYTES:
                 shutil.copyfile(self.log, self.log.with_name(f"{self.log.name}.1"))
                 os.truncate(self.log, 0)
         except OSError:
-            pass  # no room for the copy, say: the node's work is more important than its log
+            pass  # for example, the disk is full; keeping the node running matters more than its log
 
 
 def node_environment() -> dict[str, str]:
-    """The node's environment. What it needs is in its arguments: no setting is taken from elsewhere."""
+    """Return a child node's environment. DWS_* settings are removed, so only its arguments configure it."""
     kept = {key: value for key, value in os.environ.items() if not _is_setting(key)}
     package = str(Path(dws.__file__).resolve().parent.parent)
     path = [package, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]

@@ -1,15 +1,11 @@
-"""Recordings of nodes as files: what --record asks for.
+"""Recording files for `--record`, which capture a node's inputs for later replay.
 
-What lives here: where a recording goes, its bound, and the making of a machine
-that is recorded. What must not: the format (dws/recording/frames.py).
+--record names either a new file or a directory. A directory gets one file per start of a node: `web-2-7.rec`
+is the seventh start of web-2. A recording contains everything that clients sent, including page content, so
+only its owner may read it.
 
---record names a file, which must not exist, or a directory, which gets a file for
-each start of a node: `web-2-7.rec` is the seventh of web-2. A recording holds what
-clients sent, the bytes of uploaded pages included, so only its owner may read it.
-
-A recording goes to the operating system whenever the machine's clock ticks: of a
-node that is killed the last tenth of a second may be missing. A disk that is full
-ends the recording, not the node.
+The file is flushed on each tick of the state machine, so a killed node may lose the last tenth of a second. A
+full disk stops the recording but not the node.
 """
 
 import logging
@@ -40,21 +36,21 @@ _log = logging.getLogger("dws.recording")
 
 BYTES_MAX: Final = GIB
 BYTES_LEAST: Final = MIB
-#: Files of one node in a directory; a node that starts again and again is not recorded for ever.
+#: The maximum number of recordings per node in a directory, so that a crash loop does not record forever.
 _FILES_MAX: Final = 64
 _LAST_FRAME_BYTES: Final = 1024
 _SUFFIX: Final = ".rec"
 
 
 class RecordSettings(Struct, frozen=True):
-    """path: a file to make, or a directory. max_bytes: where a recording ends."""
+    """The recording settings: `path` is a new file or a directory, and recording stops at `max_bytes`."""
 
     path: Path
     max_bytes: int = BYTES_MAX
 
 
 class RecordingFile:
-    """A dws.recording.recorder.Sink. Raises ConfigError, OSError if the file cannot be made."""
+    """A recording sink that writes to a new file. Creating it may raise ConfigError or OSError."""
 
     def __init__(self, path: Path, max_bytes: int) -> None:
         if max_bytes < BYTES_LEAST:
@@ -84,7 +80,8 @@ class RecordingFile:
         self._do(self._file.close)
 
     def _do(self, act: Callable[[], object]) -> bool:
-        """Whether it could be done: if not, what was written so far stays, and the node goes on."""
+        """Run a file operation and return True if it succeeds. After an error, stop writing but keep the
+        file."""
         if self._is_broken:
             return False
         try:
@@ -97,7 +94,7 @@ class RecordingFile:
 
 
 def open_file(settings: RecordSettings, name: str, start: int) -> RecordingFile | None:
-    """The file for this start of a node; None, and a line in the log, if the directory has enough of it."""
+    """Open the recording file for this start of a node. At the directory's limit, log it and return None."""
     path = settings.path
     if path.is_dir():
         name = re.sub(r"[^A-Za-z0-9._-]", "_", name)
@@ -118,7 +115,7 @@ def open_file(settings: RecordSettings, name: str, start: int) -> RecordingFile 
 def recorded_balancer(
     settings: RecordSettings, store: CatalogStore, config: Config, now: float
 ) -> tuple[Balancer, Recorder] | None:
-    """The machine and what it is to be driven through; None if it cannot be recorded any more."""
+    """Return a balancer state machine and its recorder, or None if the limit on recordings is reached."""
     file = open_file(settings, "balancer", store.head.epoch)
     if file is None:
         return None
@@ -144,7 +141,7 @@ def recorded_webserver(
     now: float,
     balancers: int,
 ) -> tuple[WebServer, Recorder] | None:
-    """The same of a web server."""
+    """Return a web server state machine and its recorder, or None if the limit on recordings is reached."""
     file = open_file(settings, name, store.identity.incarnation >> 32)
     if file is None:
         return None

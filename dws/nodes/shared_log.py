@@ -1,11 +1,8 @@
-"""The log that several balancers share, for the node of one of them: threads and a clock around
-succession.py.
+"""The I/O layer for leader election and for the log that high-availability balancers share in etcd.
 
-What lives here: carrying out what the succession wants of etcd and of the own catalog, and bringing it
-answers. What must not: any decision.
-
-Some threads ask etcd about the lease, so that this never waits for an entry; others about the log; one writes
-the own catalog.
+It performs the effects of the election state machine and makes no decisions of its own. Lease requests and
+log requests use separate thread pools, so a lease renewal never waits behind a log entry. Another thread
+writes the local catalog.
 """
 
 import logging
@@ -35,19 +32,23 @@ from patterns.zeromq.writer import Writer
 
 _log = logging.getLogger("dws.peers")
 
-#: Times that entries came from the log, which go into the own catalog together.
+#: The maximum number of groups of log entries that are applied to the local catalog in one transaction.
 _TOGETHER: Final = 16
 _COMPACT_S: Final = 5.0
 
 
 def lease_clock() -> float:
-    """Goes on while the machine sleeps: a leader that wakes up has not led all the time."""
+    """Return monotonic time that includes system suspend, so that a lease also expires while the host sleeps.
+    """
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class _Failed(Exception):
-    """Why etcd gave no answer. detail: what its members said, if the text does not tell. is_refused: nothing
-    was done."""
+    """A failed etcd request.
+
+    `is_refused` is True if the request certainly had no effect. `detail` holds any errors from etcd's
+    members.
+    """
 
     def __init__(self, text: str, is_refused: bool, detail: str = "") -> None:
         super().__init__(text)
@@ -60,7 +61,8 @@ _Answer = Transacted | _Failed | None
 
 
 class _Lane:
-    """Threads that ask etcd, each one question at a time. `bell` is readable when there are answers."""
+    """A thread pool for blocking etcd requests. The `wakeup_fd` eventfd is readable when results are ready.
+    """
 
     def __init__(self, store: SharedStore, threads: int) -> None:
         self._store = store
@@ -87,22 +89,25 @@ class _Lane:
         os.eventfd_write(self.bell, 1)
 
     def answers(self) -> list[tuple[_Question, _Answer]]:
-        """Since the last call. Raises what nobody expected."""
+        """Return the results that arrived since the last call, and re-raise any unexpected exception."""
         os.eventfd_read(self.bell)
         done = [self._done.popleft() for _ in range(len(self._done))]
         return [(question, answer.result()) for question, answer in done]
 
     def close(self) -> None:
-        """What was asked is waited for: it may be the last word of a leader."""
+        """Wait for the pending requests, which may include the leader's resignation, and close the pool."""
         self._pool.shutdown()
         os.close(self.bell)
 
 
 class SharedLog:
-    """A DecisionLog. shared: etcd, which is closed at the end.
+    """The DecisionLog of a high-availability balancer, which is stored in etcd.
 
-    hears: how many web servers send heartbeats. lead: called when this balancer leads from now on. leave:
-    when this life of it is over.
+    Args:
+        shared: The etcd client, which this log closes.
+        count_servers: Returns the number of web servers that are sending heartbeats.
+        lead: Called when this balancer becomes the leader.
+        leave: Called when this balancer must step down and start over, or exit.
     """
 
     def __init__(
@@ -136,7 +141,7 @@ class SharedLog:
             TakeIn: self._do_take_in,
             Lead: lambda effect: self._lead(),
             Leave: self._do_leave,
-            # The news tell of the same, each change once.
+            # Debug level only, because the operator notices already report each of these changes once.
             Log: lambda effect: _log.debug("%s", effect.text),
         }
 
@@ -169,8 +174,8 @@ class SharedLog:
             self._perform(self._succession.poll(now))
 
     def close(self) -> None:
-        """Decisions that are not in the log yet have not been made. If this balancer leads, others are told
-        that they need not wait for it."""
+        """Close the log, discarding decisions that are not in etcd yet. A leader resigns to speed up
+        failover."""
         self._perform(self._succession.resign(lease_clock()))
         try:
             self._writer.close()
@@ -178,8 +183,6 @@ class SharedLog:
             for lane in self._lanes.values():
                 lane.close()
             self._shared.close()
-
-    # -- what the threads do ------------------------------------------------------------------------
 
     def _take_in(self, jobs: Sequence[list[Step]]) -> list[None]:
         self._store.take_in([step for steps in jobs for step in steps])
@@ -226,7 +229,7 @@ class SharedLog:
         if not self._writer.submit("steps", effect.steps, 1):
             raise RuntimeError(f"more than {QUEUE_DECISIONS} entries wait for the disk")
         if self._succession.state == LEADING:
-            # Durable is what is in the log: nobody waits for the own catalog.
+            # A decision is durable once it is in etcd, so do not wait for the local catalog.
             self._store.coming(effect.steps)
             for step in effect.steps:
                 for decision in step.entry.decisions:

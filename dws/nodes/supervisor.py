@@ -1,24 +1,18 @@
-"""A whole cluster on one machine: balancers, web servers, if wanted a gateway and an S3 door, each a process.
-
-What lives here: which nodes there are and where their data lie, starting them
-and waiting until all are in sync, starting again what dies, stopping in order,
-and cluster.json. What must not: how one process is run (processes.py), which
-clusters can be (cluster_options.py), flags (dws/cli/whole_cluster.py), and anything of the
-protocol but a client's status.
+"""A supervisor that runs a whole cluster on one host, with each node in its own process.
 
     with Supervisor(ClusterOptions(data=Path("dws-data"), port=0)) as cluster:
         with cluster.client() as client: ...
         cluster.kill("web-2")
 
-The data directory holds balancer/, gateway/, web-1/ …, logs/, cluster.json while it runs,
-and a lock that keeps a second supervisor out. Of several balancers, the others have balancer-2/ …, and the
-members of their etcd etcd-1/ …. A thread watches the nodes from
-start to stop. One that dies is started again at once, then after 3 s, doubling up to 60 s;
-also while the cluster starts, if it was killed. One that ends by itself then ends the start.
+The data directory holds one folder per node (balancer/, gateway/, web-1/, etcd-1/ and so on), logs/, a lock
+file that excludes a second supervisor, and cluster.json while the cluster runs.
 
-Stopping: the door, the gateway and then the balancers first, then the web servers at once. After
-the balancers have gone nothing new is acknowledged, and what was acknowledged is on disks.
-The members of etcd come last, one after the other: each that leads hands over to one that is there.
+A node that dies is restarted at once, then after 3 s, doubling up to 60 s. During startup only killed nodes
+are restarted, and a node that exits by itself aborts the startup.
+
+Shutdown order is the S3 gateway, the HTTP gateway, the balancers, and then all web servers together. Once the
+balancers have stopped, no new write is acknowledged, and all acknowledged writes are on disk. The etcd
+members stop last, one at a time, so that each etcd leader can hand over to a running member.
 """
 
 import fcntl
@@ -68,14 +62,14 @@ S3: Final = "s3"
 WEBSERVER: Final = "webserver"
 ETCD: Final = "etcd"
 
-#: States of a web server that is in sync and serves, and of one of several balancers that can lead.
+#: The healthy states: a web server that is in sync and serving, or a balancer that is leader or standby.
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
 
-#: In this order.
+#: The shutdown order. All nodes of one role are stopped together.
 _STOPPED_AT_ONCE: Final = (S3, GATEWAY, BALANCER, WEBSERVER)
 
 _POLL_S: Final = 0.05
-#: For one question whether a balancer leads yet.
+#: The timeout of one request that checks whether a balancer has become the leader.
 _LEADS_S: Final = 2.0
 _STILL_WAITING_S: Final = 5.0
 _STOP_WITHIN_S: Final = 10.0
@@ -84,7 +78,7 @@ _REBUILD: Final = "--rebuild"
 
 
 class NodeInfo(Struct, frozen=True):
-    """A node as cluster.json names it; pid 0 and no endpoint while it is down."""
+    """A node's entry in cluster.json. While the node is down, `pid` is 0 and `endpoint` is empty."""
 
     name: str
     role: str
@@ -93,24 +87,24 @@ class NodeInfo(Struct, frozen=True):
 
 
 class Supervisor:
-    """Runs one cluster. `say` gets a line for people about each event, from any thread."""
+    """A supervisor of one local cluster. `say` receives a readable message per event, from any thread."""
 
     def __init__(self, options: ClusterOptions, say: Callable[[str], None] | None = None) -> None:
         self.options = options
         self.review_site: Callable[[Sequence[PlannedFile]], object] = lambda files: None
-        """Called with the files of the first site, before they are uploaded."""
+        """A hook that is called with the files of the initial site before they are uploaded."""
         self.endpoint = ""
-        """The balancer's; of several, all, with commas between them."""
+        """The balancers' endpoints, separated by commas."""
         self.url = ""
-        """The gateway's, without a path; empty if there is none."""
+        """The HTTP gateway's base URL, or "" if there is no gateway."""
         self.s3_url = ""
-        """The same of the S3 door."""
+        """The S3 gateway's base URL, or "" if there is no S3 gateway."""
         self.keys: Path | None = None
-        """The nodes' file, once they have one."""
+        """The path of the cluster key file, if the cluster has keys."""
         self._say = say or (lambda line: None)
         self._lock_file: IO[str] | None = None
         self._nodes: list[NodeProcess] = []
-        # Guards the nodes' processes: the watching thread starts and reaps, callers kill and stop.
+        # Protects the node processes: the watcher thread starts and reaps them while callers kill and stop.
         self._guard = threading.RLock()
         self._watcher: threading.Thread | None = None
         self._stop_watching = threading.Event()
@@ -118,15 +112,16 @@ class Supervisor:
     # -- start ----------------------------------------------------------------------------
 
     def start(self) -> Self:
-        """Start all nodes and return when every web server is in sync; raises, with nothing left running.
+        """Start all nodes, and return when every web server is in sync.
 
-        KeyboardInterrupt among others, where the program notes signals: see patterns.zeromq.interrupts.
+        On any exception, all nodes are stopped first. If the program uses patterns.zeromq.interrupts, a
+        signal raises KeyboardInterrupt.
         """
         check(self.options)
         if self.options.balancers > 1:
             etcd_members.check_installed()
         if not self.options.data.exists():
-            # Once more below, but here a start that is refused leaves no directory behind.
+            # The ports are checked again below. Checking now avoids creating the directory for nothing.
             self._check_ports()
         try:
             self._lock()
@@ -140,7 +135,7 @@ class Supervisor:
             self.wait_until_alive(self.options.start_timeout_s, starting=True)
             for node in self._balancers:
                 node.arguments = [each for each in node.arguments if each != _REBUILD]
-            # As they are now: one may have been killed and started again.
+            # Write the file again, because a node may have been killed and restarted in the meantime.
             self._write_cluster_file()
             self._watcher = threading.Thread(target=self._watch, name="supervisor")
             self._watcher.start()
@@ -178,18 +173,18 @@ class Supervisor:
         self.keys = self.options.keys or (own if own.exists() else None)
         if self.keys is not None:
             self.keys = self.keys.absolute()
-            # What is wrong with them is better said here than by each node.
+            # Validate the keys here, so that an error is reported once and not by every node.
             ClusterKeys.load_or_make(self.keys)
         check_private(self.options.config, self.keys)
 
     def client(self, **options: Any) -> "Client":
-        """Of this cluster, for all that there is to do."""
+        """Return a client for this cluster, with admin rights."""
         from dws.nodes.client import connect
 
         return connect(self.endpoint, key=admin_key(self.keys) if self.keys else None, **options)
 
     def _refuse_fewer(self) -> None:
-        """A page may have both its copies on servers that would not be started."""
+        """Refuse to start fewer web servers than before, because the omitted ones may hold all replicas."""
         before = webservers_in(self.options.data)
         left_out = [name for name in before if number_of(name) > self.options.webservers]
         if left_out:
@@ -224,18 +219,18 @@ class Supervisor:
                 self._await_lead(node)
         for node in self._balancers:
             self._await_announced(node)
-            # A balancer that is started again must be where clients and servers look for it.
+            # Pin the port, so that clients and web servers still find the balancer after a restart.
             node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
         self.endpoint = ",".join(map(self._address, self._balancers))
 
     def _has_been_alone(self) -> bool:
-        """Whether the first balancer has a catalog, and etcd nothing of it."""
+        """Return True if the first balancer has a catalog that etcd does not know about."""
         from dws.nodes import balancer_catalogs
 
         return balancer_catalogs.has_been_alone(self.options.data)
 
     def _await_lead(self, node: NodeProcess) -> None:
-        """Until this balancer leads: one of the others would begin the log with an empty catalog."""
+        """Wait until this balancer is the leader. Another one would start the log from an empty catalog."""
         self._await_announced(node)
         self.endpoint = self._address(node)
         deadline = time.monotonic() + self.options.start_timeout_s
@@ -243,14 +238,14 @@ class Supervisor:
             self._check_starting()
             try:
                 with self.client(timeout_s=_LEADS_S) as client:
-                    client.stat(["/index.html"])  # any page: only the leader answers
+                    client.stat(["/index.html"])  # any page will do, because only the leader replies
                 return
             except (TimedOut, TryAgain, Unreachable):
                 if time.monotonic() > deadline:
                     raise
 
     def _start_etcd(self, *, anew: bool) -> str:
-        """What the balancers are told of it. anew: with nothing in it."""
+        """Start the etcd members and return the balancers' --peers value. With `reset`, start empty."""
         data = self.options.data
         if anew:
             from dws.nodes import balancer_catalogs
@@ -263,7 +258,7 @@ class Supervisor:
         return etcd_members.peers_of(members)
 
     def _leave_etcd(self) -> str:
-        """The same, for a balancer that is alone."""
+        """Prepare a single balancer to run without etcd, and return its --peers value."""
         if not etcd_members.are_in(self.options.data):
             return ""
         from dws.nodes import balancer_catalogs
@@ -280,7 +275,7 @@ class Supervisor:
             self.s3_url = self._start_front(S3, options.s3_port)
 
     def _start_front(self, role: str, port: int) -> str:
-        """The gateway or the S3 door; its URL."""
+        """Start the HTTP gateway or the S3 gateway, and return its URL."""
         arguments = [
             *(role, "--name", role, "--balancer", self.endpoint, "--port", str(port)),
             *("--bind", address(self.options.host)),
@@ -289,7 +284,7 @@ class Supervisor:
         node = self._node(role, role, arguments)
         node.start()
         self._await_announced(node)
-        # Links to one that is started again must still lead to it.
+        # Pin the port, so that the URL stays valid after a restart.
         node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
         return node.endpoint
 
@@ -335,8 +330,10 @@ class Supervisor:
             time.sleep(_POLL_S)
 
     def _check_starting(self) -> None:
-        """While the cluster starts, a node that ends by itself is a failure: its settings are wrong, say. One
-        that was killed is none: it is started again, until the time for the start is over."""
+        """Check the nodes during startup, and restart any that were killed by a signal.
+
+        Raise DwsError if a node exited by itself, which usually means that its settings are wrong.
+        """
         interrupts.check()
         for node in self._nodes:
             code = node.exit_code()
@@ -348,7 +345,8 @@ class Supervisor:
                 node.start()
 
     def wait_until_alive(self, timeout_s: float, *, starting: bool = False) -> None:
-        """Until the balancer has every web server in sync. Raises TimedOut, naming those that are not."""
+        """Wait until all web servers are in sync with the balancer. Raise TimedOut naming those that are not.
+        """
         began = told_at = time.monotonic()
         with self.client(timeout_s=min(2.0, timeout_s)) as client:
             while True:
@@ -366,22 +364,22 @@ class Supervisor:
                 time.sleep(_POLL_S)
 
     def _troubles(self) -> str:
-        """The last error that a node logged, the balancer's if it has one: most often why all wait."""
+        """Return the last error logged by a node, preferring the balancer. It often explains a slow start."""
         with self._guard:
             found = [(node.log, node.last_error()) for node in self._nodes]
         return next((f"\n  {log}: {line}" for log, line in found if line), "")
 
     def _not_alive(self, client: "Client") -> str:
-        """Each node that is not up and in sync, and what it is instead; empty if there is none."""
+        """Return the nodes that are not yet up and in sync, with their states, or "" if all are ready."""
         with self._guard:
             down = [node.name for node in self._nodes if not (node.is_running() and node.announced())]
-            # The balancer that answers knows of the others, if there are others.
+            # The balancer that replies also reports the states of the other balancers.
             roles = (WEBSERVER, BALANCER) if self.options.balancers > 1 else (WEBSERVER,)
             wanted = {node.name: self._address(node) for node in self._nodes if node.role in roles}
         if down:
             return ", ".join(f"{name} (down)" for name in down)
         try:
-            # By endpoint: the state of a process that has died since does not count.
+            # Match by endpoint, to ignore the state of a previous process with the same name.
             status = client.status()
             states = {(server.name, server.endpoint): self._state(server) for server in status.servers}
             states |= {(each.name, each.endpoint): each.state for each in status.balancers}
@@ -395,14 +393,12 @@ class Supervisor:
             return "no HTTP endpoint yet"
         return server.state
 
-    # -- the first site ---------------------------------------------------------------------
-
     def _upload_site(self, site: Path) -> None:
-        """Upload the directory, unless that was done before: later changes are the cluster's own."""
+        """Upload the initial site, only once, so that later changes in the cluster are not overwritten."""
         done_file = self.options.data / _SITES_FILE
         done = _sites_in(done_file)
         if done is None:
-            # It is written after an upload. To repeat that would undo what was changed since.
+            # The file exists only after an upload, and repeating that upload would undo later changes.
             self._say(
                 f"{site} is not uploaded: {done_file}, which says whether that was done before, is damaged."
                 f" `dws put {site}` uploads what has changed; delete the file to have the next start do it"
@@ -441,7 +437,7 @@ class Supervisor:
         return self.options.data / "logs" / f"{name}.log"
 
     def kill(self, name: str, number: int = signal.SIGKILL) -> int:
-        """Send a node a signal; its pid. After SIGKILL it is dead, until the watch starts it again."""
+        """Send a signal to a node and return its pid. After SIGKILL, also wait for the process to exit."""
         self.node(name)
         with self._guard:
             node = next(node for node in self._nodes if node.name == name)
@@ -454,13 +450,13 @@ class Supervisor:
             return pid
 
     def _address(self, node: NodeProcess) -> str:
-        """Where others find it: a balancer may know only what it is bound to."""
+        """Return a node's advertised endpoint. A balancer itself may only know its bind address."""
         if node.role != BALANCER or not node.endpoint:
             return node.endpoint
         return f"tcp://{self.options.advertise or self.options.host}:{node.endpoint.rpartition(':')[2]}"
 
     def _watch(self) -> None:
-        """The thread: reaps nodes that died, starts them again, keeps cluster.json and logs right."""
+        """Run the watcher thread, which restarts dead nodes, updates cluster.json and rotates large logs."""
         down: set[str] = set()
         while not self._stop_watching.wait(_POLL_S):
             with self._guard:
@@ -497,12 +493,12 @@ class Supervisor:
     # -- stop -------------------------------------------------------------------------------------
 
     def wait(self) -> None:
-        """Until a signal is noted. stop() is still to be called."""
+        """Block until a termination signal arrives. The caller must still call stop()."""
         while not interrupts.wait(_STILL_WAITING_S):
             pass
 
     def stop(self) -> bool:
-        """Stop all nodes, in order; whether all stopped by themselves. Again: nothing."""
+        """Stop all nodes in order, and return False if any had to be killed. A second call does nothing."""
         self._stop_watching.set()
         if self._watcher is not None:
             self._watcher.join()
@@ -537,7 +533,7 @@ class Supervisor:
         (self.options.data / "cluster.json").unlink(missing_ok=True)
 
     def _renew_cluster_file(self) -> None:
-        """A full disk is no reason to leave nodes down."""
+        """Rewrite cluster.json, and only report a failure. A full disk must not prevent node restarts."""
         try:
             self._write_cluster_file()
         except (OSError, DwsError) as error:
@@ -567,7 +563,7 @@ def _failure(node: NodeProcess, what: str) -> str:
 
 
 def _sites_in(file: Path) -> list[str] | None:
-    """The sites that were uploaded at earlier starts; None if the file is damaged, so that nobody knows."""
+    """Return the sites that were uploaded at earlier starts, or None if the file is damaged."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=list[str])
     except FileNotFoundError:

@@ -1,9 +1,7 @@
-"""A web server's process: sockets, threads and clock around dws.webserver.
+"""The web server's I/O layer, which feeds events to the state machine and performs its effects.
 
-What lives here: carrying out effects and bringing events. What must not: any
-decision. The loop's thread owns all sockets and reads the store; a writer thread
-commits, so that no reader waits for an fsync; a checker thread reads pages back,
-so that none waits for more of a disk than its own page.
+The event loop's thread owns all sockets and reads the store. A writer thread commits, so that readers never
+wait for an fsync. A checker thread verifies stored pages, so that readers never wait for those disk reads.
 """
 
 import errno
@@ -90,20 +88,20 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("dws.webserver")
 
-#: Requests taken in one round; the loop's other work waits for so many at most.
+#: The maximum number of messages handled per loop iteration, which limits how long other work waits.
 _ROUND_PAGES = 128
 _ROUND_JOBS = 16
 _ROUND_ANSWERS = 64
-#: Over a shorter time a share of CPU says nothing.
+#: CPU usage is not meaningful over a shorter interval than this.
 _CPU_EVERY_S = 0.2
 
 
 class _Owed(Struct):
-    """What a thread was given to do and has not done."""
+    """The pending operations of one disk thread, tracked to detect a stalled or failing disk."""
 
     count: int = 0
     good_at: float = -1.0
-    moved_at: float = 0.0  # when it was last seen to finish something, or was idle
+    moved_at: float = 0.0  # when the thread last finished an operation or was idle
     failing_since: float | None = None
 
     def owe(self, now: float) -> None:
@@ -118,15 +116,15 @@ class _Owed(Struct):
             self.good_at = now
 
     def failing(self, now: float, is_failing: bool) -> None:
-        """Whether the disk refuses what it should be able to do, whatever is asked."""
+        """Record whether the disk is currently failing all operations."""
         self.failing_since = (self.failing_since or now) if is_failing else None
 
     def age(self, now: float) -> float:
-        """Since something was done well; -1: never yet."""
+        """Return the seconds since the last successful operation, or -1 if there has been none."""
         return now - self.good_at if self.good_at >= 0 else -1.0
 
     def wait(self, now: float) -> float:
-        """How long the disk has owed an answer, or a good one."""
+        """Return how long the disk has been stalled or failing, in seconds."""
         since = [self.moved_at] if self.count else []
         since += [self.failing_since] if self.failing_since is not None else []
         return now - min(since, default=now)
@@ -136,7 +134,7 @@ class WebServerSettings(Struct):
     name: str
     data: Path
     balancer: str
-    """Or several: endpoints that commas part."""
+    """One or more balancer endpoints, separated by commas."""
     bind: str = "127.0.0.1"
     advertise: str = ""
     port: int = 0
@@ -149,7 +147,7 @@ class WebServerSettings(Struct):
 
 
 def serve(settings: WebServerSettings) -> int:
-    """Run until SIGINT, SIGTERM or SIGHUP. Raises DwsError if it cannot start."""
+    """Run a web server until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     host = advertised(settings.bind, settings.advertise)
     life = StoreLife(settings.data, lambda path: walk(path, settings.config.walk_s))
     try:
@@ -183,8 +181,7 @@ def _serve(settings: WebServerSettings, host: str, life: StoreLife) -> None:
 
 
 class _CpuShare:
-    """The processor time that this process takes, as a share of one processor. Needs no file descriptor: a
-    server that has run out of them lives on."""
+    """This process's CPU usage as a fraction of one core. It works even when file descriptors run out."""
 
     def __init__(self) -> None:
         self._used_s = time.process_time()
@@ -200,9 +197,7 @@ class _CpuShare:
 
 
 class _DiskThreads:
-    """A thread that writes and a thread that reads pages back, and what the disk owes to each.
-
-    used: as in Writer."""
+    """The disk writer and checker threads, with their pending operations. `used` is passed to Writer."""
 
     def __init__(
         self,
@@ -213,13 +208,13 @@ class _DiskThreads:
     ) -> None:
         self._store = store
         self._writes_owed, self._reads_owed = _Owed(), _Owed()
-        # Why the disk refuses what is asked, whatever that is; set by the thread that asks.
+        # The error with which the disk fails all writes or all reads. The respective thread sets it.
         self._write_fault = self._read_fault = ""
         self._writer: Writer[Write, OpResult] = Writer(
             context, "dws-writer", self._commit, write_classes(config.write_queue_bytes), WRITE_BATCH_BYTES,
             used, self._rest,
         )  # fmt: skip
-        # The machine hands over one of each at a time, each a few milliseconds of work.
+        # The state machine submits one check of each kind at a time. Each takes a few milliseconds.
         one_each = {kind.__name__: (1, 1) for kind in get_args(Inspection)}
         self._checker: Writer[Inspect, list[int]] = Writer(
             context, "dws-checker", self._check, one_each, 1, used
@@ -227,14 +222,14 @@ class _DiskThreads:
         self.written_socket, self.inspected_socket = self._writer.socket, self._checker.socket
 
     def write(self, effect: Write) -> bool:
-        """Begun with the next `begin`. False: the disk is behind."""
+        """Queue a write, which starts at the next `begin`. Return False if the write queue is full."""
         accepted = self._writer.submit(effect.kind, effect, max(1, effect.cost_bytes), ring=False)
         if accepted:
             self._writes_owed.owe(time.monotonic())
         return accepted
 
     def begin(self) -> None:
-        """What came up in one round of the loop is synced at one time."""
+        """Start the queued writes, so that all writes from one loop iteration share an fsync."""
         self._writer.ring()
 
     def inspect(self, effect: Inspect) -> None:
@@ -243,7 +238,7 @@ class _DiskThreads:
         self._reads_owed.owe(time.monotonic())
 
     def written(self) -> Iterator[Written]:
-        """What was done since the last call."""
+        """Yield an event for each write that has finished since the last call."""
         for write, result in self._writer.results():
             now = time.monotonic()
             self._writes_owed.paid(now, good=not result.code)
@@ -268,7 +263,7 @@ class _DiskThreads:
         )  # fmt: skip
 
     def close(self) -> None:
-        """Finish what they have."""
+        """Finish the queued work and stop both threads."""
         try:
             self._checker.close()
         finally:
@@ -313,7 +308,7 @@ class _DiskThreads:
 
 
 class _Sockets:
-    """What others connect to, at `endpoints`, and the way of beats to balancers."""
+    """The web server's listening sockets for pages and jobs, and its heartbeat socket."""
 
     def __init__(
         self, context: "zmq.Context[zmq.Socket[bytes]]", settings: WebServerSettings, host: str, guard: Guard
@@ -337,7 +332,7 @@ class _Sockets:
 
 
 class _Machine:
-    """The web server proper, and what records it, if that was asked for."""
+    """A wrapper around the web server's state machine and its optional recorder."""
 
     def __init__(
         self, settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
@@ -351,7 +346,8 @@ class _Machine:
         return self._handle(event, time.monotonic())
 
     def wake_at(self) -> float:
-        """The server is asked once after each event: what is fetched and read moves no deadline."""
+        """Return the next timer deadline. It is cached between events, because page reads do not change it.
+        """
         if self._wake_at is None:
             self._wake_at = self.server.wake_at()
         return self._wake_at
@@ -364,7 +360,7 @@ class _Machine:
 def _made(
     settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
 ) -> "tuple[WebServer, Recorder | None]":
-    """The server alone, if it is not to be recorded or there are recordings enough."""
+    """Create the state machine and its recorder, which is None if recording is off or at its file limit."""
     now = time.monotonic()
     if settings.record is not None:
         from dws.nodes.recording import recorded_webserver
@@ -384,7 +380,7 @@ class WebServerNode:
         self._life = life
         balancers = endpoints_of(settings.balancer)
         for balancer in balancers:
-            with_offset(balancer, BEATS_OFFSET)  # or this is no balancer's address
+            with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
         self._context = make_context()
         try:
             self._guard = guard = Guard(self._context, settings.keys)
@@ -463,7 +459,7 @@ class WebServerNode:
         _log.info("%s stops", settings.name)
 
     def close(self) -> None:
-        """Finish what the writer has, then let go of everything, also of what comes after one that fails."""
+        """Flush the pending writes and release all resources, continuing even if one step fails."""
         with ExitStack() as last_first:
             last_first.callback(self._context.term)
             last_first.callback(self._reactor.close)
@@ -615,7 +611,7 @@ class WebServerNode:
         try:
             self._calls.call(effect.endpoint, encode(effect.message), effect, deadline)
         except zmq.ZMQError:
-            # A job named no endpoint, or there are too many sockets.
+            # The job has an invalid endpoint, or there are too many sockets.
             self.server.counters["peers not connected"] += 1
             self._handle(unanswered(effect))
 

@@ -1,8 +1,4 @@
-"""Worker processes of one parent, which never outlive it.
-
-One that dies is started again, after a pause that grows if it dies again and again. What must not live here:
-what runs in them, and how many there are (dws/apps/master.py, dws/http/workers.py).
-"""
+"""Prefork worker processes, which are restarted with backoff and never outlive their parent."""
 
 import logging
 import os
@@ -17,14 +13,14 @@ from dws.nodes.processes import Backoff, again_text, node_environment
 from patterns.zeromq import interrupts
 
 _LOOK_EVERY_S: Final = 0.1
-#: How long one that was replaced or told to stop may go on with its requests, and a little.
+#: How long a stopping or replaced worker may take to finish its requests, plus a margin. It is then killed.
 _STOP_S: Final = 35.0
-#: What a wrong command ends with, and so what a process ends with whose app cannot be loaded.
+#: The exit code for a usage error, which a worker also returns if its app cannot be loaded.
 _USAGE: Final = 2
 
 
 class WorkerSlot:
-    """One slot, and the process that has it now. name: in the log. inherited: descriptors that each gets."""
+    """A slot that keeps one worker process running. Each worker inherits the `inherited` file descriptors."""
 
     def __init__(
         self, command: Sequence[str], name: str, log: logging.Logger, inherited: Sequence[int] = ()
@@ -40,7 +36,7 @@ class WorkerSlot:
         self._process: subprocess.Popen[bytes] | None = None
         self._lifeline = -1
         self._old: list[tuple[subprocess.Popen[bytes], int]] = []
-        """Those that still answer what they had."""
+        """The replaced workers that are still finishing their requests, each with its lifeline pipe."""
 
     def start(self) -> None:
         read, self._lifeline = os.pipe()
@@ -49,7 +45,7 @@ class WorkerSlot:
                 [*self._command, "--lifeline", str(read)],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[read, *self._inherited],
-                # Ctrl-C on a terminal reaches the parent, which stops it in turn.
+                # Ctrl-C reaches only the parent, which then stops the worker.
                 start_new_session=True,
                 env=node_environment() | {"PYTHONUNBUFFERED": "1"},
             )
@@ -59,8 +55,10 @@ class WorkerSlot:
         self._starts += 1
 
     def look(self, now: float) -> int | None:
-        """Start it again if it has ended. The exit code if the first one was started wrongly: later ones
-        may have found a file that somebody was writing."""
+        """Restart the worker if it has exited. Return its exit code if the first start had a usage error.
+
+        Later usage errors are retried, because the worker may have read a file that was still being written.
+        """
         for old in list(self._old):
             if old[0].poll() is not None:
                 self._old.remove(old)
@@ -82,7 +80,7 @@ class WorkerSlot:
         return None
 
     def replace(self) -> None:
-        """Start another one, and have this one end when its requests have ended."""
+        """Start a new worker, and let the current one exit once it has finished its requests."""
         if self._process is not None:
             self._process.terminate()
             self._old.append((self._process, self._lifeline))
@@ -109,8 +107,11 @@ class WorkerSlot:
 
 @contextmanager
 def kept(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
-    """Within, their processes run and signals are noted. Gives a function to call again and again, which
-    waits a moment and looks at each: the exit code of one that cannot start, else 0."""
+    """Run the workers and catch termination signals for the duration of the `with` block.
+
+    Yield a function to call in a loop. It waits briefly, restarts dead workers, and returns the exit code of
+    a worker that cannot start, or 0.
+    """
 
     def look() -> int:
         if interrupts.wait(_LOOK_EVERY_S):
