@@ -12,10 +12,10 @@ def refuse(service: Service, peer: bytes, frame: bytes, reason: str) -> None:
         return
     if reason == "realm":
         named = frame[12:HEADER_BYTES].hex()
-        text = f"this node is of cluster {service.replier.realm.hex()}, the request is for {named}"
+        text = f"this node belongs to cluster {service.replier.realm.hex()}, but the request is for {named}"
         error = Error(WrongCluster.code, text)
     elif frame[1] == VERSION:
-        error = Error(BadRequest.code, "the frame is no request: its head is wrong or cut short")
+        error = Error(BadRequest.code, "malformed request: the frame header is invalid or truncated")
     else:
-        error = Error(WrongVersion.code, f"this node speaks version {VERSION} of the protocol")
+        error = Error(WrongVersion.code, f"unsupported protocol version; this node uses version {VERSION}")
     service.reply(peer, frame, encode(error))

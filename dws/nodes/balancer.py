@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable, Sequence
 
 from dws.balancer.rebuild import Rebuild
-from dws.nodes.balancer_node import BalancerNode, BalancerSettings, MakeLog, make_machine
-from dws.nodes.decision_log import OwnLog
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, MakeLog, make_state_machine
+from dws.nodes.decision_log import LocalLog
 from dws.nodes.endpoints import (
     advertised,
     withdraw,
@@ -26,9 +26,9 @@ _log = logging.getLogger("dws.balancer")
 def serve(settings: BalancerSettings) -> int:
     """Run a balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     if settings.peers not in ("", NO_PEERS):
-        from dws.nodes.one_of_several import serve_one_of_several
+        from dws.nodes.one_of_several import serve_ha
 
-        return serve_one_of_several(settings)
+        return serve_ha(settings)
     host = advertised(settings.bind, settings.advertise) if settings.advertise else settings.bind
     try:
         if settings.rebuild and not _rebuild(settings, host):
@@ -45,13 +45,13 @@ def serve(settings: BalancerSettings) -> int:
 def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
     head = store.head
     now = time.monotonic()
-    machine, recorder = make_machine(settings, store, now)
+    machine, recorder = make_state_machine(settings, store, now)
 
     def commit(decisions: Sequence[Decision]) -> list[int]:
         store.commit(decisions, head.epoch)
         return [decision.number for decision in decisions]
 
-    log = own_log(commit, store.rest)
+    log = local_log(commit, store.rest)
     node = BalancerNode(settings, machine, host, head.cluster, log, recorder)
     machine.counted_elsewhere = node.counters
     pages = len(machine.catalog.pages)
@@ -71,27 +71,27 @@ def _rebuild(settings: BalancerSettings, host: str) -> bool:
         epoch, expected = old.head.epoch, old.head.servers
         old.close()
     machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic())
-    node = BalancerNode(settings, machine, host, NO_REALM, own_log(lambda decisions: []))
+    node = BalancerNode(settings, machine, host, NO_REALM, local_log(lambda decisions: []))
     # After the rebuild, the balancer must listen on the port that was just announced.
     settings.port = int(node.endpoint.rpartition(":")[2])
     try:
-        node.run("waiting for web servers to rebuild the catalog from")
+        node.run("waiting for web servers, to rebuild the catalog from their pages")
     finally:
         node.close()
     rebuilt = node.rebuilt
     if rebuilt is None:
-        _log.warning("the rebuild was ended before it was complete: nothing was changed")
+        _log.warning("the rebuild was interrupted; the catalog was not changed")
         return False
     kept = write_rebuilt(
         settings.data, rebuilt.cluster, rebuilt.epoch, rebuilt.servers, rebuilt.records,
         decision=rebuilt.decision, starts=rebuilt.starts,
     )  # fmt: skip
-    _log.info("the catalog is rebuilt%s", f"; the old one is kept as {kept}" if kept else "")
+    _log.info("the catalog is rebuilt%s", f"; the old catalog was saved as {kept}" if kept else "")
     return True
 
 
-def own_log(
+def local_log(
     commit: Callable[[Sequence[Decision]], Sequence[int]], rest: Callable[[], float | None] = lambda: None
 ) -> MakeLog:
     """Return a factory for a single balancer's decision log. See `LocalLog` for the arguments."""
-    return lambda context, handle, used, endpoint: OwnLog(context, commit, handle, used, rest)
+    return lambda context, handle, used, endpoint: LocalLog(context, commit, handle, used, rest)

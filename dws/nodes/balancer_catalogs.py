@@ -18,14 +18,14 @@ from dws.stores.store_directory import CATALOG_NAME
 FIRST: Final = balancer_name(1)
 
 
-def take_newest(data: Path) -> str:
+def adopt_newest(data: Path) -> str:
     """Copy the newest catalog under `data` to the first balancer.
 
     Return the source balancer's name, or "" if no copy was needed.
     """
     here = _catalogs(data)
-    newest = max(here, key=_how_far, default=data / FIRST)
-    if newest.name == FIRST or (data / FIRST in here and _how_far(newest) == _how_far(data / FIRST)):
+    newest = max(here, key=_progress, default=data / FIRST)
+    if newest.name == FIRST or (data / FIRST in here and _progress(newest) == _progress(data / FIRST)):
         return ""
     copy = newest / COPY_NAME
     try:
@@ -38,7 +38,7 @@ def take_newest(data: Path) -> str:
     return newest.name
 
 
-def has_been_alone(data: Path) -> bool:
+def last_ran_alone(data: Path) -> bool:
     """Return True if the first balancer last ran alone, so that etcd and the other catalogs are outdated."""
     if not SharedLmdbCatalogStore.exists(data / FIRST):
         return False
@@ -46,7 +46,7 @@ def has_been_alone(data: Path) -> bool:
         return not store.position.log
 
 
-def set_others_aside(data: Path) -> None:
+def retire_other_catalogs(data: Path) -> None:
     for directory in _catalogs(data):
         if directory.name != FIRST:
             (directory / CATALOG_NAME).replace(directory / REPLACED_NAME)
@@ -58,7 +58,7 @@ def _catalogs(data: Path) -> list[Path]:
     return [directory for directory in found if SharedLmdbCatalogStore.exists(directory)]
 
 
-def _how_far(directory: Path) -> tuple[int, int]:
+def _progress(directory: Path) -> tuple[int, int]:
     """Return a catalog's (epoch, decision number), which is higher for a newer catalog."""
     with closing(SharedLmdbCatalogStore(directory)) as store:
         return store.head.epoch, store.head.decision

@@ -21,8 +21,8 @@ from patterns.zeromq.sockets import is_readable
 _log = logging.getLogger("dws.balancers")
 
 #: The interval between DNS lookups, and the interval for polling a lookup that is in progress.
-_NAMES_EVERY_S: Final = 10.0
-_FOUND_EVERY_S: Final = 0.1
+_DNS_INTERVAL_S: Final = 10.0
+_DNS_POLL_INTERVAL_S: Final = 0.1
 
 
 class BalancerLinks:
@@ -44,14 +44,14 @@ class BalancerLinks:
         beats: "zmq.Socket[bytes]",
         reactor: Reactor,
         key: Callable[[], ClientKey] | None,
-        happened: Callable[[BalancerAdded | BalancerUp], None],
+        on_event: Callable[[BalancerAdded | BalancerUp], None],
     ) -> None:
         self._calls = calls
         self._secure = RotatingKey(key).secure if key is not None else None
-        self._beats = _Beats(beats, reactor, self._secure)
+        self._beats = _HeartbeatLinks(beats, reactor, self._secure)
         self._reactor = reactor
         self._key = key
-        self._happened = happened
+        self._on_event = on_event
         self._addresses = Addresses(balancers)
         self._look_up_at = 0.0
         self._links = [self._connect(number, balancer) for number, balancer in enumerate(balancers)]
@@ -69,20 +69,20 @@ class BalancerLinks:
         if not self._addresses.named or now < self._look_up_at:
             return
         balancers = self._addresses.look_up(now)
-        self._look_up_at = now + (_FOUND_EVERY_S if self._addresses.are_coming else _NAMES_EVERY_S)
+        self._look_up_at = now + (_DNS_POLL_INTERVAL_S if self._addresses.are_coming else _DNS_INTERVAL_S)
         known = [link.balancer for link in self._links]
         gone = [number for number, balancer in enumerate(known) if balancer not in balancers]
         for balancer in balancers:
             if balancer in known:
                 continue
-            _log.info("a balancer is at %s", balancer)
+            _log.info("discovered a balancer at %s", balancer)
             if gone:
                 number = gone.pop(0)
                 self._links[number].disconnect()
                 self._links[number] = self._connect(number, balancer)
             else:
                 self._links.append(self._connect(len(self._links), balancer))
-                self._happened(BalancerAdded())
+                self._on_event(BalancerAdded())
 
     def close(self) -> None:
         """Stop monitoring the connections. Call this before closing the `Calls` object."""
@@ -93,11 +93,11 @@ class BalancerLinks:
     def _connect(self, number: int, balancer: str) -> "_Link":
         return _Link(
             balancer, self._calls, self._beats, self._reactor, self._secure, RefusalLog(self._key),
-            lambda: self._happened(BalancerUp(number)),
+            lambda: self._on_event(BalancerUp(number)),
         )  # fmt: skip
 
 
-class _Beats:
+class _HeartbeatLinks:
     """The connections of the PUB socket that sends heartbeats to all balancers."""
 
     def __init__(self, socket: "zmq.Socket[bytes]", reactor: Reactor, secure: Secure | None) -> None:
@@ -137,7 +137,7 @@ class _Link:
         self,
         balancer: str,
         calls: Calls[Any],
-        beats: _Beats,
+        beats: _HeartbeatLinks,
         reactor: Reactor,
         secure: Secure | None,
         refusals: RefusalLog,
@@ -189,9 +189,9 @@ class _Link:
             if came_up == self._is_lost:
                 self._is_lost = not came_up
                 if came_up:
-                    _log.info("connected to the balancer at %s again", self.endpoint)
+                    _log.info("reconnected to the balancer at %s", self.endpoint)
                 else:
-                    _log.warning("lost the balancer at %s: serving on, and trying again", self.endpoint)
+                    _log.warning("lost connection to the balancer at %s; still serving, retrying", self.endpoint)
             if came_up:
                 # Polling makes libzmq notice the new connection, which a send could briefly miss.
                 is_readable(self._socket)

@@ -43,7 +43,7 @@ from dws.nodes.endpoints import (
 )
 from dws.nodes.guard import Guard
 from dws.nodes.keyring import ALL, NODES
-from dws.nodes.own_process import OwnProcess
+from dws.nodes.own_process import ProcessStats
 from dws.stores.interface import CatalogStore
 from patterns.request_reply import Replier, Requester
 from patterns.zeromq import interrupts
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("dws.balancer")
 
-_ROUND_ANSWERS = 64
+_ROUND_REPLIES = 64
 
 #: A factory for the node's decision log. The last argument is the node's client endpoint.
 MakeLog = Callable[["zmq.Context[zmq.Socket[bytes]]", Handle, Used, str], DecisionLog]
@@ -78,7 +78,7 @@ class BalancerSettings(Struct):
     name: str = ""
 
 
-def make_machine(
+def make_state_machine(
     settings: BalancerSettings, store: CatalogStore, now: float, warm: Warm | None = None
 ) -> "tuple[Balancer, Recorder | None]":
     """Create the balancer's state machine, and its recorder if recording is enabled.
@@ -129,13 +129,13 @@ class BalancerNode:
         config = settings.config
         repliers: list[Replier[bytes]] = [Replier(cluster), Replier(cluster)]
         self.front = Front(machine, repliers, random.getrandbits(62) + 1, time.monotonic())
-        self._take_machine(machine, recorder)
+        self._set_machine(machine, recorder)
         self.rebuilt: Rebuilt | None = None
         self._settings = settings
         self.cluster = cluster
         self._context = make_context()
         try:
-            self._guard = guard = Guard(self._context, settings.keys)
+            self._security = guard = Guard(self._context, settings.keys)
             for_all, for_nodes = guard.listening(ALL), guard.listening(NODES)
             clients = make_socket(self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=for_all)
             servers = make_socket(
@@ -159,10 +159,10 @@ class BalancerNode:
         used = self._reactor.used
         self._services = (
             Service(
-                clients, repliers[CLIENTS], self._client_asked, self._refuse_client, used,
+                clients, repliers[CLIENTS], self._on_client_request, self._refuse_client, used,
                 knows_users=guard.keyring is not None, to_req=b"",
             ),
-            Service(servers, repliers[SERVERS], self._server_asked, self._refuse_server, used, to_req=b""),
+            Service(servers, repliers[SERVERS], self._on_server_request, self._refuse_server, used, to_req=b""),
         )  # fmt: skip
         requester: Requester[tuple[object, Any]] = Requester(random.getrandbits(63), cluster)
         self._calls: Calls[tuple[object, Any]] = Calls(
@@ -174,7 +174,7 @@ class BalancerNode:
             "servers": self._services[SERVERS].counters,
             "calls": self._calls.counters,
             "replies": requester.counters,
-            "process": OwnProcess(),
+            "process": ProcessStats(),
             **guard.counters,
         }
         """The socket and process counters, for status reports."""
@@ -200,7 +200,7 @@ class BalancerNode:
             Log: lambda effect: _log.log(logging.getLevelName(effect.level.upper()), effect.text),
         }
 
-    def _take_machine(self, machine: Machine, recorder: "Recorder | None") -> None:
+    def _set_machine(self, machine: Machine, recorder: "Recorder | None") -> None:
         self.machine = machine
         self._recorder = recorder
         self._handle_in = (recorder or machine).handle
@@ -213,7 +213,7 @@ class BalancerNode:
         for number in list(self._links):
             self._unlink(number)
         self.join(cluster)
-        self._take_machine(machine, recorder)
+        self._set_machine(machine, recorder)
 
     def join(self, cluster: bytes) -> None:
         """Set the cluster id (realm) for all frames from now on."""
@@ -229,10 +229,10 @@ class BalancerNode:
         interrupts.take(lambda *_: self._reactor.stop())
         announce(self._settings.data, "balancer", "balancer", self.endpoint)
         _log.info("balancer at %s: %s", self.endpoint, text)
-        self._guard.warn(self._settings.bind)
+        self._security.warn(self._settings.bind)
         gc.freeze()
         self._reactor.run()
-        _log.info("balancer stops")
+        _log.info("balancer is stopping")
 
     def close(self) -> None:
         """Flush the pending decisions, then release all resources, even if the flush fails."""
@@ -242,7 +242,7 @@ class BalancerNode:
             for number in list(self._links):
                 self._unlink(number)
             self._calls.close()
-            self._guard.close()
+            self._security.close()
             for service in self._services:
                 service.socket.close(0)
             self._beats.close(0)
@@ -253,12 +253,12 @@ class BalancerNode:
 
     # -- events in -----------------------------------------------------------------------------
 
-    def _client_asked(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
+    def _on_client_request(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
         step = self.front.client_asked(peer, frame, body, self._services[CLIENTS].user, time.monotonic())
         if step:
             self._perform_by[type(step)](step)
 
-    def _server_asked(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
+    def _on_server_request(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.server_asked(peer, frame, body, time.monotonic()):
             self._perform_by[type(step)](step)
 
@@ -286,10 +286,10 @@ class BalancerNode:
             received = self._calls.receive(socket)
             if received is None:
                 return
-            (asker, tag), body, _ = received
-            if asker is self.front:
+            (sender, tag), body, _ = received
+            if sender is self.front:
                 self._do_reply(self.front.relayed(tag, body))
-            elif asker is self.machine:
+            elif sender is self.machine:
                 self.handle(self.front.answered(tag, body))
 
     def _drain_monitor(self, number: int) -> None:
@@ -305,11 +305,11 @@ class BalancerNode:
             perform[type(effect)](effect)
 
     def _on_round(self, now: float) -> None:
-        self._guard.refresh()
-        for _, (asker, tag) in self._calls.requester.expire(now):
-            if asker is self.machine:
+        self._security.refresh()
+        for _, (sender, tag) in self._calls.requester.expire(now):
+            if sender is self.machine:
                 self.handle(Unanswered(tag))
-            elif asker is self.front:
+            elif sender is self.front:
                 self._do_reply(self.front.relayed(tag, None))
         self._log.on_round()
         if now >= self.machine.wake_at():
@@ -372,11 +372,11 @@ class BalancerNode:
     def _link(self, effect: Connect) -> None:
         self._calls.link(effect.pages_endpoint)
         push = make_socket(
-            self._context, zmq.PUSH, frame_max_bytes=FRAME_MAX_BYTES, secure=self._guard.connecting
+            self._context, zmq.PUSH, frame_max_bytes=FRAME_MAX_BYTES, secure=self._security.connecting
         )
         monitor = None
         try:
-            monitor = RekeyingMonitor(push, self._guard.connecting)
+            monitor = RekeyingMonitor(push, self._security.connecting)
             push.connect(effect.jobs_endpoint)
         except zmq.ZMQError:
             if monitor is not None:
@@ -397,6 +397,6 @@ class BalancerNode:
     def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
         if added:
             drain = partial(self._drain_calls, socket)
-            self._reactor.add(socket, drain, _ROUND_ANSWERS, is_told=True)
+            self._reactor.add(socket, drain, _ROUND_REPLIES, is_told=True)
         else:
             self._reactor.remove(socket)

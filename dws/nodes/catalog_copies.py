@@ -23,34 +23,34 @@ from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 
-_KEPT_S: Final = 30.0
+_IDLE_TIMEOUT_S: Final = 30.0
 _RETRY_S: Final = 0.2
 #: A download fails after this long without new data. Snapshotting a large catalog can take this long.
-_PROGRESS_S: Final = 120.0
-_ANSWER_S: Final = 5.0
+_STALL_TIMEOUT_S: Final = 120.0
+_REPLY_TIMEOUT_S: Final = 5.0
 
 
-class CatalogCopies:
+class CatalogSnapshots:
     """The sending side of catalog snapshots. Call `answer` and `close` only from the node's event loop."""
 
     def __init__(self, store: SharedLmdbCatalogStore) -> None:
         self._store = store
         self._path = store.path / COPY_NAME
         self._path.unlink(missing_ok=True)
-        self._copy: _Copy | None = None
+        self._copy: _Snapshot | None = None
 
     def answer(self, request: ReadCatalog) -> tuple[CatalogData | Error, bytes]:
         copy = self._copy
-        if copy is None or copy.is_over:
+        if copy is None or copy.is_expired:
             if request.copy:
                 return _GONE, b""
-            copy = self._copy = _Copy(self._store, self._path)
-        copy.asked_at = time.monotonic()
+            copy = self._copy = _Snapshot(self._store, self._path)
+        copy.requested_at = time.monotonic()
         if copy.failure:
             self.close()
-            return Error(DwsError.code, f"the catalog could not be copied: {copy.failure}"), b""
-        if not copy.is_made:
-            return Error(TryAgain.code, "the catalog is being copied", _RETRY_S), b""
+            return Error(DwsError.code, f"could not create a catalog snapshot: {copy.failure}"), b""
+        if not copy.is_ready:
+            return Error(TryAgain.code, "the catalog snapshot is still being created", _RETRY_S), b""
         if request.copy not in (b"", copy.id):
             return _GONE, b""
         try:
@@ -67,36 +67,36 @@ class CatalogCopies:
             self._copy = None
 
 
-_GONE: Final = Error(Stale.code, "this copy of the catalog is gone: begin anew")
+_GONE: Final = Error(Stale.code, "this catalog snapshot no longer exists; request a new one")
 
 
-class _Copy:
+class _Snapshot:
     """One catalog snapshot, with the thread that creates it and deletes it after an idle period."""
 
     def __init__(self, store: SharedLmdbCatalogStore, path: Path) -> None:
         self.id = os.urandom(16)
-        self.is_made = self.is_over = False
+        self.is_ready = self.is_expired = False
         self.failure = ""
-        self.asked_at = time.monotonic()
+        self.requested_at = time.monotonic()
         self._store = store
         self._path = path
         self._ending = threading.Event()
-        self._thread = threading.Thread(target=self._live, name="dws-copy")
+        self._thread = threading.Thread(target=self._run, name="dws-copy")
         self._thread.start()
 
     def end(self) -> None:
         self._ending.set()
         self._thread.join()
 
-    def _live(self) -> None:
+    def _run(self) -> None:
         try:
             self._store.copy_to(self._path)
-            self.is_made = True
+            self.is_ready = True
         except Exception as error:  # reported to the next balancer that requests the snapshot
             self.failure = str(error) or type(error).__name__
-        while (left_s := self.asked_at + _KEPT_S - time.monotonic()) > 0 and not self._ending.wait(left_s):
+        while (left_s := self.requested_at + _IDLE_TIMEOUT_S - time.monotonic()) > 0 and not self._ending.wait(left_s):
             pass
-        self.is_over = True
+        self.is_expired = True
         self._path.unlink(missing_ok=True)
 
 
@@ -114,16 +114,16 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
         frame_max_bytes=FRAME_MAX_BYTES, secure=secure,
     )  # fmt: skip
     try:
-        copy, offset, size, moved_at = b"", 0, 1, time.monotonic()
+        copy, offset, size, progress_at = b"", 0, 1, time.monotonic()
         while offset < size:
-            answer, data = _ask(calls, poller, endpoint, ReadCatalog(copy, offset))
+            answer, data = _request(calls, poller, endpoint, ReadCatalog(copy, offset))
             if not is_wanted():
-                raise TimedOut("the balancer is to end")
+                raise TimedOut("the download was cancelled because the balancer is stopping")
             if isinstance(answer, CatalogData) and data:
-                copy, size, offset, moved_at = answer.copy, answer.size, offset + len(data), time.monotonic()
+                copy, size, offset, progress_at = answer.copy, answer.size, offset + len(data), time.monotonic()
                 yield data
-            elif time.monotonic() - moved_at > _PROGRESS_S:
-                raise TimedOut(f"no piece of the catalog came from {endpoint} for {_PROGRESS_S:.0f} s")
+            elif time.monotonic() - progress_at > _STALL_TIMEOUT_S:
+                raise TimedOut(f"received no catalog data from {endpoint} for {_STALL_TIMEOUT_S:.0f} s")
             elif isinstance(answer, Error) and answer.code != TryAgain.code:
                 raise from_code(answer.code, answer.text)
             elif isinstance(answer, Error):
@@ -133,11 +133,11 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
         context.term()
 
 
-def _ask(
+def _request(
     calls: Calls[None], poller: zmq.Poller, endpoint: str, request: ReadCatalog
 ) -> tuple[CatalogData | Error | None, bytes]:
     """Send one request and return the reply and its data. The reply is None after a timeout."""
-    deadline = time.monotonic() + _ANSWER_S
+    deadline = time.monotonic() + _REPLY_TIMEOUT_S
     calls.call(endpoint, encode(request), None, deadline)
     while (left_s := deadline - time.monotonic()) > 0:
         for socket, _ in poller.poll(int(min(left_s, 0.5) * 1000)):
@@ -146,7 +146,7 @@ def _ask(
                 continue
             answer = messages.decode_server_reply(received[1])
             if not isinstance(answer, CatalogData | Error):
-                raise BadRequest(f"{endpoint} answers with {type(answer).__name__}")
+                raise BadRequest(f"unexpected reply from {endpoint}: {type(answer).__name__}")
             return answer, received[2].bytes if received[2] is not None else b""
     calls.requester.expire(time.monotonic())
     return None, b""

@@ -42,7 +42,7 @@ class DecisionLog(Protocol):
         """Flush the pending decisions, and raise any error that prevents this."""
 
 
-class OwnLog:
+class LocalLog:
     """The decision log of a single balancer, which writes directly to the local catalog.
 
     The writer thread calls `commit` to persist decisions and get their numbers, and calls `rest` when idle.
@@ -68,7 +68,7 @@ class OwnLog:
 
     def submit(self, decision: Decision) -> None:
         if not self._writer.submit("decisions", decision, 1):
-            raise RuntimeError(f"more than {QUEUE_DECISIONS} decisions wait for the disk")
+            raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} decisions wait for the disk")
 
     def wake_at(self) -> float | None:
         return None

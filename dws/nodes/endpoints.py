@@ -22,15 +22,15 @@ _TRIES: Final = 50
 
 def endpoints_of(text: str) -> list[str]:
     """Split a comma-separated list into unique endpoints. Raise ConfigError naming all invalid ones."""
-    if fault := endpoints_fault(text):
-        raise ConfigError(fault)
+    if error := endpoints_fault(text):
+        raise ConfigError(error)
     return listed(text)
 
 
 def with_offset(endpoint: str, offset: int) -> str:
     """Return `endpoint` with `offset` added to its port. Raise ConfigError if the result is invalid."""
-    if fault := endpoint_fault(endpoint, ports=1 + offset):
-        raise ConfigError(fault)
+    if error := endpoint_fault(endpoint, ports=1 + offset):
+        raise ConfigError(error)
     host, port = parts_of(endpoint)
     return f"tcp://{host}:{port + offset}"
 
@@ -39,7 +39,7 @@ def advertised(bind: str, advertise: str) -> str:
     """Return the host to advertise to other nodes. Raise ConfigError if it is a wildcard address."""
     host = advertise or bind
     if host in ("0.0.0.0", "*", "::"):
-        raise ConfigError(f"bound to {bind}, so others cannot know the address: give --advertise HOST")
+        raise ConfigError(f"cannot advertise a wildcard address (bound to {bind}); pass --advertise HOST")
     return host
 
 
@@ -49,7 +49,7 @@ def bind(socket: "zmq.Socket[bytes]", host: str, port: int) -> int:
         socket.bind(f"tcp://{host}:{port or '*'}")
     except zmq.ZMQError as error:
         if error.errno == zmq.EADDRINUSE:
-            text = f"port {port} on {host} is taken: stop what listens there, or choose another --port"
+            text = f"port {port} on {host} is already in use: stop its listener, or choose another --port"
             raise Refused(text) from None
         raise ConfigError(f"cannot bind to {host}:{port}: {error}") from None
     return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rsplit(":", 1)[1])
@@ -73,14 +73,14 @@ def bind_in_a_row(sockets: "list[zmq.Socket[bytes]]", host: str, port: int) -> i
         except Refused:
             for offset, socket in enumerate(bound):
                 socket.unbind(f"tcp://{host}:{first + offset}")
-    raise Refused(f"found no {len(sockets)} free ports in a row on {host} in {_TRIES} tries: give --port")
+    raise Refused(f"cannot find {len(sockets)} consecutive free ports on {host} in {_TRIES} tries; pass --port")
 
 
 def announce(data: Path, role: str, name: str, endpoint: str) -> None:
     """Write node.json, which shows that this process is running and gives its endpoint."""
-    said = {"schema": 1, "role": role, "name": name, "pid": os.getpid(), "endpoint": endpoint}
+    info = {"schema": 1, "role": role, "name": name, "pid": os.getpid(), "endpoint": endpoint}
     make_directory(data)
-    write_whole(data / "node.json", json.dumps(said) + "\n")
+    write_whole(data / "node.json", json.dumps(info) + "\n")
 
 
 def withdraw(data: Path) -> None:

@@ -44,7 +44,7 @@ class EtcdMember(Struct, frozen=True):
     host: str = HOST
 
 
-class _Told(Struct, frozen=True):
+class _MembersFile(Struct, frozen=True):
     schema: int
     members: tuple[EtcdMember, ...]
 
@@ -53,30 +53,30 @@ def check_installed() -> None:
     """Raise ConfigError if the etcd binary or its Python client is not installed."""
     if shutil.which(_BINARY) is None:
         raise ConfigError(
-            "several balancers share etcd, and there is no program of that name: install it (Debian: apt"
+            "running several balancers requires etcd, which was not found in PATH: install it (Debian: apt"
             " install etcd-server), or start one balancer"
         )
     if find_spec("etcd3gw") is None:
-        raise ConfigError(f"several balancers need the package etcd3gw: {how_to_install()}")
+        raise ConfigError(f"running several balancers requires the package etcd3gw: {how_to_install()}")
 
 
 def members_in(data: Path, balancers: int) -> tuple[EtcdMember, ...]:
     """Load the cluster's etcd members, or create one per balancer, rounded up to an odd number."""
     file = data / _FILE
     try:
-        return msgspec.json.decode(file.read_bytes(), type=_Told).members
+        return msgspec.json.decode(file.read_bytes(), type=_MembersFile).members
     except FileNotFoundError:
         pass
     except msgspec.DecodeError as error:
-        raise Refused(f"{file}, which says where the members of etcd are, is damaged: {error}") from None
+        raise Refused(f"the etcd member list {file} is damaged: {error}") from None
     names = [f"etcd-{number}" for number in range(1, balancers + 1 + (balancers + 1) % 2)]
     ports = iter(_free_ports(2 * len(names)))
     members = tuple(EtcdMember(name, next(ports), next(ports)) for name in names)
-    write_whole(file, msgspec.json.encode(_Told(1, members)).decode() + "\n")
+    write_whole(file, msgspec.json.encode(_MembersFile(1, members)).decode() + "\n")
     return members
 
 
-def are_in(data: Path) -> bool:
+def exist_in(data: Path) -> bool:
     """Return True if the cluster in `data` has ever run with several balancers."""
     return (data / _FILE).exists()
 
@@ -96,7 +96,7 @@ def _free_ports(count: int) -> list[int]:
         ports = list(range(first, first + count))
         if not any(fault_of_port(HOST, port) for port in ports):
             return ports
-    raise Refused(f"found no {count} free ports in a row on {HOST} in {_TRIES} tries")
+    raise Refused(f"cannot find {count} consecutive free ports on {HOST} in {_TRIES} tries")
 
 
 def peers_of(members: tuple[EtcdMember, ...]) -> str:

@@ -19,7 +19,7 @@ from patterns.zeromq.zap import ZapHandler
 _log = logging.getLogger("dws.keys")
 
 _ROUND: Final = 16
-_FAILURES_A_ROUND: Final = 1024
+_FAILURES_PER_ROUND: Final = 1024
 
 
 class Guard:
@@ -57,7 +57,7 @@ class Guard:
         if self.keyring is not None:
             monitor = ForeignKeyMonitor(socket, partial(self.keyring.refusals.add, Reason.FOREIGN))
             self._monitors.append(monitor)
-            reactor.add(monitor.socket, monitor.drain, _FAILURES_A_ROUND, is_told=True)
+            reactor.add(monitor.socket, monitor.drain, _FAILURES_PER_ROUND, is_told=True)
 
     def refresh(self) -> None:
         """Reload the keys if they have changed. Call this on every event loop iteration."""
@@ -68,8 +68,8 @@ class Guard:
         """Log a warning if the node listens on a non-loopback address without keys."""
         if self.keyring is None and not is_loopback(bind):
             _log.warning(
-                "listens on %s without keys: whoever reaches its ports can read, change and delete every"
-                " page; see `dws keys --help`",
+                "listening on %s without keys: anyone who can reach these ports can read, change and delete"
+                " every page; see `dws keys --help`",
                 bind,
             )
 

@@ -21,9 +21,9 @@ from dws.errors import Unreachable
 _log = logging.getLogger("dws.hosts")
 
 #: Resolver errors for a name that does not exist or has no IPv4 address. Other errors may be temporary.
-_NOBODY: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
+_UNKNOWN_HOST_ERRORS: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
 #: The minimum interval between lookups of the balancers' names while no leader is known.
-_AGAIN_S: Final = 3.0
+_LOOKUP_INTERVAL_S: Final = 3.0
 _ADDRESS: Final = re.compile(r"[0-9.]+", re.ASCII)
 
 
@@ -32,42 +32,42 @@ def look_up(endpoints: str, within_s: float) -> str:
 
     Return "" as soon as one host resolves, or a description of the problem if the result is inconclusive.
     """
-    told: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
-    waits = _hosts(endpoints)
+    results: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
+    hosts = _hosts(endpoints)
 
-    def tell(host: str) -> None:
-        told.put((host, _fault(host)))
+    def resolve(host: str) -> None:
+        results.put((host, _lookup_error(host)))
 
-    for host in waits:
-        _in_thread(partial(tell, host))
+    for host in hosts:
+        _in_thread(partial(resolve, host))
     until = time.monotonic() + within_s
-    faults: dict[str, socket.gaierror] = {}
-    while len(faults) < len(waits):
+    failures: dict[str, socket.gaierror] = {}
+    while len(failures) < len(hosts):
         try:
-            host, fault = told.get(timeout=max(0.0, until - time.monotonic()))
+            host, failure = results.get(timeout=max(0.0, until - time.monotonic()))
         except Empty:
-            missing = ", ".join(host for host in waits if host not in faults)
-            return f"the address of {missing} is still being looked up"
-        if fault is None:
+            missing = ", ".join(host for host in hosts if host not in failures)
+            return f"the DNS lookup of {missing} has not finished yet"
+        if failure is None:
             return ""
-        faults[host] = fault
-    in_doubt = {host: fault for host, fault in faults.items() if fault.errno not in _NOBODY}
-    if not in_doubt:
-        raise Unreachable(f"no host is called {' or '.join(waits)}, or it has no IPv4 address")
-    host, fault = next(iter(in_doubt.items()))
-    return f"the address of {host} cannot be looked up now: {_words(fault)}"
+        failures[host] = failure
+    temporary = {host: failure for host, failure in failures.items() if failure.errno not in _UNKNOWN_HOST_ERRORS}
+    if not temporary:
+        raise Unreachable(f"cannot resolve {' or '.join(hosts)}: unknown host, or no IPv4 address")
+    host, failure = next(iter(temporary.items()))
+    return f"cannot resolve {host} at the moment: {_error_text(failure)}"
 
 
 def log_unknown(endpoints: str) -> None:
     """Log an error for each host in `endpoints` that does not resolve. This does not block or raise."""
 
-    def tell(host: str) -> None:
-        fault = _fault(host)
-        if fault is not None:
-            _log.error("the address of %s is not known: %s; trying on", host, _words(fault))
+    def resolve(host: str) -> None:
+        failure = _lookup_error(host)
+        if failure is not None:
+            _log.error("cannot resolve %s: %s; retrying", host, _error_text(failure))
 
     for host in _hosts(endpoints):
-        _in_thread(partial(tell, host))
+        _in_thread(partial(resolve, host))
 
 
 class Addresses:
@@ -83,21 +83,21 @@ class Addresses:
         """The endpoints that use a host name and not an IP address."""
         self.are_coming = False
         """True while a lookup is in progress, so a later call may return more addresses."""
-        self._is_looking = False
-        self._look_at = 0.0
+        self._is_resolving = False
+        self._next_lookup_at = 0.0
 
     def look_up(self, now: float) -> list[str]:
         """Return the endpoints known so far, and start a background lookup unless one is running or recent.
         """
-        self.are_coming = self._is_looking
+        self.are_coming = self._is_resolving
         found = list(dict.fromkeys(each for found in self._found.values() for each in found))
-        if self.named and not self.are_coming and now >= self._look_at:
-            self._look_at = now + _AGAIN_S
-            self._is_looking = self.are_coming = True
-            _in_thread(self._look)
+        if self.named and not self.are_coming and now >= self._next_lookup_at:
+            self._next_lookup_at = now + _LOOKUP_INTERVAL_S
+            self._is_resolving = self.are_coming = True
+            _in_thread(self._resolve_all)
         return found
 
-    def _look(self) -> None:
+    def _resolve_all(self) -> None:
         for endpoint in self.named:
             host, port = parts_of(endpoint)
             try:
@@ -107,7 +107,7 @@ class Addresses:
                 continue
             several = [f"tcp://{each}:{port}" for each in addresses]
             self._found[endpoint] = several if len(several) > 1 else [endpoint]
-        self._is_looking = False
+        self._is_resolving = False
 
 
 def _hosts(endpoints: str) -> list[str]:
@@ -118,11 +118,11 @@ def _in_thread(function: Callable[[], None]) -> None:
     threading.Thread(target=function, name="dws-look-up", daemon=True).start()
 
 
-def _words(fault: socket.gaierror) -> str:
-    return (fault.strerror or str(fault)).lower()
+def _error_text(failure: socket.gaierror) -> str:
+    return (failure.strerror or str(failure)).lower()
 
 
-def _fault(host: str) -> socket.gaierror | None:
+def _lookup_error(host: str) -> socket.gaierror | None:
     try:
         _addresses(host)
     except socket.gaierror as error:
@@ -135,6 +135,6 @@ def _addresses(host: str) -> list[str]:
     try:
         found = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
     except UnicodeError:
-        # A label of over 63 characters, which no name server knows either.
-        raise socket.gaierror(socket.EAI_NONAME, "no possible name") from None
+        # The name has a label of over 63 characters, which DNS does not allow.
+        raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
     return [str(address[0]) for *_, address in found]

@@ -10,7 +10,7 @@ import sys
 from typing import Final
 
 _DISTRIBUTION: Final = "dws-cluster"
-_OF_THE_EXTRA: Final = 'extra == "http"'
+_HTTP_EXTRA_MARKER: Final = 'extra == "http"'
 
 
 def is_installed() -> bool:
@@ -40,4 +40,4 @@ def _packages() -> list[str]:
     except importlib.metadata.PackageNotFoundError:
         return []
     parts = (requirement.partition(";") for requirement in requirements)
-    return [package.strip() for package, _, marker in parts if _OF_THE_EXTRA in marker.replace("'", '"')]
+    return [package.strip() for package, _, marker in parts if _HTTP_EXTRA_MARKER in marker.replace("'", '"')]

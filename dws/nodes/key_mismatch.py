@@ -14,8 +14,8 @@ from patterns.zeromq.handshake import Handshake, look
 
 _log = logging.getLogger("dws.keys")
 
-_AGAIN_S: Final = 5.0
-_WITHIN_S: Final = 2.0
+_PROBE_INTERVAL_S: Final = 5.0
+_PROBE_TIMEOUT_S: Final = 2.0
 
 
 def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllowed | None:
@@ -29,7 +29,7 @@ def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllow
     for endpoint in balancers:
         # Use threads, because the system resolver can block for longer than the timeout.
         threading.Thread(
-            target=lambda endpoint=endpoint: found.put((endpoint, _look(endpoint, key, timeout_s))),
+            target=lambda endpoint=endpoint: found.put((endpoint, _probe(endpoint, key, timeout_s))),
             name="dws-refused",
             daemon=True,
         ).start()
@@ -44,7 +44,7 @@ def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllow
     return None
 
 
-def _look(endpoint: str, key: ClientKey | None, timeout_s: float) -> Handshake:
+def _probe(endpoint: str, key: ClientKey | None, timeout_s: float) -> Handshake:
     server, secure = (key.server, key.secure) if key else (b"", None)
     return look(*parts_of(endpoint), server, secure, timeout_s)
 
@@ -53,12 +53,12 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
     """Return the error message for a handshake result, or "" if the handshake was not rejected."""
     role = key.role if key else ""
     where = f"the cluster at {endpoint}"
-    ask = "`dws keys show ROLE` on one of its hosts prints one"
+    hint = "to get a key, run `dws keys show ROLE` on a cluster host"
     return {
-        Handshake.WANTS_KEY: f"{where} has keys, and no key was given; {ask}",
-        Handshake.HAS_NO_KEYS: f"{where} has no keys, and a {role} key was given: leave it out",
-        Handshake.OTHER_SERVER: f"this {role} key is of another cluster than {endpoint}; {ask}",
-        Handshake.UNKNOWN_KEY: f"{where} does not take this {role} key: it has ended, or is damaged; {ask}",
+        Handshake.WANTS_KEY: f"{where} requires a key, but no key was given; {hint}",
+        Handshake.HAS_NO_KEYS: f"{where} has no keys, but a {role} key was given; connect without it",
+        Handshake.OTHER_SERVER: f"this {role} key is for another cluster, not for {endpoint}; {hint}",
+        Handshake.UNKNOWN_KEY: f"{where} rejected this {role} key: it is expired or invalid; {hint}",
     }.get(found, "")
 
 
@@ -71,16 +71,16 @@ class RefusalLog:
 
     def __init__(self, key: Callable[[], ClientKey] | None) -> None:
         self._key = key
-        self._look_at = 0.0
-        self._told = ""
+        self._next_probe_at = 0.0
+        self._last_logged = ""
         self._given_up = self._had_no_keys = False
 
     def silent(self, endpoint: str) -> None:
         """Start a probe of `endpoint` after a request to it timed out, unless a probe ran recently."""
         now = time.monotonic()
-        if now >= self._look_at:
-            self._look_at = now + _AGAIN_S
-            threading.Thread(target=self._tell, args=[endpoint], name="dws-refused", daemon=True).start()
+        if now >= self._next_probe_at:
+            self._next_probe_at = now + _PROBE_INTERVAL_S
+            threading.Thread(target=self._probe_and_log, args=[endpoint], name="dws-refused", daemon=True).start()
 
     def given_up(self) -> bool:
         """Return True if the caller must recreate its socket, and reset that flag.
@@ -90,15 +90,15 @@ class RefusalLog:
         given_up, self._given_up = self._given_up, False
         return given_up
 
-    def _tell(self, endpoint: str) -> None:
+    def _probe_and_log(self, endpoint: str) -> None:
         key = self._key() if self._key else None
-        found = _look(endpoint, key, _WITHIN_S)
+        found = _probe(endpoint, key, _PROBE_TIMEOUT_S)
         if found is Handshake.SILENT:
             return
         text = _text(found, endpoint, key)
-        if text and text != self._told:
+        if text and text != self._last_logged:
             _log.error("refused: %s", text)
-        self._told = text
+        self._last_logged = text
         had_no_keys = found is Handshake.HAS_NO_KEYS
         # The peer may have been given keys since the socket was last recreated.
         self._given_up = had_no_keys or self._had_no_keys

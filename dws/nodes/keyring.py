@@ -24,10 +24,10 @@ _log = logging.getLogger("dws.keys")
 ALL: Final = "all"
 NODES: Final = "nodes"
 
-_LOOK_EVERY_S: Final = 1.0
+_REFRESH_INTERVAL_S: Final = 1.0
 #: A rejected peer retries several times a second, so repeated log messages are suppressed for this long.
-_TELL_EVERY_S: Final = 60.0
-_TOLD_MAX: Final = 100
+_LOG_INTERVAL_S: Final = 60.0
+_SUPPRESSED_MAX: Final = 100
 
 
 class Keyring:
@@ -39,18 +39,18 @@ class Keyring:
     def __init__(self, path: Path, now: Callable[[], datetime] = lambda: datetime.now(UTC)) -> None:
         self._path = path
         self._now = now
-        self._mark = _mark(path)
+        self._file_stamp = _file_stamp(path)
         self._keys = ClusterKeys.load(path)
-        self._look_at = 0.0
+        self._next_refresh_at = 0.0
         self._valid: list[Secret] = []
         self._roles: dict[bytes, str] = {}
         self._expired_roles: dict[bytes, str] = {}
         self._allowed: dict[str, frozenset[type[Any]]] = {}
-        self._told: dict[str, float] = {}
+        self._suppressed: dict[str, float] = {}
         self.refusals = KeyRefusals(time.monotonic)
         self.key = RotatingKey(self._node_key)
         """The key with which this node connects to other nodes."""
-        self._judge()
+        self._update_roles()
         self.secure = self.key.secure
         """The function that sets the node's current key on a socket, before the socket connects."""
 
@@ -67,9 +67,9 @@ class Keyring:
         if role is not None and port == ALL:
             return public.decode()
         if role is not None:
-            self._tell(f"refused {address} at a port for nodes: its key is a client's, for {role}")
+            self._warn(f"refused {address}: this port is for nodes only, but it used a client key ({role})")
         else:
-            self._tell(f"refused {address}: its key is not known here, or has ended")
+            self._warn(f"refused {address}: its key is unknown or has expired")
             self.refusals.add(self._why_invalid(public), address)
         return ""
 
@@ -84,11 +84,11 @@ class Keyring:
         if type(message) in self._allowed.get(user, ()):
             return None
         role = self._roles.get(user.encode())
-        takes = TAKES[type(message)]
+        required = TAKES[type(message)]
         if role is None:
-            text = "this key has ended; `dws keys show ROLE` on a host of the cluster prints a new one"
+            text = "this key has expired; to get a new key, run `dws keys show ROLE` on a cluster host"
         else:
-            text = f"this takes a key for {takes}, and yours is for {role}"
+            text = f"permission denied: this request requires the {required} role, but your key is for {role}"
         return Error(NotAllowed.code, text)
 
     def secrets(self) -> list[Secret]:
@@ -104,28 +104,28 @@ class Keyring:
     def refresh(self) -> None:
         """Reload the key file if it changed, and drop expired keys. This runs at most once a second."""
         now = time.monotonic()
-        if now < self._look_at:
+        if now < self._next_refresh_at:
             return
-        self._look_at = now + _LOOK_EVERY_S
-        mark = _mark(self._path)
-        if mark != self._mark:
-            self._mark = mark
+        self._next_refresh_at = now + _REFRESH_INTERVAL_S
+        stamp = _file_stamp(self._path)
+        if stamp != self._file_stamp:
+            self._file_stamp = stamp
             self._read()
-        self._judge()
+        self._update_roles()
 
     def _read(self) -> None:
         try:
             keys = ClusterKeys.load(self._path)
         except ConfigError as error:
-            _log.error("%s; going on with the keys of before", error)
+            _log.error("%s; continuing with the previous keys", error)
             return
         if keys.identity != self._keys.identity:
-            _log.error("%s has the keys of another cluster now; a restart takes them", self._path)
+            _log.error("%s now contains the keys of another cluster; restart to use them", self._path)
             return
         self._keys = keys
-        _log.info("%s has changed: its keys count from now on", self._path)
+        _log.info("%s has changed; reloaded the keys", self._path)
 
-    def _judge(self) -> None:
+    def _update_roles(self) -> None:
         valid = self._keys.valid(self._now())
         if valid != self._valid:
             self._roles = roles = self._keys.roles(self._now())
@@ -135,12 +135,12 @@ class Keyring:
             self._expired_roles = {secret.pair(role).public: role for secret in expired for role in ROLES}
             self._valid = valid
 
-    def _tell(self, text: str) -> None:
+    def _warn(self, text: str) -> None:
         """Log a warning, unless the same warning was logged recently."""
         now = time.monotonic()
-        self._told = {each: until for each, until in self._told.items() if until > now}
-        if text not in self._told and len(self._told) < _TOLD_MAX:
-            self._told[text] = now + _TELL_EVERY_S
+        self._suppressed = {each: until for each, until in self._suppressed.items() if until > now}
+        if text not in self._suppressed and len(self._suppressed) < _SUPPRESSED_MAX:
+            self._suppressed[text] = now + _LOG_INTERVAL_S
             _log.warning("%s", text)
 
 
@@ -149,7 +149,7 @@ def keyring_of(path: Path | None) -> Keyring | None:
     return Keyring(path) if path is not None else None
 
 
-def _mark(path: Path) -> tuple[int, ...]:
+def _file_stamp(path: Path) -> tuple[int, ...]:
     """Return a tuple of file attributes that changes whenever the file changes."""
     try:
         found = path.stat()

@@ -32,10 +32,10 @@ _SECRET_BYTES: Final = 32
 _CHECK_BYTES: Final = 4
 #: The context prefix for key derivation. Each purpose is appended to it, so no two purposes share a key.
 _PURPOSE: Final = "dws cluster keys 1: "
-_ALWAYS: Final = datetime(9999, 1, 1, tzinfo=UTC)
+_NEVER_EXPIRES: Final = datetime(9999, 1, 1, tzinfo=UTC)
 _HEADING: Final = """\
-# The keys of a dws cluster. Whoever has this file can do everything: bring it to the hosts of its nodes, for
-# the user that they run as, and to nobody else. `dws keys show ROLE` has the line that a client needs.
+# The keys of a dws cluster. This file grants full access. Copy it only to the hosts of the nodes, readable
+# only by the user that runs them. To get a key for a client, run `dws keys show ROLE`.
 """
 
 
@@ -52,7 +52,7 @@ class ClientKey:
         """Parse a one-line key. Raise ConfigError if it is invalid, without quoting the key."""
         role, _, encoded = line.strip().partition("-")
         if role not in ROLES:
-            raise ConfigError(f"this is no key: one begins with {', '.join(CLIENT_ROLES)} and a '-'")
+            raise ConfigError(f"invalid key: it must start with a role ({', '.join(CLIENT_ROLES)}) and '-'")
         try:
             data = urlsafe_b64decode(encoded)
         except (binascii.Error, ValueError):
@@ -60,7 +60,7 @@ class ClientKey:
         body, check = data[:-_CHECK_BYTES], data[-_CHECK_BYTES:]
         if len(body) != 2 * _SECRET_BYTES or check != _check(role, body):
             raise ConfigError(
-                f"this {role} key is cut off or mistyped; `dws keys show {role}` prints it whole"
+                f"this {role} key is truncated or mistyped; `dws keys show {role}` prints the full key"
             )
         return cls(role, z85.encode(body[:_SECRET_BYTES]), KeyPair.of(body[_SECRET_BYTES:]))
 
@@ -99,7 +99,7 @@ class Secret:
 
     value: bytes = field(repr=False)
     used_from: datetime
-    until: datetime = _ALWAYS
+    until: datetime = _NEVER_EXPIRES
 
     def pair(self, role: str) -> KeyPair:
         return KeyPair.of(_derived(self.value, role))
@@ -163,10 +163,8 @@ class ClusterKeys:
         try:
             return cls._parsed(tomllib.loads(text))
         except (KeyError, TypeError, ValueError):
-            # What they say may have a secret in it.
-            raise ConfigError(
-                f"{path} has no keys as `dws keys init` writes them, or not all of them"
-            ) from None
+            # Hide the original exception, because its message may contain a secret.
+            raise ConfigError(f"{path} is not a complete key file as written by `dws keys init`") from None
 
     @classmethod
     def _parsed(cls, table: Mapping[str, Any]) -> Self:
@@ -202,12 +200,12 @@ def _secret_text(path: Path) -> str:
     """Return the text of a key file. Raise ConfigError if it is unreadable or other users have access."""
     try:
         if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-            raise ConfigError(f"others than its owner may read {path}: chmod 600 {path}")
+            raise ConfigError(f"{path} is accessible to other users; run: chmod 600 {path}")
         return path.read_text("utf-8-sig")
     except OSError as error:
         raise ConfigError(f"cannot read the keys in {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise ConfigError(f"{path} is no text, so it has no keys") from None
+        raise ConfigError(f"{path} is not a key file: it is not UTF-8 text") from None
 
 
 def admin_key(path: Path) -> ClientKey:
@@ -230,5 +228,5 @@ def _encoded(data: bytes) -> str:
 def _decoded(text: str) -> bytes:
     data = urlsafe_b64decode(text)
     if len(data) != _SECRET_BYTES:
-        raise ValueError("not as long as a secret")
+        raise ValueError("wrong secret length")
     return data

@@ -21,8 +21,8 @@ from dws.balancer.log import Standing
 from dws.balancer.standby import Standby
 from dws.balancer.succession import Succession
 from dws.errors import DwsError, Refused
-from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_machine
-from dws.nodes.catalog_copies import CatalogCopies, fetch_catalog
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_state_machine
+from dws.nodes.catalog_copies import CatalogSnapshots, fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.nodes.keyring import keyring_of
@@ -34,28 +34,28 @@ from patterns.zeromq import interrupts
 
 _log = logging.getLogger("dws.peers")
 
-_AGAIN_S: Final = 1.0
+_RETRY_S: Final = 1.0
 
 
-def serve_one_of_several(settings: BalancerSettings) -> int:
+def serve_ha(settings: BalancerSettings) -> int:
     """Run the balancer until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start or continue."""
     if settings.rebuild:
         raise Refused(
-            "a catalog that several balancers share is not rebuilt by one of them: stop them all, rebuild "
-            "with `--rebuild --peers none`, and then start it with --peers on a new prefix"
+            "cannot rebuild a catalog that several balancers share: stop all balancers, rebuild one "
+            "with `--rebuild --peers none`, and then start it with --peers on a new etcd prefix"
         )
     host = advertised(settings.bind, settings.advertise)
     address_of(settings.peers)
     while True:
-        life = _Life(settings, host)
-        left = life.run()
+        incarnation = _Incarnation(settings, host)
+        left = incarnation.run()
         if left is None:
             return 0
         if left.error:
             raise Refused(left.text)
         # Keep the same port across runs, even if it was chosen automatically.
-        settings.port = life.port
-        if left.copy and not _copy_from(settings, life.leader):
+        settings.port = incarnation.port
+        if left.copy and not _copy_from(settings, incarnation.leader):
             return 0
 
 
@@ -69,18 +69,18 @@ def _copy_from(settings: BalancerSettings, leader: str) -> bool:
         try:
             endpoint = with_offset(leader, SERVERS_OFFSET)
             install_copy(settings.data, fetch_catalog(endpoint, secure, lambda: not stopped.is_set()))
-            _log.info("the catalog is copied from %s", leader)
+            _log.info("copied the catalog from %s", leader)
         except DwsError as error:
-            _log.warning("the catalog cannot be copied from %s: %s; trying on", leader, error)
+            _log.warning("cannot copy the catalog from %s: %s; retrying", leader, error)
     # Start over after a failure too, because the leader may have changed by then.
-    return not stopped.wait(_AGAIN_S)
+    return not stopped.wait(_RETRY_S)
 
 
 def _realm(store: SharedLmdbCatalogStore) -> bytes:
     return store.head.cluster or NO_REALM
 
 
-class _Life:
+class _Incarnation:
     """One run of a high-availability balancer, from opening the catalog as a standby until it steps down."""
 
     def __init__(self, settings: BalancerSettings, host: str) -> None:
@@ -93,8 +93,8 @@ class _Life:
         except BaseException:
             store.close()
             raise
-        self._copies = CatalogCopies(store)
-        self._node.front.read_catalog = self._copies.answer
+        self._snapshots = CatalogSnapshots(store)
+        self._node.front.read_catalog = self._snapshots.answer
         self._standby.counted_elsewhere = self._node.counters
         self.port = parts_of(self._node.endpoint)[1]
 
@@ -108,13 +108,13 @@ class _Life:
         """Run the node. Return the Leave effect that ended the run, or None if a signal stopped it."""
         pages = len(self._standby.catalog.pages)
         try:
-            self._node.run(f"stands by; one of several, which share {self._settings.peers}; {pages} pages")
+            self._node.run(f"on standby, sharing {self._settings.peers} with its peers; {pages} pages")
         finally:
-            with ExitStack() as last_first:
-                last_first.callback(withdraw, self._settings.data)
-                last_first.callback(self._store.close)
-                last_first.callback(self._copies.close)
-                last_first.callback(self._node.close)
+            with ExitStack() as cleanup:
+                cleanup.callback(withdraw, self._settings.data)
+                cleanup.callback(self._store.close)
+                cleanup.callback(self._snapshots.close)
+                cleanup.callback(self._node.close)
         return self._left
 
     def _make_log(
@@ -129,31 +129,31 @@ class _Life:
         )
         self._log = SharedLog(
             context, store, self._succession, Etcd.parse(self._settings.peers), used,
-            handle=self._told, hears=self._hears, lead=self._lead, leave=self._leave,
+            handle=self._handle, count_servers=self._count_live_servers, lead=self._lead, leave=self._leave,
         )  # fmt: skip
         return self._log
 
-    def _told(self, event: Any) -> None:
+    def _handle(self, event: Any) -> None:
         if self._node.cluster != _realm(self._store):
             # The catalog was empty and has just received its cluster id from the shared log.
             self._node.join(_realm(self._store))
         self._node.handle(event)
 
-    def _hears(self) -> int:
+    def _count_live_servers(self) -> int:
         machine = self._node.machine
         assert isinstance(machine, Balancer | Standby)
         return machine.hears(time.monotonic())
 
     def _lead(self) -> None:
         head = self._store.head
-        machine, recorder = make_machine(self._settings, self._store, time.monotonic(), self._standby.warm())
+        machine, recorder = make_state_machine(self._settings, self._store, time.monotonic(), self._standby.warm())
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
         self._node.front.forget_balancer = lambda name: self._succession.forget(name, lease_clock())
         self._node.front.grant = lambda lease_s: self._succession.grant(lease_s, lease_clock())
         held = self._standby.held()
         self._node.replace(machine, recorder, head.cluster)
-        _log.info("leads cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)
+        _log.info("now the leader of cluster %s, epoch %d", head.cluster.hex()[:8], head.epoch)
         for event in held:
             self._node.handle(event)
 

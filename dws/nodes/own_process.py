@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 import psutil
 
 
-class OwnProcess(Mapping[str, int]):
+class ProcessStats(Mapping[str, int]):
     """A mapping of this process's CPU time, clock, memory and open files, read from the OS on each access.
 
     If no file descriptor is free for a reading, "open files" reports the limit and other values report 0.

@@ -74,7 +74,7 @@ def tls_flags(cert: Path | None, key: Path | None) -> list[str]:
 
 def again_text(delay_s: float) -> str:
     """Return the log phrase that says when a process will be restarted."""
-    return f"starting it again in {delay_s:g} s" if delay_s else "starting it again"
+    return f"restarting it in {delay_s:g} s" if delay_s else "restarting it"
 
 
 class NodeProcess:
@@ -144,12 +144,12 @@ class NodeProcess:
         """Return True once the current process has published its endpoint in node.json."""
         if not self.endpoint:
             try:
-                told: dict[str, Any] = json.loads((self.data / "node.json").read_text("utf-8"))
+                info: dict[str, Any] = json.loads((self.data / "node.json").read_text("utf-8"))
             except (OSError, ValueError):
                 return False
             # Ignore a file written by a previous process that is still exiting.
-            if told.get("pid") == self.pid:
-                self.endpoint = str(told["endpoint"])
+            if info.get("pid") == self.pid:
+                self.endpoint = str(info["endpoint"])
         return bool(self.endpoint)
 
     def ended(self) -> float:

@@ -54,11 +54,11 @@ class RecordingFile:
 
     def __init__(self, path: Path, max_bytes: int) -> None:
         if max_bytes < BYTES_LEAST:
-            raise ConfigError(f"a recording of {max_bytes:,} bytes at most: {BYTES_LEAST:,} are the least")
+            raise ConfigError(f"the recording limit must be at least {BYTES_LEAST:,} bytes, got {max_bytes:,}")
         try:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError:
-            raise ConfigError(f"{path} exists; name another file to record into, or a directory") from None
+            raise ConfigError(f"{path} exists; record to a new file or to a directory") from None
         self.path = path
         self._file = open(descriptor, "wb", buffering=256 << 10)  # noqa: SIM115
         self._left = max_bytes - _LAST_FRAME_BYTES
@@ -75,7 +75,7 @@ class RecordingFile:
             self._do(self._file.flush)
 
     def finish(self, frame: bytes, reason: str) -> None:
-        _log.info("%s ends: %s", self.path, reason)
+        _log.info("stopped recording to %s: %s", self.path, reason)
         self._do(lambda: self._file.write(frame))
         self._do(self._file.close)
 
@@ -88,7 +88,7 @@ class RecordingFile:
             act()
         except OSError as error:
             self._is_broken = True
-            _log.error("%s: %s; the recording ends here", self.path, error.strerror or error)
+            _log.error("%s: %s; recording stopped", self.path, error.strerror or error)
             return False
         return True
 
@@ -102,13 +102,11 @@ def open_file(settings: RecordSettings, name: str, start: int) -> RecordingFile 
             each for each in path.iterdir() if re.fullmatch(rf"{re.escape(name)}-\d+\{_SUFFIX}", each.name)
         ]
         if len(own) >= _FILES_MAX:
-            _log.error(
-                "%s has %d recordings of %s, the bound: this start is not recorded", path, len(own), name
-            )
+            _log.error("not recording: %s already has %d recordings of %s (the limit)", path, len(own), name)
             return None
         path = path / f"{name}-{start}{_SUFFIX}"
     file = RecordingFile(path, settings.max_bytes)
-    _log.info("recording to %s, %d bytes at most", path, settings.max_bytes)
+    _log.info("recording to %s (limit: %d bytes)", path, settings.max_bytes)
     return file
 
 

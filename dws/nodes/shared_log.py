@@ -33,8 +33,8 @@ from patterns.zeromq.writer import Writer
 _log = logging.getLogger("dws.peers")
 
 #: The maximum number of groups of log entries that are applied to the local catalog in one transaction.
-_TOGETHER: Final = 16
-_COMPACT_S: Final = 5.0
+_APPLY_BATCH: Final = 16
+_COMPACT_TIMEOUT_S: Final = 5.0
 
 
 def lease_clock() -> float:
@@ -56,48 +56,48 @@ class _Failed(Exception):
         self.detail = detail
 
 
-_Question = Transact | Compact
-_Answer = Transacted | _Failed | None
+_Request = Transact | Compact
+_Result = Transacted | _Failed | None
 
 
-class _Lane:
+class _EtcdPool:
     """A thread pool for blocking etcd requests. The `wakeup_fd` eventfd is readable when results are ready.
     """
 
     def __init__(self, store: SharedStore, threads: int) -> None:
         self._store = store
         self._pool = ThreadPoolExecutor(threads, "dws-etcd")
-        self._done: deque[tuple[_Question, Future[_Answer]]] = deque()
-        self.bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._done: deque[tuple[_Request, Future[_Result]]] = deque()
+        self.wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
-    def ask(self, question: _Question) -> None:
-        self._pool.submit(self._ask, question).add_done_callback(partial(self._has_answered, question))
+    def submit(self, request: _Request) -> None:
+        self._pool.submit(self._execute, request).add_done_callback(partial(self._on_done, request))
 
-    def _ask(self, question: _Question) -> _Answer:
+    def _execute(self, request: _Request) -> _Result:
         try:
-            if isinstance(question, Compact):
-                self._store.compact(question.revision, _COMPACT_S)
+            if isinstance(request, Compact):
+                self._store.compact(request.revision, _COMPACT_TIMEOUT_S)
                 return None
-            return self._store.transact(question.transaction, question.timeout_s)
+            return self._store.transact(request.transaction, request.timeout_s)
         except Unreachable as error:
             return _Failed(NO_MAJORITY, False, str(error))
         except DwsError as error:
             return _Failed(str(error), True)
 
-    def _has_answered(self, question: _Question, answer: "Future[_Answer]") -> None:
-        self._done.append((question, answer))
-        os.eventfd_write(self.bell, 1)
+    def _on_done(self, request: _Request, result: "Future[_Answer]") -> None:
+        self._done.append((request, result))
+        os.eventfd_write(self.wakeup_fd, 1)
 
-    def answers(self) -> list[tuple[_Question, _Answer]]:
+    def results(self) -> list[tuple[_Request, _Result]]:
         """Return the results that arrived since the last call, and re-raise any unexpected exception."""
-        os.eventfd_read(self.bell)
+        os.eventfd_read(self.wakeup_fd)
         done = [self._done.popleft() for _ in range(len(self._done))]
-        return [(question, answer.result()) for question, answer in done]
+        return [(request, result.result()) for request, result in done]
 
     def close(self) -> None:
         """Wait for the pending requests, which may include the leader's resignation, and close the pool."""
         self._pool.shutdown()
-        os.close(self.bell)
+        os.close(self.wakeup_fd)
 
 
 class SharedLog:
@@ -119,7 +119,7 @@ class SharedLog:
         used: Used,
         *,
         handle: Handle,
-        hears: Callable[[], int],
+        count_servers: Callable[[], int],
         lead: Callable[[], None],
         leave: Callable[[Leave], None],
     ) -> None:
@@ -127,17 +127,17 @@ class SharedLog:
         self._succession = succession
         self._news = News()
         self._handle = handle
-        self._hears = hears
+        self._count_servers = count_servers
         self._lead = lead
         self._leave = leave
         self._shared = shared
-        self._lanes = {lane: _Lane(shared, threads) for lane, threads in LANES.items()}
+        self._pools = {lane: _EtcdPool(shared, threads) for lane, threads in LANES.items()}
         self._writer: Writer[list[Step], None] = Writer(
-            context, "dws-writer", self._take_in, {"steps": (1, QUEUE_DECISIONS)}, _TOGETHER, used
+            context, "dws-writer", self._take_in, {"steps": (1, QUEUE_DECISIONS)}, _APPLY_BATCH, used
         )
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
-            Transact: lambda effect: self._lanes[effect.lane].ask(effect),
-            Compact: self._lanes[LOG_LANE].ask,
+            Transact: lambda effect: self._pools[effect.lane].submit(effect),
+            Compact: self._pools[LOG_LANE].submit,
             TakeIn: self._do_take_in,
             Lead: lambda effect: self._lead(),
             Leave: self._do_leave,
@@ -157,8 +157,8 @@ class SharedLog:
         return self._succession.status(now), self._news.trouble(now)
 
     def attend(self, reactor: Reactor) -> None:
-        for lane in self._lanes.values():
-            reactor.add(lane.bell, partial(self._drain_lane, lane), 1)
+        for lane in self._pools.values():
+            reactor.add(lane.wakeup_fd, partial(self._drain_pool, lane), 1)
         reactor.add(self._writer.socket, self._drain_writer, 1, is_told=True)
 
     def submit(self, decision: Decision) -> None:
@@ -170,7 +170,7 @@ class SharedLog:
     def on_round(self) -> None:
         now = lease_clock()
         if now >= self._succession.wake_at():
-            self._succession.hears = self._hears()
+            self._succession.hears = self._count_servers()
             self._perform(self._succession.poll(now))
 
     def close(self) -> None:
@@ -180,7 +180,7 @@ class SharedLog:
         try:
             self._writer.close()
         finally:
-            for lane in self._lanes.values():
+            for lane in self._pools.values():
                 lane.close()
             self._shared.close()
 
@@ -188,21 +188,21 @@ class SharedLog:
         self._store.take_in([step for steps in jobs for step in steps])
         return [None] * len(jobs)
 
-    def _drain_lane(self, lane: _Lane, limit: int) -> None:
-        for question, answer in lane.answers():
-            if isinstance(question, Compact):
-                if isinstance(answer, _Failed):
-                    _log.warning("etcd cannot free its space: %s", answer.detail or answer)
+    def _drain_pool(self, lane: _EtcdPool, limit: int) -> None:
+        for request, result in lane.results():
+            if isinstance(request, Compact):
+                if isinstance(result, _Failed):
+                    _log.warning("etcd compaction failed: %s", result.detail or result)
                 continue
             now = lease_clock()
-            if isinstance(answer, _Failed):
-                effects = self._succession.unanswered(question.tag, str(answer), answer.is_refused, now)
-                self._tell(self._news.failed(str(answer), answer.detail, now))
+            if isinstance(result, _Failed):
+                effects = self._succession.unanswered(request.tag, str(result), result.is_refused, now)
+                self._log_notices(self._news.failed(str(result), result.detail, now))
             else:
-                assert answer is not None
-                effects = self._succession.answered(question.tag, answer, now)
-                self._tell(self._news.answered(question.transaction, now))
-            self._tell_of_leader(now)
+                assert result is not None
+                effects = self._succession.answered(request.tag, result, now)
+                self._log_notices(self._news.answered(request.transaction, now))
+            self._log_leader(now)
             self._perform(effects)
 
     def _drain_writer(self, limit: int) -> None:
@@ -211,13 +211,13 @@ class SharedLog:
                 self._handle(Decided([decision for step in steps for decision in step.entry.decisions]))
             self._perform(self._succession.taken_in(steps, lease_clock()))
 
-    def _tell_of_leader(self, now: float) -> None:
+    def _log_leader(self, now: float) -> None:
         if self._succession.state == FOLLOWING:
             refusal = self._succession.refusal(now)
             is_heard = refusal is not None and bool(refusal.leader)
-            self._tell(self._news.follows(self._succession.leader, is_heard, now))
+            self._log_notices(self._news.follows(self._succession.leader, is_heard, now))
 
-    def _tell(self, news: Sequence[Log]) -> None:
+    def _log_notices(self, news: Sequence[Log]) -> None:
         for line in news:
             _log.log(logging.getLevelNamesMapping()[line.level.upper()], "%s", line.text)
 
@@ -227,7 +227,7 @@ class SharedLog:
 
     def _do_take_in(self, effect: TakeIn) -> None:
         if not self._writer.submit("steps", effect.steps, 1):
-            raise RuntimeError(f"more than {QUEUE_DECISIONS} entries wait for the disk")
+            raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} log entries wait for the disk")
         if self._succession.state == LEADING:
             # A decision is durable once it is in etcd, so do not wait for the local catalog.
             self._store.coming(effect.steps)
@@ -239,5 +239,5 @@ class SharedLog:
         if effect.error:
             _log.error("%s", effect.text)
         else:
-            _log.warning("%s; this balancer begins anew, and stands by", effect.text)
+            _log.warning("%s; this balancer restarts as a standby", effect.text)
         self._leave(effect)

@@ -66,11 +66,11 @@ ETCD: Final = "etcd"
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
 
 #: The shutdown order. All nodes of one role are stopped together.
-_STOPPED_AT_ONCE: Final = (S3, GATEWAY, BALANCER, WEBSERVER)
+_STOP_ORDER: Final = (S3, GATEWAY, BALANCER, WEBSERVER)
 
 _POLL_S: Final = 0.05
 #: The timeout of one request that checks whether a balancer has become the leader.
-_LEADS_S: Final = 2.0
+_LEADER_CHECK_S: Final = 2.0
 _STILL_WAITING_S: Final = 5.0
 _STOP_WITHIN_S: Final = 10.0
 _SITES_FILE: Final = "sites.json"
@@ -105,7 +105,7 @@ class Supervisor:
         self._lock_file: IO[str] | None = None
         self._nodes: list[NodeProcess] = []
         # Protects the node processes: the watcher thread starts and reaps them while callers kill and stop.
-        self._guard = threading.RLock()
+        self._nodes_lock = threading.RLock()
         self._watcher: threading.Thread | None = None
         self._stop_watching = threading.Event()
 
@@ -126,7 +126,7 @@ class Supervisor:
         try:
             self._lock()
             self._refuse_fewer()
-            self._take_keys()
+            self._load_keys()
             if self.options.record is not None:
                 self.options.record.mkdir(parents=True, exist_ok=True)
             self._start_balancers()
@@ -163,12 +163,12 @@ class Supervisor:
         except BlockingIOError:
             file.close()
             raise Refused(
-                f"a cluster runs on {self.options.data} already; stop it first, or choose another directory"
+                f"a cluster is already running in {self.options.data}; stop it, or choose another directory"
             ) from None
         self._lock_file = file
         interrupts.leftovers.append(self._unlink_cluster_file)
 
-    def _take_keys(self) -> None:
+    def _load_keys(self) -> None:
         own = self.options.data / KEYS_FILE
         self.keys = self.options.keys or (own if own.exists() else None)
         if self.keys is not None:
@@ -190,8 +190,8 @@ class Supervisor:
         if left_out:
             most = max(map(number_of, before))
             raise Refused(
-                f"{self.options.data} has the pages of {most} web servers and {self.options.webservers} would"
-                f" be started: pages may have all their copies on {', '.join(left_out)}. Start"
+                f"{self.options.data} has the pages of {most} web servers, but only {self.options.webservers}"
+                f" would be started. Some pages may exist only on {', '.join(left_out)}. Start"
                 f" {most} web servers, or choose another directory"
             )
 
@@ -203,8 +203,8 @@ class Supervisor:
         options = self.options
         self._check_ports()
         alone = options.balancers == 1
-        has_catalog = not alone and self._has_been_alone()
-        peers = self._leave_etcd() if alone else self._start_etcd(anew=has_catalog)
+        has_catalog = not alone and self._last_ran_alone()
+        peers = self._leave_etcd() if alone else self._start_etcd(reset=has_catalog)
         for number in range(options.balancers):
             port = options.port and options.port + BALANCERS_APART * number
             arguments = [BALANCER, "--bind", address(options.host), "--port", str(port)]
@@ -223,11 +223,11 @@ class Supervisor:
             node.arguments[node.arguments.index("--port") + 1] = node.endpoint.rpartition(":")[2]
         self.endpoint = ",".join(map(self._address, self._balancers))
 
-    def _has_been_alone(self) -> bool:
+    def _last_ran_alone(self) -> bool:
         """Return True if the first balancer has a catalog that etcd does not know about."""
         from dws.nodes import balancer_catalogs
 
-        return balancer_catalogs.has_been_alone(self.options.data)
+        return balancer_catalogs.last_ran_alone(self.options.data)
 
     def _await_lead(self, node: NodeProcess) -> None:
         """Wait until this balancer is the leader. Another one would start the log from an empty catalog."""
@@ -237,20 +237,20 @@ class Supervisor:
         while True:
             self._check_starting()
             try:
-                with self.client(timeout_s=_LEADS_S) as client:
+                with self.client(timeout_s=_LEADER_CHECK_S) as client:
                     client.stat(["/index.html"])  # any page will do, because only the leader replies
                 return
             except (TimedOut, TryAgain, Unreachable):
                 if time.monotonic() > deadline:
                     raise
 
-    def _start_etcd(self, *, anew: bool) -> str:
+    def _start_etcd(self, *, reset: bool) -> str:
         """Start the etcd members and return the balancers' --peers value. With `reset`, start empty."""
         data = self.options.data
-        if anew:
+        if reset:
             from dws.nodes import balancer_catalogs
 
-            balancer_catalogs.set_others_aside(data)
+            balancer_catalogs.retire_other_catalogs(data)
             etcd_members.forget(data)
         members = etcd_members.members_in(data, self.options.balancers)
         for member in members:
@@ -259,12 +259,12 @@ class Supervisor:
 
     def _leave_etcd(self) -> str:
         """Prepare a single balancer to run without etcd, and return its --peers value."""
-        if not etcd_members.are_in(self.options.data):
+        if not etcd_members.exist_in(self.options.data):
             return ""
         from dws.nodes import balancer_catalogs
 
-        if taken := balancer_catalogs.take_newest(self.options.data):
-            self._say(f"{BALANCER} goes on with the catalog of {taken}, which is newer than its own")
+        if taken := balancer_catalogs.adopt_newest(self.options.data):
+            self._say(f"{BALANCER} continues with the catalog of {taken}, which is newer than its own")
         return NO_PEERS
 
     def _start_fronts(self) -> None:
@@ -339,7 +339,7 @@ class Supervisor:
             code = node.exit_code()
             if code is not None:
                 if code >= 0 or not self.options.restart:
-                    raise DwsError(_failure(node, f"did not start: {_how(code)}"))
+                    raise DwsError(_failure(node, f"did not start: {_exit_text(code)}"))
                 self._node_ended(node)
             if self._is_due(node):
                 node.start()
@@ -347,7 +347,7 @@ class Supervisor:
     def wait_until_alive(self, timeout_s: float, *, starting: bool = False) -> None:
         """Wait until all web servers are in sync with the balancer. Raise TimedOut naming those that are not.
         """
-        began = told_at = time.monotonic()
+        began = reported_at = time.monotonic()
         with self.client(timeout_s=min(2.0, timeout_s)) as client:
             while True:
                 if starting:
@@ -357,21 +357,21 @@ class Supervisor:
                     return
                 now = time.monotonic()
                 if now - began > timeout_s:
-                    raise TimedOut(f"not in sync after {timeout_s:g} s: {missing}{self._troubles()}")
-                if now - told_at > _STILL_WAITING_S:
-                    told_at = now
-                    self._say(f"waiting for {missing}{self._troubles()}")
+                    raise TimedOut(f"not in sync after {timeout_s:g} s: {missing}{self._last_error()}")
+                if now - reported_at > _STILL_WAITING_S:
+                    reported_at = now
+                    self._say(f"waiting for {missing}{self._last_error()}")
                 time.sleep(_POLL_S)
 
-    def _troubles(self) -> str:
+    def _last_error(self) -> str:
         """Return the last error logged by a node, preferring the balancer. It often explains a slow start."""
-        with self._guard:
+        with self._nodes_lock:
             found = [(node.log, node.last_error()) for node in self._nodes]
         return next((f"\n  {log}: {line}" for log, line in found if line), "")
 
     def _not_alive(self, client: "Client") -> str:
         """Return the nodes that are not yet up and in sync, with their states, or "" if all are ready."""
-        with self._guard:
+        with self._nodes_lock:
             down = [node.name for node in self._nodes if not (node.is_running() and node.announced())]
             # The balancer that replies also reports the states of the other balancers.
             roles = (WEBSERVER, BALANCER) if self.options.balancers > 1 else (WEBSERVER,)
@@ -384,8 +384,8 @@ class Supervisor:
             states = {(server.name, server.endpoint): self._state(server) for server in status.servers}
             states |= {(each.name, each.endpoint): each.state for each in status.balancers}
         except (Unreachable, TimedOut):
-            return "balancer (no answer)"
-        found = {name: states.get((name, endpoint), "not heard of") for name, endpoint in wanted.items()}
+            return "balancer (not responding)"
+        found = {name: states.get((name, endpoint), "not registered") for name, endpoint in wanted.items()}
         return ", ".join(f"{name} ({state})" for name, state in found.items() if state not in _UP)
 
     def _state(self, server: ServerStatus) -> str:
@@ -400,12 +400,12 @@ class Supervisor:
         if done is None:
             # The file exists only after an upload, and repeating that upload would undo later changes.
             self._say(
-                f"{site} is not uploaded: {done_file}, which says whether that was done before, is damaged."
-                f" `dws put {site}` uploads what has changed; delete the file to have the next start do it"
+                f"{site} was not uploaded, because the record of earlier uploads, {done_file}, is damaged."
+                f" Run `dws put {site}` to upload changes, or delete that file to upload at the next start"
             )
             return
         if str(site.resolve()) in done:
-            self._say(f"{site} was uploaded at an earlier start; `dws put {site}` uploads what has changed")
+            self._say(f"{site} was uploaded at an earlier start; run `dws put {site}` to upload changes")
             return
         files = scan_tree(site)
         self.review_site(files)
@@ -421,7 +421,7 @@ class Supervisor:
 
     @property
     def nodes(self) -> list[NodeInfo]:
-        with self._guard:
+        with self._nodes_lock:
             return [
                 NodeInfo(node.name, node.role, node.pid or 0, self._address(node)) for node in self._nodes
             ]
@@ -430,7 +430,7 @@ class Supervisor:
         for node in self.nodes:
             if node.name == name:
                 return node
-        raise ConfigError(f"no node is called {name}: there are {', '.join(n.name for n in self.nodes)}")
+        raise ConfigError(f"unknown node {name}; the nodes are {', '.join(n.name for n in self.nodes)}")
 
     def log(self, name: str) -> Path:
         self.node(name)
@@ -439,7 +439,7 @@ class Supervisor:
     def kill(self, name: str, number: int = signal.SIGKILL) -> int:
         """Send a signal to a node and return its pid. After SIGKILL, also wait for the process to exit."""
         self.node(name)
-        with self._guard:
+        with self._nodes_lock:
             node = next(node for node in self._nodes if node.name == name)
             pid = node.pid
             if pid is None or not node.is_running():
@@ -459,7 +459,7 @@ class Supervisor:
         """Run the watcher thread, which restarts dead nodes, updates cluster.json and rotates large logs."""
         down: set[str] = set()
         while not self._stop_watching.wait(_POLL_S):
-            with self._guard:
+            with self._nodes_lock:
                 changed = False
                 for node in self._nodes:
                     if node.exit_code() is not None:
@@ -485,8 +485,8 @@ class Supervisor:
     def _node_ended(self, node: NodeProcess) -> None:
         pid, code, was_up = node.pid, node.exit_code(), bool(node.endpoint)
         delay = node.ended()
-        again = again_text(delay) if self.options.restart else "it stays down"
-        self._say(f"{node.name} (pid {pid}) {_how(code)}; {again}")
+        again = again_text(delay) if self.options.restart else "not restarting it"
+        self._say(f"{node.name} (pid {pid}) {_exit_text(code)}; {again}")
         if not was_up or (code or 0) > 0:
             self._say("\n".join(f"  {line}" for line in node.tail()) or f"  {node.log} is empty")
 
@@ -503,23 +503,23 @@ class Supervisor:
         if self._watcher is not None:
             self._watcher.join()
             self._watcher = None
-        unwilling: list[str] = []
-        with self._guard:
-            together = [[node for node in self._nodes if node.role == role] for role in _STOPPED_AT_ONCE]
+        killed: list[str] = []
+        with self._nodes_lock:
+            together = [[node for node in self._nodes if node.role == role] for role in _STOP_ORDER]
             for nodes in [*together, *([node] for node in self._nodes if node.role == ETCD)]:
                 for node in nodes:
                     node.terminate()
                 until = time.monotonic() + _STOP_WITHIN_S
-                unwilling += [node.name for node in nodes if not node.wait(until)]
+                killed += [node.name for node in nodes if not node.wait(until)]
             self._nodes = []
         if self._lock_file is not None:
             interrupts.leftovers.remove(self._unlink_cluster_file)
             lock, self._lock_file = self._lock_file, None
             with lock:
                 self._unlink_cluster_file()
-        if unwilling:
-            self._say(f"killed, since they did not stop in {_STOP_WITHIN_S:g} s: {', '.join(unwilling)}")
-        return not unwilling
+        if killed:
+            self._say(f"killed nodes that did not stop within {_STOP_WITHIN_S:g} s: {', '.join(killed)}")
+        return not killed
 
     def __enter__(self) -> Self:
         return self.start()
@@ -537,10 +537,10 @@ class Supervisor:
         try:
             self._write_cluster_file()
         except (OSError, DwsError) as error:
-            self._say(f"cluster.json is out of date until the next change: {error}")
+            self._say(f"cannot update cluster.json, so it is out of date until the next change: {error}")
 
     def _write_cluster_file(self) -> None:
-        told = {
+        info = {
             "schema": 1,
             "balancers": self.endpoint.split(","),
             "gateways": [self.url] if self.url else [],
@@ -548,13 +548,13 @@ class Supervisor:
             "keys": str(self.keys) if self.keys else None,
             "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
         }
-        write_whole(self.options.data / "cluster.json", json.dumps(told, indent=2) + "\n")
+        write_whole(self.options.data / "cluster.json", json.dumps(info, indent=2) + "\n")
 
 
-def _how(code: int | None) -> str:
+def _exit_text(code: int | None) -> str:
     if code is not None and code < 0:
-        return f"was ended by {signal.Signals(-code).name}"
-    return f"ended with status {code}"
+        return f"was killed by {signal.Signals(-code).name}"
+    return f"exited with status {code}"
 
 
 def _failure(node: NodeProcess, what: str) -> str:

@@ -40,7 +40,7 @@ from dws.nodes.endpoints import (
 from dws.nodes.guard import Guard
 from dws.nodes.http_extra import how_to_install, is_installed
 from dws.nodes.keyring import ALL, NODES
-from dws.nodes.own_process import OwnProcess
+from dws.nodes.own_process import ProcessStats
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
@@ -91,27 +91,27 @@ _log = logging.getLogger("dws.webserver")
 #: The maximum number of messages handled per loop iteration, which limits how long other work waits.
 _ROUND_PAGES = 128
 _ROUND_JOBS = 16
-_ROUND_ANSWERS = 64
+_ROUND_REPLIES = 64
 #: CPU usage is not meaningful over a shorter interval than this.
-_CPU_EVERY_S = 0.2
+_CPU_INTERVAL_S = 0.2
 
 
-class _Owed(Struct):
+class _PendingIo(Struct):
     """The pending operations of one disk thread, tracked to detect a stalled or failing disk."""
 
     count: int = 0
     good_at: float = -1.0
-    moved_at: float = 0.0  # when the thread last finished an operation or was idle
+    progress_at: float = 0.0  # when the thread last finished an operation or was idle
     failing_since: float | None = None
 
-    def owe(self, now: float) -> None:
+    def submitted(self, now: float) -> None:
         if not self.count:
-            self.moved_at = now
+            self.progress_at = now
         self.count += 1
 
-    def paid(self, now: float, *, good: bool) -> None:
+    def completed(self, now: float, *, good: bool) -> None:
         self.count -= 1
-        self.moved_at = now
+        self.progress_at = now
         if good:
             self.good_at = now
 
@@ -125,7 +125,7 @@ class _Owed(Struct):
 
     def wait(self, now: float) -> float:
         """Return how long the disk has been stalled or failing, in seconds."""
-        since = [self.moved_at] if self.count else []
+        since = [self.progress_at] if self.count else []
         since += [self.failing_since] if self.failing_since is not None else []
         return now - min(since, default=now)
 
@@ -189,7 +189,7 @@ class _CpuShare:
         self._measured_at = time.monotonic()
 
     def at(self, now: float) -> float:
-        if now - self._measured_at >= _CPU_EVERY_S:
+        if now - self._measured_at >= _CPU_INTERVAL_S:
             used_s = time.process_time()
             self._share = (used_s - self._used_s) / (now - self._measured_at)
             self._used_s, self._measured_at = used_s, now
@@ -207,9 +207,9 @@ class _DiskThreads:
         used: "Callable[[zmq.Socket[bytes]], None]",
     ) -> None:
         self._store = store
-        self._writes_owed, self._reads_owed = _Owed(), _Owed()
+        self._pending_writes, self._pending_reads = _PendingIo(), _PendingIo()
         # The error with which the disk fails all writes or all reads. The respective thread sets it.
-        self._write_fault = self._read_fault = ""
+        self._write_error = self._read_error = ""
         self._writer: Writer[Write, OpResult] = Writer(
             context, "dws-writer", self._commit, write_classes(config.write_queue_bytes), WRITE_BATCH_BYTES,
             used, self._rest,
@@ -225,7 +225,7 @@ class _DiskThreads:
         """Queue a write, which starts at the next `begin`. Return False if the write queue is full."""
         accepted = self._writer.submit(effect.kind, effect, max(1, effect.cost_bytes), ring=False)
         if accepted:
-            self._writes_owed.owe(time.monotonic())
+            self._pending_writes.submitted(time.monotonic())
         return accepted
 
     def begin(self) -> None:
@@ -234,32 +234,32 @@ class _DiskThreads:
 
     def inspect(self, effect: Inspect) -> None:
         accepted = self._checker.submit(type(effect.tag).__name__, effect, 1)
-        assert accepted, "one of each at a time"
-        self._reads_owed.owe(time.monotonic())
+        assert accepted, "only one check of each kind may be pending"
+        self._pending_reads.submitted(time.monotonic())
 
     def written(self) -> Iterator[Written]:
         """Yield an event for each write that has finished since the last call."""
         for write, result in self._writer.results():
             now = time.monotonic()
-            self._writes_owed.paid(now, good=not result.code)
-            self._writes_owed.failing(now, bool(self._write_fault))
+            self._pending_writes.completed(now, good=not result.code)
+            self._pending_writes.failing(now, bool(self._write_error))
             yield Written(write.tag, result)
 
     def inspected(self) -> Iterator[Inspected]:
         for inspect, verdicts in self._checker.results():
             now = time.monotonic()
-            self._reads_owed.paid(now, good=any(verdict != UNREADABLE for verdict in verdicts))
+            self._pending_reads.completed(now, good=any(verdict != UNREADABLE for verdict in verdicts))
             if inspect.parts:
                 yield Inspected(inspect.tag, verdicts)
             else:
-                self._reads_owed.failing(now, verdicts == [UNREADABLE])
+                self._pending_reads.failing(now, verdicts == [UNREADABLE])
                 yield Inspected(inspect.tag, [])
 
     def figures(self, cpu_share: float, now: float) -> Figures:
-        written, read = self._writes_owed, self._reads_owed
+        written, read = self._pending_writes, self._pending_reads
         return Figures(
             cpu_share, written.age(now), read.age(now), written.wait(now), read.wait(now),
-            self._write_fault or self._read_fault, self._store.is_disk_full,
+            self._write_error or self._read_error, self._store.is_disk_full,
         )  # fmt: skip
 
     def close(self) -> None:
@@ -272,38 +272,38 @@ class _DiskThreads:
     # -- in the threads --------------------------------------------------------------------------
 
     def _commit(self, writes: Sequence[Write]) -> list[OpResult]:
-        if not self._write_fault:
+        if not self._write_error:
             try:
                 return self._store.commit([write.op for write in writes])
             except ReadOnly as error:
-                self._end_writing(error)
-        return [OpResult(None, Full.code, f"the disk refuses {self._write_fault}")] * len(writes)
+                self._disable_writes(error)
+        return [OpResult(None, Full.code, f"the disk refuses {self._write_error}")] * len(writes)
 
     def _rest(self) -> float | None:
         try:
             return self._store.rest()
         except ReadOnly as error:
-            self._end_writing(error)
+            self._disable_writes(error)
             return None
 
-    def _end_writing(self, error: ReadOnly) -> None:
-        self._write_fault = f"writes: {os.strerror(errno.EROFS)}"
-        _log.error("nothing is written until the next start, and pages are served on: %s", error)
+    def _disable_writes(self, error: ReadOnly) -> None:
+        self._write_error = f"writes: {os.strerror(errno.EROFS)}"
+        _log.error("writes are disabled until the next restart; pages are still served: %s", error)
 
     def _check(self, inspects: Sequence[Inspect]) -> list[list[int]]:
-        return [self._store.check(each.parts) if each.parts else [self._read_a_little()] for each in inspects]
+        return [self._store.check(each.parts) if each.parts else [self._probe_read()] for each in inspects]
 
-    def _read_a_little(self) -> int:
+    def _probe_read(self) -> int:
         try:
             self._store.read_back()
         except OSError as error:
-            if not self._read_fault:
-                _log.error("the disk refuses reads: %s", error)
-            self._read_fault = f"reads: {error.strerror}"
+            if not self._read_error:
+                _log.error("disk reads are failing: %s", error)
+            self._read_error = f"reads: {error.strerror}"
             return UNREADABLE
-        if self._read_fault:
+        if self._read_error:
             _log.info("the disk can be read again")
-        self._read_fault = ""
+        self._read_error = ""
         return GOOD
 
 
@@ -331,13 +331,13 @@ class _Sockets:
             socket.close(0)
 
 
-class _Machine:
+class _StateMachine:
     """A wrapper around the web server's state machine and its optional recorder."""
 
     def __init__(
         self, settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
     ) -> None:
-        self.server, self._recorder = _made(settings, store, endpoints, balancers)
+        self.server, self._recorder = _make_state_machine(settings, store, endpoints, balancers)
         self._handle = (self._recorder or self.server).handle
         self._wake_at: float | None = None
 
@@ -357,7 +357,7 @@ class _Machine:
             self._recorder.end("the node was stopped")
 
 
-def _made(
+def _make_state_machine(
     settings: WebServerSettings, store: LmdbPageStore, endpoints: Endpoints, balancers: int
 ) -> "tuple[WebServer, Recorder | None]":
     """Create the state machine and its recorder, which is None if recording is off or at its file limit."""
@@ -383,9 +383,9 @@ class WebServerNode:
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
         self._context = make_context()
         try:
-            self._guard = guard = Guard(self._context, settings.keys)
+            self._security = guard = Guard(self._context, settings.keys)
             self._sockets = _Sockets(self._context, settings, host, guard)
-            self._machine = _Machine(settings, store, self._sockets.endpoints, len(balancers))
+            self._machine = _StateMachine(settings, store, self._sockets.endpoints, len(balancers))
         except BaseException:
             self._context.destroy(0)
             raise
@@ -397,7 +397,7 @@ class WebServerNode:
         identity = store.identity
         realm = identity.cluster or NO_REALM
         self._service = Service(
-            self._sockets.pages, Replier(realm), self._page_asked, self._refuse, used,
+            self._sockets.pages, Replier(realm), self._on_page_request, self._refuse, used,
             knows_users=guard.keyring is not None, to_req=b"",
         )  # fmt: skip
         self._beater = Beater(realm, identity.server, identity.incarnation)
@@ -416,7 +416,7 @@ class WebServerNode:
             "pages": self._service.counters,
             "calls": self._calls.counters,
             "replies": self._calls.requester.counters,
-            "process": OwnProcess(),
+            "process": ProcessStats(),
             "quarantine": store.quarantine.counters,
             "certificate": self._http.certificate if self._http is not None else {},
             **guard.counters,
@@ -451,25 +451,25 @@ class WebServerNode:
             "%s serves pages at %s from %s, for the balancer at %s",
             settings.name, endpoint, settings.data, settings.balancer,
         )  # fmt: skip
-        self._guard.warn(settings.bind)
+        self._security.warn(settings.bind)
         gc.freeze()
         if self._http is not None:
             self._http.start()
         self._reactor.run()
-        _log.info("%s stops", settings.name)
+        _log.info("%s is stopping", settings.name)
 
     def close(self) -> None:
         """Flush the pending writes and release all resources, continuing even if one step fails."""
-        with ExitStack() as last_first:
-            last_first.callback(self._context.term)
-            last_first.callback(self._reactor.close)
-            last_first.callback(self._guard.close)
-            last_first.callback(self._sockets.close)
-            last_first.callback(self._calls.close)
-            last_first.callback(self._balancers.close)
-            last_first.callback(self._disk.close)
+        with ExitStack() as cleanup:
+            cleanup.callback(self._context.term)
+            cleanup.callback(self._reactor.close)
+            cleanup.callback(self._security.close)
+            cleanup.callback(self._sockets.close)
+            cleanup.callback(self._calls.close)
+            cleanup.callback(self._balancers.close)
+            cleanup.callback(self._disk.close)
             if self._http is not None:
-                last_first.callback(self._http.stop)
+                cleanup.callback(self._http.stop)
         self._machine.end_recording()
 
     def _make_http(self) -> EndpointProcess | None:
@@ -477,7 +477,7 @@ class WebServerNode:
         if settings.http.port < 0:
             return None
         if not is_installed():
-            _log.warning("%s serves no HTTP: %s", settings.name, how_to_install())
+            _log.warning("%s cannot serve HTTP: %s", settings.name, how_to_install())
             return None
         endpoint = EndpointProcessSettings(
             settings.name, settings.data, self._sockets.endpoints.pages, settings.balancer,
@@ -496,12 +496,12 @@ class WebServerNode:
         book.round(requests, book.served_here - before, time.perf_counter() - began)
         return requests
 
-    def _page_asked(self, peer: bytes, frame: bytes, body: memoryview, data: "zmq.Frame | None") -> None:
+    def _on_page_request(self, peer: bytes, frame: bytes, body: memoryview, data: "zmq.Frame | None") -> None:
         try:
             message = messages.decode_page_request(body)
         except messages.MalformedMessage as error:
             self.server.counters["malformed requests"] += 1
-            text = f"no request that a web server takes (is this the balancer's address?): {error}"
+            text = f"invalid request for a web server (did you mean the balancer's address?): {error}"
             self._service.reply(peer, frame, encode(Error(BadRequest.code, text[:500])))
             return
         if self._keyring is not None and (refusal := self._keyring.refusal(self._service.user, message)):
@@ -572,7 +572,7 @@ class WebServerNode:
             perform[type(effect)](effect)
 
     def _on_round(self, now: float) -> None:
-        self._guard.refresh()
+        self._security.refresh()
         for _, asked in self._calls.requester.expire(now, self.server.hoped_until):
             if type(asked) is Report:
                 self._balancers.silent(asked.balancer)
@@ -617,7 +617,7 @@ class WebServerNode:
 
     def _do_write(self, effect: Write) -> None:
         if not self._disk.write(effect):
-            self._handle(Written(effect.tag, OpResult(None, TryAgain.code, "the disk is behind")))
+            self._handle(Written(effect.tag, OpResult(None, TryAgain.code, "the disk write queue is full")))
 
     def _do_publish(self, effect: Publish) -> None:
         cluster = self._store.identity.cluster
@@ -628,6 +628,6 @@ class WebServerNode:
     def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
         if added:
             drain = partial(self._drain_calls, socket)
-            self._reactor.add(socket, drain, _ROUND_ANSWERS, is_told=True)
+            self._reactor.add(socket, drain, _ROUND_REPLIES, is_told=True)
         else:
             self._reactor.remove(socket)

@@ -12,11 +12,11 @@ from typing import Final
 from dws.nodes.processes import Backoff, again_text, node_environment
 from patterns.zeromq import interrupts
 
-_LOOK_EVERY_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 #: How long a stopping or replaced worker may take to finish its requests, plus a margin. It is then killed.
-_STOP_S: Final = 35.0
+_STOP_TIMEOUT_S: Final = 35.0
 #: The exit code for a usage error, which a worker also returns if its app cannot be loaded.
-_USAGE: Final = 2
+_USAGE_EXIT_CODE: Final = 2
 
 
 class WorkerSlot:
@@ -72,11 +72,11 @@ class WorkerSlot:
             return None
         self._process = None
         os.close(self._lifeline)
-        if code == _USAGE and self._starts == 1:
+        if code == _USAGE_EXIT_CODE and self._starts == 1:
             return code
         pause_s = self._backoff.after(now - self._started_at)
         self._start_at = now + pause_s
-        self._log.error("%s ended with %d; %s", self._name, code, again_text(pause_s))
+        self._log.error("%s exited with status %d; %s", self._name, code, again_text(pause_s))
         return None
 
     def replace(self) -> None:
@@ -114,11 +114,11 @@ def kept(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
     """
 
     def look() -> int:
-        if interrupts.wait(_LOOK_EVERY_S):
+        if interrupts.wait(_POLL_INTERVAL_S):
             return 0
         return max(slot.look(time.monotonic()) or 0 for slot in slots)
 
-    with interrupts.noted(_STOP_S + 5.0):
+    with interrupts.noted(_STOP_TIMEOUT_S + 5.0):
         try:
             for slot in slots:
                 slot.start()
@@ -126,6 +126,6 @@ def kept(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
         finally:
             for slot in slots:
                 slot.stop()
-            until = time.monotonic() + _STOP_S
+            until = time.monotonic() + _STOP_TIMEOUT_S
             for slot in slots:
                 slot.wait(until)
