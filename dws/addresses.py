@@ -16,10 +16,8 @@ _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):
 
 
 def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 1) -> str | None:
-    """Return an error message if `text` is not a valid SCHEME://HOST:PORT endpoint, otherwise None.
-
-    `ports` is the number of consecutive ports, starting at PORT, that must be in the valid range.
-    """
+    """Return an error message if `text` is not a valid SCHEME://HOST:PORT endpoint, otherwise None. `ports`
+    is the number of consecutive ports, starting at PORT, that must be in the valid range."""
     match = _ENDPOINT.fullmatch(text)
     if match is None or match[1] not in schemes:
         return f"{text!r} is not an endpoint; expected a value such as {EXAMPLE.replace('tcp', schemes[0])}"

@@ -26,8 +26,7 @@ class Log(Effect):
 
 
 class Purpose(Struct, frozen=True, gc=False, array_like=True, tag=True):
-    """A tag that is attached to an effect and returned with its result. Its type selects the result's
-    handler.
+    """A tag that is attached to an effect and returned with its result. Its type selects the handler.
 
     Each subclass is defined next to the code that uses it. Recordings store a digest of all effects, so a tag
     is encoded with its class name and all its fields must be encodable.

@@ -14,8 +14,7 @@ RECORD_FORMAT: Final = 1
 NAME_MAX_BYTES: Final = 1024
 CONTENT_TYPE_MAX: Final = 255
 TEXT_MAX: Final = 1024
-# The encoded size of a page's user metadata. 1,000 records with this much and the longest names fit in a
-# frame.
+# The encoded size of a page's user metadata. At this size, 1,000 records with long names fit in one frame.
 EXTRA_MAX_BYTES: Final = 4 * KIB
 
 # A batch is committed as one transaction on each server. It is large enough to share one fsync among a
@@ -89,8 +88,7 @@ CHOICES_MAX: Final = 20
 BALANCERS_MAX: Final = 16
 #: The longest cache lease. A hung lease holder, or a balancer restart, delays writes by this long.
 LEASE_MAX_S: Final = 1.0
-#: The maximum number of lease holders, as each adds two messages per commit. Other processes look up every
-#: page.
+#: The maximum number of lease holders, as each adds two messages per commit. Others look up every page.
 HOLDERS_MAX: Final = 256
 #: The most changed pages in one cache invalidation. If more pages change, the holder drops its whole cache.
 HELD_MAX_NAMES: Final = 4_000

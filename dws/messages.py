@@ -69,8 +69,7 @@ Version = U64
 Epoch = Annotated[int, Meta(ge=0, lt=1 << EPOCH_BITS)]
 # This limit counts code points. The limit in bytes is checked wherever a name enters the catalog.
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_MAX_BYTES)]
-# The name of a page to be written. The decoder accepts any string, so that the receiver can explain the
-# error.
+# The name of a page to be written. Any string is decoded, so that the receiver can explain the error.
 NewName = str
 Text = Annotated[str, Meta(max_length=TEXT_MAX)]
 Id = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -95,16 +94,14 @@ Place = Annotated[str, Meta(max_length=PLACE_MAX)]
 WholePlace = Annotated[str, Meta(max_length=PLACE_MAX + TEXT_MAX)]
 # Visit counts for hot-page detection. A download of any size counts once. Gateway cache hits do not count.
 Demand = Annotated[list[tuple[Name, Count]], Meta(max_length=VISITS_MAX_PAGES)]
-# Stored pages that may have the same content as pages of a batch. A server can link their files, not copy
-# them.
+# Stored pages that may have the same content as pages of a batch, so a server can link their files.
 Origins = Annotated[list[tuple[Name, Version]], Meta(max_length=BATCH_MAX_PAGES)]
 ContentType = Annotated[str, Meta(max_length=CONTENT_TYPE_MAX)]
 Extra = Annotated[bytes, Meta(max_length=EXTRA_MAX_BYTES)]
 # Request counts per latency bucket of RESPONSE_BOUNDS_S (not cumulative), followed by an overflow bucket.
 Histogram = Annotated[list[Count], Meta(max_length=len(RESPONSE_BOUNDS_S) + 1)]
 
-#: Conditions of a put or rm. ABSENT: the page must not exist. A positive value is the required current
-#: version.
+#: Write conditions. ABSENT: the page must not exist. A positive value is the required current version.
 ANY: Final = -1
 ABSENT: Final = 0
 
@@ -146,11 +143,8 @@ class Dropped(_Message):
 
 
 class ServerRef(_Message):
-    """The address and incarnation (process run) of a web server.
-
-    `endpoint` is its ROUTER socket. `http` is its `http://HOST:PORT` URL, or "" if it serves no HTTP. `level`
-    is the feature level from its Hello.
-    """
+    """The address and incarnation (process run) of a web server. `endpoint` is its ROUTER socket. `http` is
+    its `http://HOST:PORT` URL, or "" if it serves no HTTP. `level` is the feature level from its Hello."""
 
     number: ServerNo
     name: Name
@@ -217,10 +211,8 @@ class Held(_Message, tag="held"):
 
 
 class Locate(_Message, tag="locate"):
-    """A request for the current version and the replica locations of some pages.
-
-    `table` identifies the client's cached server table. `avoid` lists servers that just failed this client.
-    """
+    """A request for the current version and the replica locations of some pages. `table` identifies the
+    client's cached server table. `avoid` lists servers that just failed this client."""
 
     names: Annotated[list[Name], Meta(max_length=LOCATE_MAX_NAMES)]
     table: U64 = 0
@@ -249,10 +241,8 @@ class Located(_Message, tag="located"):
 
 
 class Later(_Message):
-    """The reason why the page at `index` of a Located reply has no live replica.
-
-    Retry after `retry_s`. If that is 0, the page is unavailable and `last` names the servers that held it.
-    """
+    """The reason why the page at `index` of a Located reply has no live replica. Retry after `retry_s`. If
+    that is 0, the page is unavailable and `last` names the servers that held it."""
 
     index: Count
     retry_s: Seconds
@@ -353,8 +343,7 @@ class Outcome(_Message, tag="outcome"):
     Attributes:
         lost: True if the primary died, so the client must reserve the batch again.
         names: The conflicting pages or, for a removal, the pages that did not exist.
-        asked: If not 0, the batch waits for an Await with this number as proof that the client is still
-            there.
+        asked: If not 0, the batch waits for an Await with this number as proof that the client is alive.
         copying: True while a healthy server is making another replica.
     """
 
@@ -520,11 +509,8 @@ class RepairStatus(_Message):
 
 
 class RebalanceStatus(_Message):
-    """The progress of a rebalance. `text` says why the rebalance is waiting or how it ended.
-
-    `uneven` is the largest deviation of any server from its fair share of the data, as a fraction of that
-    share.
-    """
+    """The progress of a rebalance. `text` says why the rebalance is waiting or how it ended. `uneven` is the
+    largest deviation of any server from its fair share of data, relative to that share."""
 
     running: bool = False
     copied: Count = 0  # pages copied since the rebalance began
@@ -537,9 +523,7 @@ class RebalanceStatus(_Message):
 
 class SeparationStatus(_Message):
     """The progress of spreading replicas across failure domains. If that is blocked, `text` gives the reason.
-
-    `too_near` counts fully replicated pages whose replicas could be placed farther apart.
-    """
+    `too_near` counts fully replicated pages whose replicas could be placed farther apart."""
 
     too_near: Count = 0
     too_near_bytes: Count = 0
@@ -581,10 +565,8 @@ class RecentChoice(_Message):
 
 
 class BalancerStatus(_Message):
-    """The status of one balancer in a high-availability cluster: `leading`, `following` or `away`.
-
-    For a balancer that is away, the other fields hold the last known values.
-    """
+    """The status of one balancer in a high-availability cluster: `leading`, `following` or `away`. For a
+    balancer that is away, the other fields hold the last known values."""
 
     name: Text
     endpoint: Text
@@ -645,20 +627,16 @@ class ClusterStatus(_Message, tag="cluster"):
 
 
 class Drain(_Message, tag="drain"):
-    """A request to copy all pages off a server, so that the server can be stopped safely.
-
-    The drain survives a balancer restart. `number` selects among servers that have the same name.
-    """
+    """A request to copy all pages off a server, so that the server can be stopped safely. The drain survives
+    a balancer restart. `number` selects among servers that have the same name."""
 
     server: Name
     number: ServerNo = 0
 
 
 class Pause(_Message, tag="pause"):
-    """A request to suspend re-replication of a server's pages during planned downtime.
-
-    The pause is not persisted, so it ends when the balancer restarts.
-    """
+    """A request to suspend re-replication of a server's pages during planned downtime. The pause is not
+    persisted, so it ends when the balancer restarts."""
 
     server: Name
     number: ServerNo = 0
@@ -733,9 +711,7 @@ class Relay(_Message, tag="relay"):
 
 class Hello(_Message, tag="hello"):
     """A web server's registration request, with its ids, its endpoints and the last cluster state it saw.
-
-    `level` is its feature level (limits.LEVEL). A level 0 server accepts only whole chunks in a Stage.
-    """
+    `level` is its feature level (limits.LEVEL). A level 0 server accepts only whole chunks in a Stage."""
 
     server: Id
     name: Name
@@ -784,10 +760,8 @@ class Stored(_Message, tag="stored"):
 
 
 class Applied(_Message, tag="applied"):
-    """The reply to Stored: the balancer has applied the server's changes up to `number`.
-
-    -1 means that the balancer is resynchronizing with this server, which should retry later.
-    """
+    """The reply to Stored: the balancer has applied the server's changes up to `number`. -1 means that the
+    balancer is resynchronizing with this server, which should retry later."""
 
     number: Annotated[int, Meta(ge=-1)]
 
@@ -852,10 +826,8 @@ class Fetch(_Message, tag="fetch"):
 
 
 class Fetched(_Message, tag="fetched"):
-    """The reply to Fetch, with the length of each page in the data frame, in request order.
-
-    -1 (NOT_HELD) marks a page that this server lacks, and -2 (NO_ROOM) a page that did not fit in the reply.
-    """
+    """The reply to Fetch, with the length of each page in the data frame, in request order. -1 (NOT_HELD)
+    marks a page that this server lacks, and -2 (NO_ROOM) a page that did not fit in the reply."""
 
     sizes: list[int]
 
@@ -939,10 +911,8 @@ class AssemblePart(_Message):
 
 
 class Assemble(_Message, tag="assemble"):
-    """A request that the primary server build new pages from byte ranges of stored pages, with no upload.
-
-    It is used in place of Stage. The client repeats it until the reply shows that all bytes are staged.
-    """
+    """A request that the primary server build new pages from byte ranges of stored pages, with no upload. It
+    is used in place of Stage. The client repeats it until the reply shows that all bytes are staged."""
 
     batch: Id
     version: Version
@@ -951,10 +921,8 @@ class Assemble(_Message, tag="assemble"):
 
 
 class Assembled(_Message, tag="assembled"):
-    """The reply to Assemble, with the number of bytes staged so far.
-
-    Once all parts are staged, `digests` has the digest of the staged bytes of each page involved.
-    """
+    """The reply to Assemble, with the number of bytes staged so far. Once all parts are staged, `digests` has
+    the digest of the staged bytes of each page involved."""
 
     done_bytes: Count
     digests: Annotated[list[tuple[Count, Digest]], Meta(max_length=ASSEMBLE_MAX_PARTS)] = []
@@ -1038,10 +1006,8 @@ class Changes(_Message, tag="changes"):
 
 
 class ChangesAre(_Message, tag="changes-are"):
-    """The reply to Changes. `number` is the server's latest change number.
-
-    If `number` exceeds `since` but `changes` is empty, the server's change log no longer goes back that far.
-    """
+    """The reply to Changes. `number` is the server's latest change number. If `number` exceeds `since` but
+    `changes` is empty, the server's change log no longer goes back that far."""
 
     number: Count
     changes: Annotated[list[Change], Meta(max_length=256)]
@@ -1056,10 +1022,8 @@ class Verify(_Message, tag="verify"):
 
 
 class Verified(_Message, tag="verified"):
-    """The reply to Verify, as indexes into the request. Damaged records no longer count as replicas.
-
-    A record that is in neither list is not stored on this server, or could not be read.
-    """
+    """The reply to Verify, as indexes into the request. Damaged records no longer count as replicas. A record
+    that is in neither list is not stored on this server, or could not be read."""
 
     good: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
     damaged: Annotated[list[Count], Meta(max_length=VERIFY_MAX_RECORDS)]
@@ -1105,9 +1069,7 @@ class NodeStatsAre(_Message, tag="node-stats-are"):
 
 class Visits(_Message, tag="visits"):
     """A report from a web server's HTTP process of the traffic served since its last acknowledged report.
-
-    `number` increases with each report during one run of the process, so a duplicate is counted only once.
-    """
+    `number` increases with each report during one run of the process, so a duplicate is counted only once."""
 
     endpoint: Id
     number: Count
@@ -1183,10 +1145,8 @@ class AppHello(_Message, tag="app-hello"):
 
 
 class AppWelcome(_Message, tag="app-welcome"):
-    """The reply to AppHello. If `draining` is True, the app process receives no new requests.
-
-    `text` gives any other reason why the process receives no requests.
-    """
+    """The reply to AppHello. If `draining` is True, the app process receives no new requests. `text` gives
+    any other reason why the process receives no requests."""
 
     draining: bool
     text: Text = ""
@@ -1329,19 +1289,15 @@ class AppPart(_Message, tag="app-part"):
 
 
 class AppTalk(_Message, tag="app-talk"):
-    """A batch of all pending messages from an HTTP process to an app process.
-
-    The app replies with AppTold as soon as it has something to send, and always within 0.2 s.
-    """
+    """A batch of all pending messages from an HTTP process to an app process. The app replies with AppTold as
+    soon as it has something to send, and always within 0.2 s."""
 
     items: list[AppRequest | AppGo | AppBody | AppNext | AppLeave]
 
 
 class AppTold(_Message, tag="app-told"):
-    """The reply to AppTalk: a batch of all pending messages from an app process to an HTTP process.
-
-    `busy` is the app's current load from other callers, as a number of requests.
-    """
+    """The reply to AppTalk: a batch of all pending messages from an app process to an HTTP process. `busy` is
+    the app's current load from other callers, as a number of requests."""
 
     items: list[AppHeld | AppRefused | AppHead | AppTaken | AppPart]
     busy: Count

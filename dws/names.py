@@ -24,8 +24,7 @@ _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 #: Page names below this prefix are rejected, apart from the internal prefixes that follow.
 RESERVED_PREFIX: Final = "/_dws/"
-#: Internal pages: the S3 gateway's records and the app prefix reservations. Visitors cannot read or write
-#: them.
+#: Internal pages (S3 gateway records and app prefix reservations), which visitors cannot read or write.
 HIDDEN_PREFIX: Final = f"{RESERVED_PREFIX}s3/"
 RESERVATIONS_PREFIX: Final = f"{RESERVED_PREFIX}apps/"
 _INTERNAL_PREFIXES: Final = (HIDDEN_PREFIX, RESERVATIONS_PREFIX)
@@ -51,11 +50,8 @@ def check_name(name: str) -> None:
 
 
 def name_fault(name: str) -> str | None:
-    """Return the reason why `name` is not a valid page name, or None if it is valid.
-
-    A valid name has one or more non-empty segments, so "/docs/" is invalid. The HTTP layer maps it to an
-    index.
-    """
+    """Return the reason why `name` is not a valid page name, or None if it is valid. A valid name has one or
+    more non-empty segments, so "/docs/" is invalid (HTTP maps it to an index page)."""
     if not name.startswith("/"):
         return "must start with '/'"
     try:
@@ -140,10 +136,8 @@ def check_path(site: str, path: str) -> None:
 
 
 def is_below(name: str, prefix: str) -> bool:
-    """Return True if `name` is the folder `prefix` (with a trailing slash) or is inside that folder.
-
-    The prefix `/site/` matches `/site` and `/site/a.html`, but not `/site-b` or `/Site/a.html`.
-    """
+    """Return True if `name` is the folder `prefix` (with a trailing slash) or is inside that folder. The
+    prefix `/site/` matches `/site` and `/site/a.html`, but not `/site-b` or `/Site/a.html`."""
     return name.startswith(prefix) or name == prefix[:-1]
 
 
@@ -159,18 +153,14 @@ def page_key(name: str) -> bytes:
 
 
 def bucket_of(version: int) -> int:
-    """Return a record's manifest bucket (0 to 255), which is the lowest byte of its version.
-
-    A batch's records thus share a bucket and are written together, and batches rotate through all buckets.
-    """
+    """Return a record's manifest bucket (0 to 255), which is the lowest byte of its version. A batch's
+    records thus share a bucket and are written together, and batches rotate through all buckets."""
     return version & _BUCKET_MASK
 
 
 def record_hash(key: bytes, version: int) -> int:
-    """Return the 64-bit hash that a stored record adds to its bucket's checksum.
-
-    The key is already uniform, so one multiplication (Fibonacci hashing) is enough to mix in the version.
-    """
+    """Return the 64-bit hash that a stored record adds to its bucket's checksum. The key is already uniform,
+    so one multiplication (Fibonacci hashing) is enough to mix in the version."""
     (tail,) = _unpack_tail(key, 8)
     mixed: int = (tail ^ (version * _GOLDEN)) * _GOLDEN & _MASK_64
     return mixed ^ (mixed >> 29)

@@ -20,11 +20,8 @@ def added(histograms: Iterable[Sequence[int]]) -> list[int]:
 
 
 def quantile(counts: Sequence[int], share: float) -> float | None:
-    """Estimate the `share` quantile (0 to 1) of the response time in seconds. Return None if there is no
-    data.
-
-    The value is interpolated linearly within a bucket, and is capped at the highest bucket boundary.
-    """
+    """Estimate the `share` quantile (0 to 1) of the response time in seconds, or None without data. The value
+    is interpolated linearly within a bucket, and is capped at the highest bucket boundary."""
     total = sum(counts)
     if total == 0:
         return None

@@ -19,10 +19,8 @@ FIRST: Final = balancer_name(1)
 
 
 def adopt_newest(data: Path) -> str:
-    """Copy the newest catalog under `data` to the first balancer.
-
-    Return the source balancer's name, or "" if no copy was needed.
-    """
+    """Copy the newest catalog under `data` to the first balancer. Return the source balancer's name, or "" if
+    no copy was needed."""
     here = _catalogs(data)
     newest = max(here, key=_progress, default=data / FIRST)
     if newest.name == FIRST or (data / FIRST in here and _progress(newest) == _progress(data / FIRST)):

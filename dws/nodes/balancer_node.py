@@ -81,10 +81,8 @@ class BalancerSettings(Struct):
 def make_state_machine(
     settings: BalancerSettings, store: CatalogStore, now: float, warm: Warm | None = None
 ) -> "tuple[Balancer, Recorder | None]":
-    """Create the balancer's state machine, and its recorder if recording is enabled.
-
-    A recorded balancer ignores `warm` and starts from the catalog alone, as it will in `dws sim replay`.
-    """
+    """Create the balancer's state machine, and its recorder if recording is enabled. A recorded balancer
+    ignores `warm` and starts from the catalog alone, as it will in `dws sim replay`."""
     if settings.record is not None:
         from dws.nodes.recording import recorded_balancer
 

@@ -102,10 +102,7 @@ class _Snapshot:
 
 def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], bool]) -> Iterator[bytes]:
     """Download another balancer's catalog and yield it in chunks. `endpoint` is its port for web servers.
-
-    Raise the error that the balancer returns, or TimedOut if the download stalls or `is_wanted` returns
-    False.
-    """
+    Raise the balancer's error, or TimedOut if the download stalls or `is_wanted` returns False."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     poller = zmq.Poller()
     requester: Requester[None] = Requester(random.getrandbits(63), learn_realm=True)

@@ -43,10 +43,8 @@ class DecisionLog(Protocol):
 
 
 class LocalLog:
-    """The decision log of a single balancer, which writes directly to the local catalog.
-
-    The writer thread calls `commit` to persist decisions and get their numbers, and calls `rest` when idle.
-    """
+    """The decision log of a single balancer, which writes directly to the local catalog. The writer thread
+    calls `commit` to persist decisions and get their numbers, and calls `rest` when idle."""
 
     refusal: Callable[[], Error | None] | None = None
 

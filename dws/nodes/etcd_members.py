@@ -113,9 +113,7 @@ def flags_of(member: EtcdMember, members: tuple[EtcdMember, ...]) -> list[str]:
 
 def run(member: EtcdMember, data: Path, cluster: str) -> NoReturn:
     """Replace this process with etcd, running as `member`. etcd inherits the lifeline to the parent.
-
-    `cluster` is the value for etcd's --initial-cluster, which also determines this member's host.
-    """
+    `cluster` is the value for etcd's --initial-cluster, which also determines this member's host."""
     check_installed()
     peer = dict(each.split("=", 1) for each in cluster.split(","))[member.name]
     client = f"http://{urlsplit(peer).hostname}:{member.port}"

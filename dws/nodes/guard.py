@@ -23,10 +23,8 @@ _FAILURES_PER_ROUND: Final = 1024
 
 
 class Guard:
-    """The security setup of one node's sockets. Create it before the sockets.
-
-    `path` is the cluster key file, or None to run without keys. An invalid file raises ConfigError.
-    """
+    """The security setup of one node's sockets. Create it before the sockets. `path` is the cluster key file,
+    or None to run without keys. An invalid file raises ConfigError."""
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", path: Path | None) -> None:
         self.keyring = keyring_of(path)

@@ -28,10 +28,8 @@ _ADDRESS: Final = re.compile(r"[0-9.]+", re.ASCII)
 
 
 def look_up(endpoints: str, within_s: float) -> str:
-    """Resolve the hosts of comma-separated endpoints. Raise Unreachable if none of the hosts exists.
-
-    Return "" as soon as one host resolves, or a description of the problem if the result is inconclusive.
-    """
+    """Resolve the hosts of comma-separated endpoints. Raise Unreachable if none of the hosts exists. Return
+    "" as soon as one host resolves, or a description of the problem if the result is inconclusive."""
     results: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
     hosts = _hosts(endpoints)
 
@@ -71,11 +69,8 @@ def log_unknown(endpoints: str) -> None:
 
 
 class Addresses:
-    """A resolver that expands each endpoint whose host has several addresses into one endpoint per address.
-
-    A name with a single address is left unchanged, so that libzmq resolves it on each connect and the host
-    can move.
-    """
+    """A resolver that expands each endpoint whose host has several addresses into one endpoint per address. A
+    name with one address is kept, so that libzmq resolves it on each connect and the host can move."""
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         self._found = {endpoint: [endpoint] for endpoint in endpoints}

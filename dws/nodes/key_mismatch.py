@@ -19,10 +19,8 @@ _PROBE_TIMEOUT_S: Final = 2.0
 
 
 def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllowed | None:
-    """Probe the balancers, and return the error that explains why `key` (or having no key) is rejected.
-
-    The first balancer that responds decides. Return None if it accepts the key, or if none responds in time.
-    """
+    """Probe the balancers, and return the error that explains why `key` (or having no key) is rejected. The
+    first balancer that responds decides. Return None if it accepts the key, or if none responds in time."""
     found: SimpleQueue[tuple[str, Handshake]] = SimpleQueue()
     until = time.monotonic() + timeout_s
     balancers = listed(endpoints)
@@ -63,11 +61,8 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
 
 
 class RefusalLog:
-    """A logger that reports, once, why another node rejects this node's key.
-
-    Probes run one at a time in a background thread, so the event loop never blocks. `key` returns the current
-    key.
-    """
+    """A logger that reports, once, why another node rejects this node's key. It probes in one background
+    thread, so the event loop never blocks. `key` returns the current key."""
 
     def __init__(self, key: Callable[[], ClientKey] | None) -> None:
         self._key = key
@@ -83,10 +78,8 @@ class RefusalLog:
             threading.Thread(target=self._probe_and_log, args=[endpoint], name="dws-refused", daemon=True).start()
 
     def given_up(self) -> bool:
-        """Return True if the caller must recreate its socket, and reset that flag.
-
-        libzmq never reconnects a socket with keys after it has met a peer without keys.
-        """
+        """Return True if the caller must recreate its socket, and reset that flag. libzmq never reconnects a
+        socket with keys after it has met a peer without keys."""
         given_up, self._given_up = self._given_up, False
         return given_up
 

@@ -31,10 +31,8 @@ _SUPPRESSED_MAX: Final = 100
 
 
 class Keyring:
-    """A node's current view of the cluster keys. `now` returns the wall-clock time.
-
-    The constructor raises ConfigError if the key file is invalid or is accessible to other users.
-    """
+    """A node's current view of the cluster keys. `now` returns the wall-clock time. The constructor raises
+    ConfigError if the key file is invalid or is accessible to other users."""
 
     def __init__(self, path: Path, now: Callable[[], datetime] = lambda: datetime.now(UTC)) -> None:
         self._path = path

@@ -129,10 +129,8 @@ class ClusterKeys:
         return cls(KeyPair.of(token_bytes(_SECRET_BYTES)), (Secret(token_bytes(_SECRET_BYTES), now),))
 
     def rotated(self, now: datetime, overlap: timedelta) -> Self:
-        """Return a copy with a new secret, in which the old secrets expire after `overlap`.
-
-        Nodes switch to the new secret halfway through, which leaves time to distribute the file.
-        """
+        """Return a copy with a new secret, in which the old secrets expire after `overlap`. Nodes switch to
+        the new secret halfway through, which leaves time to distribute the file."""
         new = Secret(token_bytes(_SECRET_BYTES), now + overlap / 2)
         before = (replace(secret, until=min(secret.until, now + overlap)) for secret in self.valid(now))
         return type(self)(self.identity, (new, *before))

@@ -9,10 +9,8 @@ import psutil
 
 
 class ProcessStats(Mapping[str, int]):
-    """A mapping of this process's CPU time, clock, memory and open files, read from the OS on each access.
-
-    If no file descriptor is free for a reading, "open files" reports the limit and other values report 0.
-    """
+    """A mapping of this process's CPU time, clock, memory and open files, read from the OS on each access. If
+    no file descriptor is free for a reading, "open files" reports the limit and other values report 0."""
 
     def __init__(self) -> None:
         process = psutil.Process()

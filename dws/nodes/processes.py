@@ -32,11 +32,8 @@ STEADY_S: Final = 10.0
 
 
 class Backoff:
-    """Exponential backoff for restarting a process.
-
-    The first restart is immediate. The delay then doubles from `first_s` up to `most_s`, and resets once the
-    process stays up for STEADY_S.
-    """
+    """Exponential backoff for restarting a process. The first restart is immediate. The delay then doubles
+    from `first_s` up to `most_s`, and resets once the process stays up for STEADY_S."""
 
     def __init__(self, first_s: float = 3.0, most_s: float = 60.0) -> None:
         self._first_s = first_s
@@ -57,11 +54,8 @@ STANDARD_OUTPUT: Final = "-"
 
 
 class AccessLogSettings(Struct, frozen=True):
-    """The access log settings of a node that serves HTTP.
-
-    `path` is a file, STANDARD_OUTPUT, or "" for no log. `proxies` lists the networks of trusted reverse
-    proxies.
-    """
+    """The access log settings of a node that serves HTTP. `path` is a file, STANDARD_OUTPUT, or "" for no
+    log. `proxies` lists the trusted proxy networks."""
 
     path: str = ""
     proxies: tuple[str, ...] = ()
@@ -176,10 +170,8 @@ class NodeProcess:
         self.signal(signal.SIGCONT)
 
     def wait(self, until: float) -> bool:
-        """Wait for the process to exit, and return True. At `until`, kill it and return False.
-
-        Killing a node is safe, because all acknowledged data is already fsynced.
-        """
+        """Wait for the process to exit, and return True. At `until`, kill it and return False. Killing a node
+        is safe, because all acknowledged data is already fsynced."""
         if self._process is None:
             return True
         try:

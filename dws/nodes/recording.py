@@ -80,8 +80,7 @@ class RecordingFile:
         self._do(self._file.close)
 
     def _do(self, act: Callable[[], object]) -> bool:
-        """Run a file operation and return True if it succeeds. After an error, stop writing but keep the
-        file."""
+        """Run a file operation and return True on success. After an error, keep the file but stop writing."""
         if self._is_broken:
             return False
         try:

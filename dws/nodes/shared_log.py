@@ -44,11 +44,8 @@ def lease_clock() -> float:
 
 
 class _Failed(Exception):
-    """A failed etcd request.
-
-    `is_refused` is True if the request certainly had no effect. `detail` holds any errors from etcd's
-    members.
-    """
+    """A failed etcd request. `is_refused` is True if the request certainly had no effect. `detail` has the
+    etcd members' errors."""
 
     def __init__(self, text: str, is_refused: bool, detail: str = "") -> None:
         super().__init__(text)
@@ -174,8 +171,8 @@ class SharedLog:
             self._perform(self._succession.poll(now))
 
     def close(self) -> None:
-        """Close the log, discarding decisions that are not in etcd yet. A leader resigns to speed up
-        failover."""
+        """Close the log, discarding decisions that are not in etcd yet. A leader resigns first, so that the
+        other balancers need not wait for its lease to expire."""
         self._perform(self._succession.resign(lease_clock()))
         try:
             self._writer.close()

@@ -109,14 +109,9 @@ class Supervisor:
         self._watcher: threading.Thread | None = None
         self._stop_watching = threading.Event()
 
-    # -- start ----------------------------------------------------------------------------
-
     def start(self) -> Self:
-        """Start all nodes, and return when every web server is in sync.
-
-        On any exception, all nodes are stopped first. If the program uses patterns.zeromq.interrupts, a
-        signal raises KeyboardInterrupt.
-        """
+        """Start all nodes, and return when every web server is in sync. On any exception, all nodes are
+        stopped first. If the program uses patterns.zeromq.interrupts, a signal raises KeyboardInterrupt."""
         check(self.options)
         if self.options.balancers > 1:
             etcd_members.check_installed()
@@ -330,10 +325,8 @@ class Supervisor:
             time.sleep(_POLL_S)
 
     def _check_starting(self) -> None:
-        """Check the nodes during startup, and restart any that were killed by a signal.
-
-        Raise DwsError if a node exited by itself, which usually means that its settings are wrong.
-        """
+        """Check the nodes during startup, and restart any that were killed by a signal. Raise DwsError if a
+        node exited by itself, which usually means that its settings are wrong."""
         interrupts.check()
         for node in self._nodes:
             code = node.exit_code()
@@ -417,8 +410,6 @@ class Supervisor:
             f"{result.skipped:,} unchanged"
         )
 
-    # -- while it runs ------------------------------------------------------------------------
-
     @property
     def nodes(self) -> list[NodeInfo]:
         with self._nodes_lock:
@@ -489,8 +480,6 @@ class Supervisor:
         self._say(f"{node.name} (pid {pid}) {_exit_text(code)}; {again}")
         if not was_up or (code or 0) > 0:
             self._say("\n".join(f"  {line}" for line in node.tail()) or f"  {node.log} is empty")
-
-    # -- stop -------------------------------------------------------------------------------------
 
     def wait(self) -> None:
         """Block until a termination signal arrives. The caller must still call stop()."""
