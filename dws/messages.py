@@ -617,8 +617,7 @@ class ClusterStatus(_Message, tag="cluster"):
     repair: RepairStatus = msgspec.field(default_factory=RepairStatus)
     rebalance: RebalanceStatus = msgspec.field(default_factory=RebalanceStatus)
     refused: Annotated[list[RefusedServer], Meta(max_length=REFUSED_MAX)] = []
-    # empty for a single balancer
-    balancers: Annotated[list[BalancerStatus], Meta(max_length=BALANCERS_MAX)] = []
+    balancers: Annotated[list[BalancerStatus], Meta(max_length=BALANCERS_MAX)] = []  # empty if only one
     log: Text = ""  # the current problem with the balancers' shared log, if any
     apps: Annotated[list[AppStatus], Meta(max_length=APPS_MAX)] = []
     pairs: Annotated[list[SilentPair], Meta(max_length=PAIRS_MAX)] = []

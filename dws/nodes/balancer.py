@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from dws.balancer.rebuild import Rebuild
-from dws.nodes.balancer_node import BalancerNode, BalancerSettings, MakeLog, make_state_machine
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, MakeLog, make_balancer
 from dws.nodes.decision_log import LocalLog
 from dws.nodes.endpoints import (
     advertised,
@@ -45,7 +45,7 @@ def serve(settings: BalancerSettings) -> int:
 def _serve(settings: BalancerSettings, store: CatalogStore, host: str) -> int:
     head = store.head
     now = time.monotonic()
-    machine, recorder = make_state_machine(settings, store, now)
+    machine, recorder = make_balancer(settings, store, now)
 
     def commit(decisions: Sequence[Decision]) -> list[int]:
         store.commit(decisions, head.epoch)

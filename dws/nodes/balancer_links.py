@@ -191,7 +191,7 @@ class _Link:
                 if came_up:
                     _log.info("reconnected to the balancer at %s", self.endpoint)
                 else:
-                    _log.warning("lost connection to the balancer at %s; still serving, retrying", self.endpoint)
+                    _log.warning("disconnected from the balancer at %s; serving and retrying", self.endpoint)
             if came_up:
                 # Polling makes libzmq notice the new connection, which a send could briefly miss.
                 is_readable(self._socket)

@@ -78,7 +78,7 @@ class BalancerSettings(Struct):
     name: str = ""
 
 
-def make_state_machine(
+def make_balancer(
     settings: BalancerSettings, store: CatalogStore, now: float, warm: Warm | None = None
 ) -> "tuple[Balancer, Recorder | None]":
     """Create the balancer's state machine, and its recorder if recording is enabled. A recorded balancer
@@ -157,10 +157,10 @@ class BalancerNode:
         used = self._reactor.used
         self._services = (
             Service(
-                clients, repliers[CLIENTS], self._on_client_request, self._refuse_client, used,
+                clients, repliers[CLIENTS], self._client_request, self._refuse_client, used,
                 knows_users=guard.keyring is not None, to_req=b"",
             ),
-            Service(servers, repliers[SERVERS], self._on_server_request, self._refuse_server, used, to_req=b""),
+            Service(servers, repliers[SERVERS], self._server_request, self._refuse_server, used, to_req=b""),
         )  # fmt: skip
         requester: Requester[tuple[object, Any]] = Requester(random.getrandbits(63), cluster)
         self._calls: Calls[tuple[object, Any]] = Calls(
@@ -251,12 +251,12 @@ class BalancerNode:
 
     # -- events in -----------------------------------------------------------------------------
 
-    def _on_client_request(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
+    def _client_request(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
         step = self.front.client_asked(peer, frame, body, self._services[CLIENTS].user, time.monotonic())
         if step:
             self._perform_by[type(step)](step)
 
-    def _on_server_request(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
+    def _server_request(self, peer: bytes, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.server_asked(peer, frame, body, time.monotonic()):
             self._perform_by[type(step)](step)
 

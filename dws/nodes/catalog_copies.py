@@ -23,7 +23,7 @@ from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 
-_IDLE_TIMEOUT_S: Final = 30.0
+_IDLE_S: Final = 30.0
 _RETRY_S: Final = 0.2
 #: A download fails after this long without new data. Snapshotting a large catalog can take this long.
 _STALL_TIMEOUT_S: Final = 120.0
@@ -45,7 +45,7 @@ class CatalogSnapshots:
             if request.copy:
                 return _GONE, b""
             copy = self._copy = _Snapshot(self._store, self._path)
-        copy.requested_at = time.monotonic()
+        copy.used_at = time.monotonic()
         if copy.failure:
             self.close()
             return Error(DwsError.code, f"could not create a catalog snapshot: {copy.failure}"), b""
@@ -77,7 +77,7 @@ class _Snapshot:
         self.id = os.urandom(16)
         self.is_ready = self.is_expired = False
         self.failure = ""
-        self.requested_at = time.monotonic()
+        self.used_at = time.monotonic()
         self._store = store
         self._path = path
         self._ending = threading.Event()
@@ -94,7 +94,7 @@ class _Snapshot:
             self.is_ready = True
         except Exception as error:  # reported to the next balancer that requests the snapshot
             self.failure = str(error) or type(error).__name__
-        while (left_s := self.requested_at + _IDLE_TIMEOUT_S - time.monotonic()) > 0 and not self._ending.wait(left_s):
+        while (left_s := self.used_at + _IDLE_S - time.monotonic()) > 0 and not self._ending.wait(left_s):
             pass
         self.is_expired = True
         self._path.unlink(missing_ok=True)
@@ -111,15 +111,15 @@ def fetch_catalog(endpoint: str, secure: Secure | None, is_wanted: Callable[[], 
         frame_max_bytes=FRAME_MAX_BYTES, secure=secure,
     )  # fmt: skip
     try:
-        copy, offset, size, progress_at = b"", 0, 1, time.monotonic()
+        copy, offset, size, data_at = b"", 0, 1, time.monotonic()
         while offset < size:
             answer, data = _request(calls, poller, endpoint, ReadCatalog(copy, offset))
             if not is_wanted():
                 raise TimedOut("the download was cancelled because the balancer is stopping")
             if isinstance(answer, CatalogData) and data:
-                copy, size, offset, progress_at = answer.copy, answer.size, offset + len(data), time.monotonic()
+                copy, size, offset, data_at = answer.copy, answer.size, offset + len(data), time.monotonic()
                 yield data
-            elif time.monotonic() - progress_at > _STALL_TIMEOUT_S:
+            elif time.monotonic() - data_at > _STALL_TIMEOUT_S:
                 raise TimedOut(f"received no catalog data from {endpoint} for {_STALL_TIMEOUT_S:.0f} s")
             elif isinstance(answer, Error) and answer.code != TryAgain.code:
                 raise from_code(answer.code, answer.text)

@@ -73,7 +73,7 @@ def bind_in_a_row(sockets: "list[zmq.Socket[bytes]]", host: str, port: int) -> i
         except Refused:
             for offset, socket in enumerate(bound):
                 socket.unbind(f"tcp://{host}:{first + offset}")
-    raise Refused(f"cannot find {len(sockets)} consecutive free ports on {host} in {_TRIES} tries; pass --port")
+    raise Refused(f"found no {len(sockets)} consecutive free ports on {host} in {_TRIES} tries; pass --port")
 
 
 def announce(data: Path, role: str, name: str, endpoint: str) -> None:

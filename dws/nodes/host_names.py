@@ -21,7 +21,7 @@ from dws.errors import Unreachable
 _log = logging.getLogger("dws.hosts")
 
 #: Resolver errors for a name that does not exist or has no IPv4 address. Other errors may be temporary.
-_UNKNOWN_HOST_ERRORS: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
+_UNKNOWN_HOST: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
 #: The minimum interval between lookups of the balancers' names while no leader is known.
 _LOOKUP_INTERVAL_S: Final = 3.0
 _ADDRESS: Final = re.compile(r"[0-9.]+", re.ASCII)
@@ -49,7 +49,7 @@ def look_up(endpoints: str, within_s: float) -> str:
         if failure is None:
             return ""
         failures[host] = failure
-    temporary = {host: failure for host, failure in failures.items() if failure.errno not in _UNKNOWN_HOST_ERRORS}
+    temporary = {host: failure for host, failure in failures.items() if failure.errno not in _UNKNOWN_HOST}
     if not temporary:
         raise Unreachable(f"cannot resolve {' or '.join(hosts)}: unknown host, or no IPv4 address")
     host, failure = next(iter(temporary.items()))

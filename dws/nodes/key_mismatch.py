@@ -55,7 +55,7 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
     return {
         Handshake.WANTS_KEY: f"{where} requires a key, but no key was given; {hint}",
         Handshake.HAS_NO_KEYS: f"{where} has no keys, but a {role} key was given; connect without it",
-        Handshake.OTHER_SERVER: f"this {role} key is for another cluster, not for {endpoint}; {hint}",
+        Handshake.OTHER_SERVER: f"this {role} key is of another cluster, not the one at {endpoint}; {hint}",
         Handshake.UNKNOWN_KEY: f"{where} rejected this {role} key: it is expired or invalid; {hint}",
     }.get(found, "")
 
@@ -75,7 +75,7 @@ class RefusalLog:
         now = time.monotonic()
         if now >= self._next_probe_at:
             self._next_probe_at = now + _PROBE_INTERVAL_S
-            threading.Thread(target=self._probe_and_log, args=[endpoint], name="dws-refused", daemon=True).start()
+            threading.Thread(target=self._diagnose, args=[endpoint], name="dws-refused", daemon=True).start()
 
     def given_up(self) -> bool:
         """Return True if the caller must recreate its socket, and reset that flag. libzmq never reconnects a
@@ -83,7 +83,7 @@ class RefusalLog:
         given_up, self._given_up = self._given_up, False
         return given_up
 
-    def _probe_and_log(self, endpoint: str) -> None:
+    def _diagnose(self, endpoint: str) -> None:
         key = self._key() if self._key else None
         found = _probe(endpoint, key, _PROBE_TIMEOUT_S)
         if found is Handshake.SILENT:

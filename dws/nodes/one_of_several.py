@@ -21,7 +21,7 @@ from dws.balancer.log import Standing
 from dws.balancer.standby import Standby
 from dws.balancer.succession import Succession
 from dws.errors import DwsError, Refused
-from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_state_machine
+from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
 from dws.nodes.catalog_copies import CatalogSnapshots, fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
@@ -146,7 +146,7 @@ class _Incarnation:
 
     def _lead(self) -> None:
         head = self._store.head
-        machine, recorder = make_state_machine(self._settings, self._store, time.monotonic(), self._standby.warm())
+        machine, recorder = make_balancer(self._settings, self._store, time.monotonic(), self._standby.warm())
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
         self._node.front.forget_balancer = lambda name: self._succession.forget(name, lease_clock())

@@ -54,7 +54,7 @@ class RecordingFile:
 
     def __init__(self, path: Path, max_bytes: int) -> None:
         if max_bytes < BYTES_LEAST:
-            raise ConfigError(f"the recording limit must be at least {BYTES_LEAST:,} bytes, got {max_bytes:,}")
+            raise ConfigError(f"--record-max must be at least {BYTES_LEAST:,} bytes, got {max_bytes:,}")
         try:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError:

@@ -81,15 +81,15 @@ class _EtcdPool:
         except DwsError as error:
             return _Failed(str(error), True)
 
-    def _on_done(self, request: _Request, result: "Future[_Answer]") -> None:
-        self._done.append((request, result))
+    def _on_done(self, request: _Request, future: "Future[_Result]") -> None:
+        self._done.append((request, future))
         os.eventfd_write(self.wakeup_fd, 1)
 
     def results(self) -> list[tuple[_Request, _Result]]:
         """Return the results that arrived since the last call, and re-raise any unexpected exception."""
         os.eventfd_read(self.wakeup_fd)
         done = [self._done.popleft() for _ in range(len(self._done))]
-        return [(request, result.result()) for request, result in done]
+        return [(request, future.result()) for request, future in done]
 
     def close(self) -> None:
         """Wait for the pending requests, which may include the leader's resignation, and close the pool."""

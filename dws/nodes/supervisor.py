@@ -393,7 +393,7 @@ class Supervisor:
         if done is None:
             # The file exists only after an upload, and repeating that upload would undo later changes.
             self._say(
-                f"{site} was not uploaded, because the record of earlier uploads, {done_file}, is damaged."
+                f"{site} was not uploaded: {done_file}, the record of earlier uploads, is damaged."
                 f" Run `dws put {site}` to upload changes, or delete that file to upload at the next start"
             )
             return

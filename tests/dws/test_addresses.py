@@ -14,7 +14,7 @@ def test_endpoints(text: str) -> None:
 
 
 def test_nodes_speak_ipv4_only() -> None:
-    with pytest.raises(ConfigError, match=r"\[::1\] is an IPv6 address, and nodes speak IPv4 only"):
+    with pytest.raises(ConfigError, match=r"\[::1\] is an IPv6 address, but nodes support only IPv4"):
         dws.connect("tcp://[::1]:5600")
     assert endpoint_fault("http://[::1]:8080", ("http",)) is None, "a gateway may listen on one"
 
@@ -27,14 +27,14 @@ def test_nodes_speak_ipv4_only() -> None:
     ],
 )  # fmt: skip
 def test_no_endpoints(text: str) -> None:
-    assert endpoint_fault(text) == f"{text!r} is not an endpoint, such as tcp://127.0.0.1:5600"
+    assert endpoint_fault(text) == f"{text!r} is not an endpoint; expected a value such as tcp://127.0.0.1:5600"
 
 
 @pytest.mark.parametrize("port", [0, 65_536, 99_999, 999_999_999])
 def test_ports_that_are_none(port: int) -> None:
     text = f"tcp://h:{port}"
-    assert endpoint_fault(text) == f"{text!r} has no possible port: wanted 1 to 65535"
-    with pytest.raises(ConfigError, match="wanted 1 to 65535"):
+    assert endpoint_fault(text) == f"{text!r} has an invalid port: expected 1 to 65535"
+    with pytest.raises(ConfigError, match="expected 1 to 65535"):
         dws.connect(text)
 
 
@@ -45,7 +45,7 @@ def test_other_schemes() -> None:
 
 def test_ports_in_a_row_end_with_the_last_port() -> None:
     assert with_offset("tcp://h:65533", 2) == "tcp://h:65535"
-    with pytest.raises(ConfigError, match="wanted 1 to 65533, since the next 2 belong to it"):
+    with pytest.raises(ConfigError, match="expected 1 to 65533, because the next 2 ports are also used"):
         with_offset("tcp://h:65534", 2)
 
 
@@ -80,8 +80,8 @@ def test_each_wrong_endpoint_of_a_list_is_named() -> None:
     with pytest.raises(ConfigError) as caught:
         endpoints_of("tcp://a:5600, b:5600, tcp://c:0")
     assert str(caught.value) == (
-        "'b:5600' is not an endpoint, such as tcp://127.0.0.1:5600; "
-        "'tcp://c:0' has no possible port: wanted 1 to 65535"
+        "'b:5600' is not an endpoint; expected a value such as tcp://127.0.0.1:5600; "
+        "'tcp://c:0' has an invalid port: expected 1 to 65535"
     )
 
 

@@ -21,11 +21,11 @@ def test_equal_pairs_are_equal_bytes_and_come_back(pairs: dict[str, str]) -> Non
 @pytest.mark.parametrize(
     ("pairs", "error", "text"),
     [
-        ({"a": "x" * 4091}, OverBound, "at most 4,096 bytes, this one 4,097"),
-        ({"a": "ä" * 3000}, OverBound, "at most 4,096"),
+        ({"a": "x" * 4091}, OverBound, r"4,097 bytes \(limit: 4,096\)"),
+        ({"a": "ä" * 3000}, OverBound, "limit: 4,096"),
         ({"a": "\udc80"}, BadRequest, "not UTF-8"),
         ({"mtime": 5}, TypeError, "'mtime': 5"),
-        ("a=b", TypeError, "not str"),
+        ("a=b", TypeError, "got str"),
     ],
 )
 def test_what_is_no_extra_is_named(pairs: Any, error: type[Exception], text: str) -> None:

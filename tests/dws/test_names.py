@@ -55,7 +55,7 @@ def test_these_are_names(name: str) -> None:
         ("", "start with"),
         ("a", "start with"),
         ("http://host/a", "start with"),
-        ("/", "at least one segment"),
+        ("/", "at least one path segment"),
         ("//a", "empty segment"),
         ("/a//b", "empty segment"),
         ("/a/", "empty segment"),

@@ -3,7 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
-from dws.nodes.balancer_catalogs import has_been_alone, set_others_aside, take_newest
+from dws.nodes.balancer_catalogs import last_ran_alone, retire_other_catalogs, adopt_newest
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Entry, Position, Step
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
@@ -18,13 +18,13 @@ def start(directory: Path, times: int = 1) -> int:
 
 
 def test_the_newest_goes_on(tmp_path: Path) -> None:
-    assert take_newest(tmp_path) == "", "there is none yet"
+    assert adopt_newest(tmp_path) == "", "there is none yet"
     assert start(tmp_path / "balancer") == 1
-    assert take_newest(tmp_path) == "", "there is no other"
+    assert adopt_newest(tmp_path) == "", "there is no other"
     start(tmp_path / "balancer-2", 2)
     start(tmp_path / "balancer-3", 5)
-    assert take_newest(tmp_path) == "balancer-3"
-    assert take_newest(tmp_path) == "", "both are as new"
+    assert adopt_newest(tmp_path) == "balancer-3"
+    assert adopt_newest(tmp_path) == "", "both are as new"
     assert start(tmp_path / "balancer") == 6
     assert sorted(path.name for path in (tmp_path / "balancer-3").iterdir()) == sorted(
         path.name for path in (tmp_path / "balancer-2").iterdir()
@@ -33,24 +33,24 @@ def test_the_newest_goes_on(tmp_path: Path) -> None:
 
 def test_the_first_ones_catalog_may_be_lost(tmp_path: Path) -> None:
     start(tmp_path / "balancer-2", 3)
-    assert take_newest(tmp_path) == "balancer-2"
+    assert adopt_newest(tmp_path) == "balancer-2"
     assert start(tmp_path / "balancer") == 4
 
 
 def test_whoever_follows_a_log_is_not_alone(tmp_path: Path) -> None:
-    assert not has_been_alone(tmp_path), "there is none yet"
+    assert not last_ran_alone(tmp_path), "there is none yet"
     with closing(SharedLmdbCatalogStore(tmp_path / "balancer")) as store:
         store.take_in([Step(Position(b"log", 1, b"digest"), Entry(b"", b"c" * 16, 1, 1, []))])
-    assert not has_been_alone(tmp_path)
+    assert not last_ran_alone(tmp_path)
     with closing(LmdbCatalogStore(tmp_path / "balancer", leaves_peers=True)):
         pass
-    assert has_been_alone(tmp_path)
+    assert last_ran_alone(tmp_path)
 
 
 def test_the_others_begin_empty(tmp_path: Path) -> None:
     for name in ("balancer", "balancer-2", "balancer-10"):
         start(tmp_path / name, 3)
     for _ in range(2):
-        set_others_aside(tmp_path)
+        retire_other_catalogs(tmp_path)
     assert [start(tmp_path / name) for name in ("balancer", "balancer-2", "balancer-10")] == [4, 1, 1]
-    set_others_aside(tmp_path)
+    retire_other_catalogs(tmp_path)

@@ -8,13 +8,13 @@ from dws.errors import TimedOut
 from dws.limits import CHUNK_BYTES
 from dws.messages import CatalogData, Error, ReadCatalog
 from dws.nodes import catalog_copies
-from dws.nodes.catalog_copies import CatalogCopies, fetch_catalog
+from dws.nodes.catalog_copies import CatalogSnapshots, fetch_catalog
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from tests.stores.test_shared_catalog_store import STEPS, names
 from tests.waiting import until
 
 
-def whole(copies: CatalogCopies) -> bytes:
+def whole(copies: CatalogSnapshots) -> bytes:
     """As another balancer asks for it."""
     copy, data, size = b"", b"", 1
     while len(data) < size:
@@ -27,11 +27,11 @@ def whole(copies: CatalogCopies) -> bytes:
 
 
 def test_a_copy_is_whole_and_goes_when_nobody_asks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalog_copies, "_KEPT_S", 0.3)
+    monkeypatch.setattr(catalog_copies, "_IDLE_S", 0.3)
     monkeypatch.setattr(catalog_copies, "CHUNK_BYTES", CHUNK_BYTES // 64)
     store = SharedLmdbCatalogStore(tmp_path / "a")
     store.take_in(STEPS)
-    copies = CatalogCopies(store)
+    copies = CatalogSnapshots(store)
     install_copy(tmp_path / "b", [whole(copies)])
     copied = SharedLmdbCatalogStore(tmp_path / "b")
     assert (names(copied), copied.position) == (names(store), store.position)
@@ -49,7 +49,7 @@ def test_a_copy_is_whole_and_goes_when_nobody_asks(tmp_path: Path, monkeypatch: 
 def test_a_copy_that_cannot_be_made_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     monkeypatch.setattr(store, "copy_to", lambda path: path.joinpath("nowhere").write_bytes(b""))
-    copies = CatalogCopies(store)
+    copies = CatalogSnapshots(store)
     told: list[str] = []
 
     def is_told() -> bool:
@@ -59,12 +59,12 @@ def test_a_copy_that_cannot_be_made_is_told(tmp_path: Path, monkeypatch: pytest.
         return answer.code != "try-again"
 
     until(is_told, "it says why")
-    assert "could not be copied" in told[-1]
+    assert "could not create a catalog snapshot" in told[-1]
     copies.close()
     store.close()
 
 
 def test_one_that_is_not_wanted_any_more_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalog_copies, "_ANSWER_S", 0.01)
-    with pytest.raises(TimedOut, match="the balancer is to end"):
+    monkeypatch.setattr(catalog_copies, "_REPLY_TIMEOUT_S", 0.01)
+    with pytest.raises(TimedOut, match="the balancer is stopping"):
         next(fetch_catalog("tcp://127.0.0.1:1", None, lambda: False))

@@ -33,10 +33,10 @@ def test_what_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     assert look_up(PLACE, 30.0) == ""
     answer(monkeypatch, NO_SERVER)
     assert look_up(PLACE, 30.0) == (
-        "the address of balancr cannot be looked up now: temporary failure in name resolution"
+        "cannot resolve balancr at the moment: temporary failure in name resolution"
     )
     answer(monkeypatch, UNKNOWN)
-    with pytest.raises(Unreachable, match="no host is called balancr"):
+    with pytest.raises(Unreachable, match="cannot resolve balancr: unknown host"):
         look_up(PLACE, 30.0)
 
 
@@ -52,7 +52,7 @@ def names(monkeypatch: pytest.MonkeyPatch, known: dict[str, list[str]]) -> None:
 def test_of_several_hosts_one_that_is_known_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     names(monkeypatch, {"b": ["192.0.2.2"]})
     assert look_up("tcp://a:1,tcp://b:1,tcp://c:1", 30.0) == ""
-    with pytest.raises(Unreachable, match="no host is called a or c"):
+    with pytest.raises(Unreachable, match="cannot resolve a or c: unknown host"):
         look_up("tcp://a:1, tcp://c:1", 30.0)
 
 
@@ -95,7 +95,7 @@ def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("stuck")
 def test_nobody_waits_for_a_name_server_that_does_not_answer() -> None:
-    assert look_up(PLACE, 0.01) == "the address of balancr is still being looked up"
+    assert look_up(PLACE, 0.01) == "the DNS lookup of balancr has not finished yet"
     log_unknown(PLACE)
 
 
@@ -104,11 +104,11 @@ def test_a_node_logs_it(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptu
     with caplog.at_level(logging.ERROR):
         log_unknown(PLACE)
         until(lambda: caplog.messages, "it is logged")
-    assert caplog.messages == ["the address of balancr is not known: name or service not known; trying on"]
+    assert caplog.messages == ["cannot resolve balancr: name or service not known; retrying"]
 
 
 def test_a_command_says_so_in_place_of_a_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     answer(monkeypatch, UNKNOWN)
     done = CliRunner().invoke(program, ["-b", PLACE, "--timeout", "600", "ls"], env={"DWS_CONFIG": ""})
     assert done.exit_code == 4
-    assert "no host is called balancr" in done.stderr
+    assert "cannot resolve balancr: unknown host" in done.stderr

@@ -73,8 +73,10 @@ def test_a_message_that_a_role_may_not_send_is_refused_in_words(keyring: Keyring
     reader, writer = user(keyring, keys, "read"), user(keyring, keys, "write")
     assert not says(keyring, reader, Status())
     assert not says(keyring, writer, Fetch([]))
-    assert says(keyring, reader, Unstage(bytes(16))) == "this takes a key for write, and yours is for read"
-    assert "a key for admin, and yours is for write" in says(keyring, writer, Drain("web-1"))
+    assert says(keyring, reader, Unstage(bytes(16))) == (
+        "permission denied: this request requires the write role, but your key is for read"
+    )
+    assert "the admin role, but your key is for write" in says(keyring, writer, Drain("web-1"))
     assert not says(keyring, NODE, Sums(1))
 
 
@@ -90,7 +92,7 @@ def test_a_clients_key_ends_on_connections_that_are_open(
     assert not says(keyring, old, Status()) and not says(keyring, new, Status())
     clock.now = NOW + DAY
     keyring.refresh()
-    assert "has ended" in says(keyring, old, Status())
+    assert "has expired" in says(keyring, old, Status())
     assert not says(keyring, new, Status())
     assert not user(keyring, keys, "read")
     assert not says(keyring, NODE, Status()), "who is connected as a node stays one"
@@ -102,7 +104,7 @@ def test_a_file_that_went_bad_changes_nothing(
     path = tmp_path / "keys"
     for number, (spoil, told) in enumerate(
         (
-            (lambda: path.write_text("identity ="), "has no keys"),
+            (lambda: path.write_text("identity ="), "is not a complete key file"),
             (lambda: path.chmod(0o644), "chmod 600"),
             (path.unlink, "No such file"),
             (lambda: ClusterKeys.new(NOW).save(path), "another cluster"),
