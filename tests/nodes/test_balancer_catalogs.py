@@ -3,7 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
-from dws.nodes.balancer_catalogs import last_ran_alone, retire_other_catalogs, adopt_newest
+from dws.nodes.balancer_catalogs import adopt_newest, last_ran_alone, retire_other_catalogs
 from dws.stores.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Entry, Position, Step
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
