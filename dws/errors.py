@@ -38,8 +38,7 @@ class NotFound(DwsError):
 
 
 class Unavailable(DwsError):
-    """The page exists, but no live server holds a replica. The message names the servers that last held it.
-    """
+    """The page exists, but no live server holds a replica. The message names the last servers to hold it."""
 
     code = "unavailable"
 

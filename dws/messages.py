@@ -177,8 +177,7 @@ class Error(_Message, tag="error"):
 
 
 class Mark(_Message):
-    """A position in a balancer's history: its start nonce, last decision and count of server state changes.
-    """
+    """A position in a balancer's history: its start nonce, last decision and server state change count."""
 
     start: U64
     decision: Count
@@ -307,8 +306,7 @@ class Reserved(_Message, tag="reserved"):
 
 
 class Await(_Message, tag="await"):
-    """A request to wait until a batch has more than `seen` replicas or is decided, for at most `patience_s`.
-    """
+    """A request to wait until a batch has over `seen` replicas or is decided, for at most `patience_s`."""
 
     batch: Id
     seen: Count
@@ -384,8 +382,7 @@ class Listing(_Message, tag="listing"):
 
     @property
     def last(self) -> str:
-        """The last page or folder name, to pass as `after` in the next List, or "" if the listing is empty.
-        """
+        """The last page or folder name, to pass as `after` in the next List, or "" for an empty listing."""
         return max(self.records[-1].name if self.records else "", self.folders[-1] if self.folders else "")
 
 
@@ -420,8 +417,7 @@ class Why(_Message, tag="why"):
 
 
 class Choice(_Message):
-    """One server's load metrics in the reply to Why. An ineligible server has None as load, and a `reason`.
-    """
+    """One server's load metrics in the reply to Why. An ineligible server has no load, and a `reason`."""
 
     server: Text
     state: Text
@@ -576,8 +572,7 @@ class BalancerStatus(_Message):
 
 
 class AppStatus(_Message):
-    """The status of one app process. If the process runs but receives no requests, `text` gives the reason.
-    """
+    """The status of one app process. If it runs but receives no requests, `text` gives the reason."""
 
     name: Text
     app: Text
@@ -670,8 +665,7 @@ class Maintained(_Message, tag="maintained"):
 
 
 class Rebalance(_Message, tag="rebalance"):
-    """A request to even out the stored data across servers. With `stop`, end the running rebalance instead.
-    """
+    """A request to even out the stored data across servers or, with `stop`, to end a running rebalance."""
 
     stop: bool = False
 
@@ -731,8 +725,7 @@ class Hello(_Message, tag="hello"):
 
 
 class Welcome(_Message, tag="welcome"):
-    """The reply to Hello, which assigns the server's `number`. The server stores epoch, nonce and decision.
-    """
+    """The reply to Hello, with the server's `number` and the epoch, nonce and decision that it must store."""
 
     cluster: Id
     epoch: Epoch
@@ -766,8 +759,7 @@ class Applied(_Message, tag="applied"):
 
 
 class ReadCatalog(_Message, tag="read-catalog"):
-    """A balancer's request for the next CHUNK_BYTES of a catalog snapshot. An empty `copy` starts a new one.
-    """
+    """A balancer's request for the next chunk of a catalog snapshot. An empty `copy` starts a snapshot."""
 
     copy: OptionalId
     offset: Count
@@ -799,8 +791,7 @@ class RelayReply(_Message, tag="relay-reply"):
 
 
 class CopyFailed(_Message, tag="copy-failed"):
-    """A web server's report that a Copy job failed. The balancer then picks another backup or source server.
-    """
+    """A web server's report that a Copy job failed. The balancer then picks another target or source."""
 
     incarnation: U64
     batch: Id
@@ -900,8 +891,7 @@ class Span(_Message):
 
 
 class AssemblePart(_Message):
-    """A stored byte range to copy to `offset` in a new page. `alone` is True if it is the page's only part.
-    """
+    """A stored byte range to copy to `offset` in a new page. `alone` marks the page's only part."""
 
     page: Annotated[int, Meta(ge=0, lt=BATCH_MAX_PAGES)]
     offset: Size
@@ -989,8 +979,7 @@ class Manifest(_Message, tag="manifest"):
 
 
 class ManifestPage(_Message, tag="manifest-page"):
-    """The reply to Manifest. `after` is the cursor for the next request, or empty at the end of the bucket.
-    """
+    """The reply to Manifest. `after` is the cursor for the next request, or empty at the bucket's end."""
 
     bucket: Annotated[int, Meta(ge=0, lt=MANIFEST_BUCKETS)]
     records: Annotated[list[Record], Meta(max_length=MANIFEST_MAX_RECORDS)]
@@ -1013,8 +1002,7 @@ class ChangesAre(_Message, tag="changes-are"):
 
 
 class Verify(_Message, tag="verify"):
-    """The balancer's request that a web server reread these pages in full from disk and check their digests.
-    """
+    """The balancer's request that a web server reread these pages from disk and check their digests."""
 
     incarnation: U64
     records: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=VERIFY_MAX_RECORDS)]
@@ -1042,15 +1030,13 @@ class Reached(_Message, tag="reached"):
 
 
 class Doubt(_Message, tag="doubt"):
-    """A reader's report that these pages failed their digest check. The web server then verifies them itself.
-    """
+    """A reader's report that these pages failed their digest check. The web server then verifies them."""
 
     pages: Annotated[list[tuple[Name, Version]], Meta(min_length=1, max_length=FETCH_MAX_PAGES)]
 
 
 class NodeStats(_Message, tag="node-stats"):
-    """A request for a node's counters and its most visited pages in the current and last statistics period.
-    """
+    """A request for a node's counters and most visited pages in the current and last statistics period."""
 
     top: Annotated[int, Meta(ge=0, le=1000)]
 
@@ -1263,8 +1249,7 @@ class AppRefused(_Message, tag="app-refused"):
 
 
 class AppHead(_Message, tag="app-head"):
-    """The status, headers and first data of an app's response. If `more` is True, AppNext fetches the rest.
-    """
+    """The status, headers and first data of an app's response. If `more` is set, AppNext gets the rest."""
 
     call: U64
     status: Annotated[int, Meta(ge=100, le=999)]
@@ -1278,8 +1263,7 @@ class AppTaken(_Message, tag="app-taken"):
 
 
 class AppPart(_Message, tag="app-part"):
-    """The next part of an app's response body. `broken` means that the app failed and the body is truncated.
-    """
+    """The next part of an app's response body. If `broken` is set, the app failed and the body is cut off."""
 
     call: U64
     data: bytes

@@ -96,8 +96,7 @@ def make_balancer(
 
 
 class _Link:
-    """The monitored PUSH socket that sends jobs to one web server. `Calls` owns the server's DEALER socket.
-    """
+    """The monitored PUSH socket that sends jobs to one web server. `Calls` owns the DEALER socket."""
 
     def __init__(self, push: "zmq.Socket[bytes]", monitor: RekeyingMonitor, connect: Connect) -> None:
         self.push = push

@@ -21,8 +21,7 @@ Handle = Callable[[Any], None]
 
 
 class DecisionLog(Protocol):
-    """A durable log that emits a `Persisted` event per decision, in order. Use it only from the event loop.
-    """
+    """A durable log that emits a `Persisted` event per decision, in order. Use it only in the event loop."""
 
     @property
     def refusal(self) -> Callable[[], Error | None] | None:

@@ -89,8 +89,7 @@ def forget(data: Path) -> None:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Return consecutive free ports below the ephemeral range, where outgoing connections cannot take them.
-    """
+    """Return consecutive free ports below the ephemeral range, so outgoing connections cannot take them."""
     for _ in range(_TRIES):
         first = random.randrange(20_000, 32_000 - count)
         ports = list(range(first, first + count))

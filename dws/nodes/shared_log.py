@@ -38,8 +38,7 @@ _COMPACT_TIMEOUT_S: Final = 5.0
 
 
 def lease_clock() -> float:
-    """Return monotonic time that includes system suspend, so that a lease also expires while the host sleeps.
-    """
+    """Return monotonic time that includes system suspend, so that leases expire while the host sleeps."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -58,8 +57,7 @@ _Result = Transacted | _Failed | None
 
 
 class _EtcdPool:
-    """A thread pool for blocking etcd requests. The `wakeup_fd` eventfd is readable when results are ready.
-    """
+    """A thread pool for blocking etcd requests. `wakeup_fd` becomes readable when results are ready."""
 
     def __init__(self, store: SharedStore, threads: int) -> None:
         self._store = store

@@ -338,8 +338,7 @@ class Supervisor:
                 node.start()
 
     def wait_until_alive(self, timeout_s: float, *, starting: bool = False) -> None:
-        """Wait until all web servers are in sync with the balancer. Raise TimedOut naming those that are not.
-        """
+        """Wait until all web servers are in sync with the balancer. Raise TimedOut naming the rest."""
         began = reported_at = time.monotonic()
         with self.client(timeout_s=min(2.0, timeout_s)) as client:
             while True:

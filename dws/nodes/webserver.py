@@ -346,8 +346,7 @@ class _StateMachine:
         return self._handle(event, time.monotonic())
 
     def wake_at(self) -> float:
-        """Return the next timer deadline. It is cached between events, because page reads do not change it.
-        """
+        """Return the next timer deadline. It is cached between events, as page reads do not change it."""
         if self._wake_at is None:
             self._wake_at = self.server.wake_at()
         return self._wake_at
