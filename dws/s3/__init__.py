@@ -1,4 +1,1 @@
-"""The S3 door: buckets are prefixes, objects are pages. It keeps nothing, so any number may run.
-
-A request comes from door.py, which decides whether it is let in, to operations.py.
-"""
+"""A stateless S3 gateway: buckets are path prefixes and objects are pages. Any number of gateways may run."""

@@ -1,8 +1,8 @@
-"""Access keys, for which nothing is stored.
+"""Stateless S3 access keys.
 
-An access key says which buckets it opens, until when, and of which of the nodes' secrets it is. Its secret
-key is its HMAC with that secret: whoever changes a letter of the one does not know the other. Both are
-letters and digits alone, so they stand in URLs and settings as they are. What must not live here: clocks.
+An access key encodes its buckets, its expiry time and the id of a cluster secret. The secret key is the HMAC
+of the access key under that secret, so an altered access key has an unknown secret key. Both keys are
+alphanumeric and need no escaping in URLs or configuration files.
 """
 
 import hmac
@@ -18,18 +18,18 @@ from dws.nodes.keys import Secret
 from dws.s3.errors import S3Error
 from dws.s3.names import is_bucket
 
-#: In place of a bucket's name, which it cannot be.
+#: A wildcard for all buckets. It is not a valid bucket name.
 EVERY_BUCKET: Final = "."
-#: As at AWS, so clients have room for it.
+#: The same limit as at AWS, so that clients accept the key.
 _KEY_MAX_CHARS: Final = 128
 _SECRET_CHARS: Final = 40
 _MARK: Final = "DWS"
-#: The start of the secret's id, and the key's end. Then come two lines of buckets, to write and to read.
+#: The first bytes of the secret's id, and the expiry time. Lines of writable and readable buckets follow.
 _HEAD: Final = struct.Struct(">4sI")
 
 
 class Rights(Struct, frozen=True):
-    """Buckets; who may write one may also read it. until: seconds since 1970."""
+    """The buckets that an access key may use, and its expiry as a Unix time. Write access implies read."""
 
     write: tuple[str, ...]
     read: tuple[str, ...]
@@ -43,7 +43,7 @@ class Rights(Struct, frozen=True):
 
 
 def buckets_of(prefixes: tuple[str, ...]) -> tuple[str, ...]:
-    """Of `/bucket/`, or `/` for all. Raises ConfigError."""
+    """Convert `/bucket/` prefixes, or `/` for all buckets, to bucket names. Raises ConfigError."""
     buckets = [prefix.strip("/") for prefix in prefixes]
     for bucket in buckets:
         if "/" in bucket:
@@ -54,7 +54,7 @@ def buckets_of(prefixes: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def issue(rights: Rights, secret: Secret) -> tuple[str, str]:
-    """An access key and its secret key. Raises ConfigError if the buckets do not fit into one."""
+    """Return an access key and its secret key. Raises ConfigError if the bucket names do not fit."""
     buckets = f"{'/'.join(rights.write)}\n{'/'.join(rights.read)}"
     said = _HEAD.pack(bytes.fromhex(secret.key_id()), int(rights.until)) + buckets.encode()
     access_key = _MARK + b32encode(said).decode().rstrip("=")
@@ -67,9 +67,9 @@ def issue(rights: Rights, secret: Secret) -> tuple[str, str]:
 
 
 def check(access_key: str, secrets: tuple[Secret, ...], now: float) -> tuple[Rights, str]:
-    """What it claims, and the secret key by which a signature proves that. secrets: those that are valid.
+    """Return the rights and secret key for an access key. Raises S3Error if it is invalid or expired.
 
-    Raises S3Error.
+    The rights are only a claim until the caller has verified a signature with the secret key.
     """
     rights, secret_key = _read(access_key, secrets)
     if now >= rights.until:

@@ -1,4 +1,4 @@
-"""Answers in XML: at once, or after work that may take longer than a client waits for a byte."""
+"""XML responses, sent immediately or kept alive during a slow operation."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -9,7 +9,7 @@ from dws.s3.errors import S3Error, s3_error
 from dws.s3.request import Request
 from dws.s3.xml import DECLARATION, element, fields, root
 
-#: Access keys are no accounts, so all is of one owner.
+#: dws has no user accounts, so all buckets and objects have the same owner.
 OWNER_ID: Final = "dws"
 ACCOUNT: Final = fields(ID=OWNER_ID, DisplayName=OWNER_ID)
 OWNER: Final = element("Owner", ACCOUNT)
@@ -25,8 +25,8 @@ def answer_xml(request: Request, name: str, *children: str) -> None:
 async def answer_when_done(
     request: Request, name: str, work: Coroutine[Any, Any, str], silence_s: float = _SILENCE_S
 ) -> None:
-    """work: gives the children. If it takes long, 200 is sent and then white space, as S3 does; clients know
-    that an error may follow."""
+    """Respond with the XML elements that `work` returns. If `work` is slow, send 200 and then whitespace to
+    keep the connection alive, as S3 does. Clients know that an error document may follow."""
     task = asyncio.create_task(work)
     try:
         await asyncio.wait([task], timeout=silence_s)

@@ -1,4 +1,4 @@
-"""Arguments that several operations take. Each is right, or raises an S3Error that names it."""
+"""Parsers for parameters that several S3 operations share. An invalid value raises S3Error."""
 
 from collections.abc import Callable, Mapping
 from urllib.parse import quote
@@ -15,12 +15,12 @@ def whole_number(name: str, text: str) -> int:
 
 
 def limit_of(query: Mapping[str, str], name: str) -> int:
-    """Of one page of a listing."""
+    """Return the maximum number of entries in one listing response, from the query parameter `name`."""
     return min(whole_number(name, query[name]), LIST_MAX_ENTRIES) if query.get(name) else LIST_MAX_ENTRIES
 
 
 def key_encoder(query: Mapping[str, str]) -> Callable[[str], str]:
-    """How a listing is to write keys."""
+    """Return the function that encodes object keys in a listing, as selected by `encoding-type`."""
     encoding = query.get("encoding-type", "")
     if encoding not in ("", "url"):
         raise S3Error("InvalidArgument", f"encoding-type is url, not {encoding[:40]!r}")

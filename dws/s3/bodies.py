@@ -1,8 +1,7 @@
-"""Requests' bodies, checked, in bounded memory and time.
+"""Reading and verifying S3 request bodies within memory and time limits.
 
-Nobody gets the last bytes of a body before all of it was found right, so a wrong one cannot be stored. A
-client that waits for 100 Continue is told so only when its body is asked for. What must not live here: what
-makes a body right (checksums.py).
+The last bytes of a body are withheld until the whole body is verified, so a corrupt body cannot be stored.
+`100 Continue` is sent only when the operation starts to read the body.
 """
 
 import asyncio
@@ -18,9 +17,9 @@ from dws.nodes.sources import SizedStream
 from dws.s3.checksums import BodyCheck
 from dws.s3.errors import S3Error
 
-#: With room for the framing.
+#: Twice the maximum object size, to allow for aws-chunked framing.
 _BOUNDS: Final = BodyBounds(page_max_bytes=2 * PAGE_MAX_BYTES)
-#: From here on hashing is worth another thread, where it holds up no request and has another core.
+#: Blocks of at least this size are hashed in a thread, which uses another core and blocks no other request.
 _THREAD_BYTES: Final = 256 * KIB
 _BUSY: Final = "the door has as many uploads under way as it takes: try again"
 _CODES: Final = {
@@ -32,8 +31,8 @@ _CODES: Final = {
 
 
 class Intake:
-    """What all bodies of a process share. streams: those of more than a chunk that are read at once. wait_s:
-    how long another waits for its turn. collected_bytes: of those that are read whole."""
+    """Limits that all request bodies in a process share. At most `streams` bodies larger than one chunk are
+    read at once, and others wait up to `wait_s`. Buffered bodies may use `collected_bytes` in total."""
 
     def __init__(self, streams: int = 32, wait_s: float = 20.0, collected_bytes: int = 128 * MIB) -> None:
         self.streams = asyncio.Semaphore(streams)
@@ -42,17 +41,17 @@ class Intake:
         self.readers: set[BodyReader] = set()
 
     def ending(self) -> None:
-        """Wait for no body any longer: their senders are told to come again."""
+        """Interrupt all body reads at shutdown. The clients get a 503 response and can retry."""
         for reader in self.readers:
             reader.interrupt(BodyFailed(503, "the door is shutting down"))
 
 
 class Body:
-    """To be read once, and closed. Raises S3Error, and TryAgain where there is no room."""
+    """A request body that is read once and then closed. Reads raise S3Error, or TryAgain under overload."""
 
     def __init__(self, exchange: Exchange, check: BodyCheck, intake: Intake) -> None:
         self.size = check.size
-        """Without framing; -1 if it is not told."""
+        """The body size without aws-chunked framing, or -1 if the client did not declare it."""
         self._check = check
         self._intake = intake
         self._fields = exchange.headers
@@ -64,7 +63,7 @@ class Body:
 
     @property
     def md5(self) -> bytes:
-        """Once its last bytes were given; so is `checksum`."""
+        """The MD5 of the body. Like `checksum`, it is valid only after the whole body has been read."""
         return self._check.md5
 
     @property
@@ -77,7 +76,8 @@ class Body:
         return data
 
     async def source(self) -> bytes | SizedStream:
-        """For a put. Up to a chunk is collected: it shares a batch, and is sent again if a server dies."""
+        """Return the body as the data source for a put. A body of up to one chunk is buffered, so that it can
+        share a write batch and be resent if a server fails."""
         if self._reader.length < 0 and "transfer-encoding" not in self._fields:
             raise S3Error("MissingContentLength", "say how long the object is, by Content-Length")
         first = await self._collect(CHUNK_BYTES) if self.size <= CHUNK_BYTES else b""
@@ -97,7 +97,7 @@ class Body:
             self._intake.streams.release()
 
     async def _collect(self, size_bytes: int) -> bytes:
-        """More than so many bytes, or all."""
+        """Read until more than `size_bytes` have been decoded or the body ends."""
         blocks = []
         while not self._has_ended and self._check.decoded_bytes <= size_bytes:
             blocks.append(await self._block())
@@ -107,13 +107,13 @@ class Body:
         yield first
         while not self._has_ended:
             block = await self._block()
-            # A put that has as many bytes as were promised need not ask for more.
+            # A put may stop reading at the declared size, so verify the body before the last block.
             while self._check.decoded_bytes == self.size and not self._reader.is_complete:
                 await self._block()
             yield block
 
     async def _block(self) -> bytes:
-        """What lies before the next chunk's boundary, at least; the last after the checks."""
+        """Read at least up to the next chunk boundary. The last block is returned only after verification."""
         reader = self._reader
         boundary = (reader.received // CHUNK_BYTES + 1) * CHUNK_BYTES
         try:

@@ -1,4 +1,4 @@
-"""Operations on buckets. A bucket is a folder at the top of the names, or the marker of an empty one."""
+"""S3 bucket operations. A bucket is a top-level folder of pages, or a marker page if it is empty."""
 
 from dws.s3.answers import OWNER, answer_xml
 from dws.s3.errors import S3Error
@@ -9,7 +9,7 @@ from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timesta
 
 
 async def list_buckets(storage: Storage, request: Request) -> None:
-    """Those that the access key may read. Nobody knows when a mere folder was made."""
+    """List the buckets that the access key may read. Without a marker, a bucket's creation time is 0."""
     created = {folder: 0.0 async for folder in storage.folders("/")}
     created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
     buckets = [
@@ -21,7 +21,7 @@ async def list_buckets(storage: Storage, request: Request) -> None:
 
 
 async def create_bucket(storage: Storage, request: Request) -> None:
-    """One that exists is no error: rclone creates before it writes. Any region will do."""
+    """Create a bucket, ignoring the region. It may already exist: rclone creates it before writing."""
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
         raise S3Error("NotImplemented", "dws does not lock objects")
     body = await request.body.whole(XML_MAX_BYTES)
@@ -41,7 +41,7 @@ async def head_bucket(storage: Storage, request: Request) -> None:
 
 
 async def delete_bucket(storage: Storage, request: Request) -> None:
-    """With its uploads that were never completed."""
+    """Delete an empty bucket and its incomplete multipart uploads."""
     bucket = request.bucket
     await storage.require_bucket(bucket)
     if await storage.has_pages(bucket):

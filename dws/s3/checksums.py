@@ -1,7 +1,6 @@
-"""Whether a body is the one that its request promises: by size, SHA-256, Content-MD5 and x-amz-checksum-*.
+"""Verification of a request body against its declared size, SHA-256, Content-MD5 and x-amz-checksum-*.
 
-Every promise about it is checked, or the request is refused; no hash is computed twice. What must not live
-here: anything that waits (bodies.py).
+Every declared value is verified, or the request is rejected. No hash is computed twice.
 """
 
 import hashlib
@@ -19,7 +18,7 @@ from dws.s3.errors import S3Error
 from dws.s3.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, Chain
 
 CHECKSUM_PREFIX: Final = "x-amz-checksum-"
-#: Fields that begin like checksums.
+#: Headers that have the checksum prefix but carry no checksum.
 _OPTIONS: Final = frozenset(CHECKSUM_PREFIX + name for name in ("algorithm", "mode", "type"))
 _SIGNED_CHUNKS: Final = ("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER")
 _UNSIGNED_CHUNKS: Final = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
@@ -78,8 +77,11 @@ def _new_hash(field: str) -> _Hash:
 
 
 class BodyCheck:
-    """payload, chain: of the request's signature. is_object: whether x-amz-checksum-* is about this body;
-    beside a list of parts it is about what they become. Raises S3Error, as early as a fault shows."""
+    """Decodes and verifies one request body, raising S3Error as soon as a mismatch is detected.
+
+    `payload` and `chain` come from the request's signature. `is_object` is False for CompleteMultipartUpload,
+    where x-amz-checksum-* describes the assembled object rather than the body.
+    """
 
     def __init__(
         self, fields: Mapping[str, str], payload: str, chain: Chain | None, *, is_object: bool = True
@@ -97,7 +99,7 @@ class BodyCheck:
         elif payload != UNSIGNED_PAYLOAD:
             raise S3Error("InvalidArgument", f"{PAYLOAD_FIELD} is neither a SHA-256 nor a known kind of body")
         self.size = _size(fields, "content-length" if self._decoder is None else _DECODED_LENGTH)
-        """Without framing; -1 if it is not told."""
+        """The body size without aws-chunked framing, or -1 if the client did not declare it."""
         if "content-md5" in fields:
             self._promise("content-md5", fields["content-md5"])
         in_head = checksum_fields(fields) if is_object else []
@@ -112,11 +114,11 @@ class BodyCheck:
 
     @property
     def checksum(self) -> tuple[str, str] | None:
-        """The x-amz-checksum- field that the request has, if any."""
+        """The name and computed value of the request's x-amz-checksum-* header, if it has one."""
         return next(((name, b64encode(each.digest()).decode()) for name, each in self._checksums), None)
 
     def feed(self, data: bytes) -> bytes:
-        """The same without framing. They are good once `end` has returned."""
+        """Hash `data` and return it without framing. The bytes are unverified until `end` returns."""
         if self._decoder is not None:
             data = self._decoder.feed(data)
         self.decoded_bytes += len(data)
@@ -141,7 +143,7 @@ class BodyCheck:
                 raise S3Error(code, f"the body does not match its {name}")
 
     def _hash(self, field: str) -> _Hash:
-        """Of the algorithm that a field's name ends in."""
+        """Return the running hash for the algorithm at the end of a header name."""
         algorithm = field.rpartition("-")[2]
         if algorithm not in self._hashes:
             self._hashes[algorithm] = _new_hash(field)

@@ -1,7 +1,7 @@
-"""The framing `aws-chunked`: chunks with their sizes and perhaps signatures, then perhaps a trailer.
+"""A decoder for `aws-chunked` bodies: sized chunks with optional signatures, then an optional trailer.
 
-It is taken off in constant memory, however the bytes are cut and whatever size a chunk claims. So bytes
-come out before their signature is checked: they are good once `end` has returned.
+Decoding uses constant memory, regardless of how the input is split or what size a chunk declares. Bytes are
+therefore returned before their signature is checked, and are unverified until `end` returns.
 """
 
 import re
@@ -12,13 +12,13 @@ from dws.limits import KIB
 from dws.s3.errors import S3Error
 from dws.s3.signatures import Chain
 
-#: Of a chunk's head, and of the trailer.
+#: The maximum size of a chunk header, and of the trailer.
 _TEXT_MAX_BYTES: Final = 4 * KIB
 _HEAD: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;chunk-signature=(\w*))?\r\n")
 
 
 class ChunkDecoder:
-    """chain: None where signatures are not checked. Raises S3Error."""
+    """Removes aws-chunked framing and checks signatures unless `chain` is None. Raises S3Error."""
 
     def __init__(self, chain: Chain | None) -> None:
         self._chain = chain
@@ -50,7 +50,7 @@ class ChunkDecoder:
         return b"".join(parts)
 
     def end(self) -> dict[str, str]:
-        """The trailer's fields."""
+        """Check that the body is complete, and return the trailer fields."""
         if not self._is_in_trailer:
             raise S3Error("IncompleteBody", "the body ends before its last chunk")
         # minio-go ends some of these lines with LF alone, and leaves empty ones between them.

@@ -1,4 +1,4 @@
-"""Conditions and ranges of a request, held against an object's ETag and time as RFC 9110 says."""
+"""Evaluation of preconditions and ranges against an object's ETag and modification time (RFC 9110)."""
 
 import re
 from collections.abc import Mapping
@@ -38,7 +38,7 @@ UNCONDITIONAL: Final = WriteCondition()
 
 
 def judge_read(headers: Mapping[str, str], record: Record) -> Verdict:
-    """200, 206 or 304. Raises S3Error in place of the others."""
+    """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
     get = headers.get
     asked = Asked(
         get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
@@ -56,7 +56,7 @@ def judge_read(headers: Mapping[str, str], record: Record) -> Verdict:
 
 
 def check_source(headers: Mapping[str, str], record: Record) -> None:
-    """Of a copy."""
+    """Raise S3Error unless the source of a copy meets the x-amz-copy-source-if-* conditions."""
     none_match, modified, match, unmodified = map(headers.get, SOURCE_CONDITIONS)
     _check_syntax((match, none_match), (modified, unmodified))
     if _judge(record, Asked(None, none_match, modified, match, unmodified)).status != 200:
@@ -64,7 +64,7 @@ def check_source(headers: Mapping[str, str], record: Record) -> None:
 
 
 def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
-    """The condition of a write, for the balancer: that what was judged here is still so when it decides."""
+    """Check a write's preconditions, and return the version that must still be current when it commits."""
     if_match, if_none_match, since, size_text, modified_text = condition
     _check_syntax((if_match, if_none_match), (since,))
     size = None if size_text is None else whole_number("the size condition", size_text)
@@ -109,7 +109,7 @@ def _invalid_date(text: str) -> S3Error:
 
 
 def _judge(record: Record, asked: Asked) -> Verdict:
-    # In S3 a range counts for HEAD, too.
+    # In S3, a Range header also applies to HEAD requests.
     return judge(Shown(record.size, etag_of(record), record.modified, ""), asked, "GET")
 
 

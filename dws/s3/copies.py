@@ -1,4 +1,4 @@
-"""Copies. Their bytes do not pass through this process: web servers take them from where they lie."""
+"""Server-side S3 copies. The web servers transfer the bytes, which never pass through the gateway."""
 
 import re
 from typing import Final
@@ -41,7 +41,7 @@ async def copy(
     storage: Storage, request: Request, name: str, span: Span, metadata: Metadata, *, condition: int = ANY,
     expires: int = 0,
 ) -> str:  # fmt: skip
-    """Returns the elements of the answer."""
+    """Copy `span` to the page `name`, and return the XML elements of the response."""
     try:
         at = await storage.put(request, name, span, metadata, condition=condition, expires=expires)
     except SourceChanged:
@@ -50,7 +50,7 @@ async def copy(
 
 
 async def source_of(storage: Storage, request: Request) -> Record:
-    """If the request may read it, and its conditions on it hold."""
+    """Return the record of a copy's source object, after checking read access and preconditions."""
     path, _, version = request.headers[COPY_SOURCE].partition("?versionId=")
     try:
         bucket, _, key = unquote_to_bytes(path.encode("latin-1")).decode().removeprefix("/").partition("/")

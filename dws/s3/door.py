@@ -1,8 +1,7 @@
-"""Every request's way to its operation, and every failure's to an answer as S3 gives it.
+"""Admits S3 requests, passes them to their operation, and turns failures into S3 error responses.
 
-With keys, pages of any origin may send requests: no browser signs one by itself. Without keys a signature
-proves nothing, so other web sites can neither write nor see an answer. What must not live here: who is let in
-(request.py), and the connection to the cluster (process.py).
+If the cluster has keys, any origin may send requests, because browsers never sign a request automatically.
+Without keys a signature proves nothing, so other websites can neither write nor read a response.
 """
 
 import logging
@@ -27,7 +26,7 @@ from dws.s3.xml import DECLARATION
 _log = logging.getLogger(__name__)
 
 _REQUESTS_MAX: Final = 1000
-#: While the balancer is away every request fails for the same reason.
+#: Rate limit for warnings. While the balancer is down, every request fails for the same reason.
 _WARN_EVERY_S: Final = 1.0
 _CORS: Final = (ANY_ORIGIN, ("access-control-expose-headers", "*"))
 _PREFLIGHT: Final = [
@@ -39,7 +38,7 @@ _PREFLIGHT: Final = [
 
 
 class Door:
-    """operate: answers a request, or raises. own_hosts: what browsers may call it (dws/http/origins.py)."""
+    """The S3 request handler. `own_hosts` are the host names under which browsers may reach it."""
 
     def __init__(
         self, operate: Callable[[Request], Awaitable[None]], keyring: Keyring | None, intake: Intake,
@@ -49,14 +48,14 @@ class Door:
         self._keyring = keyring
         self._intake = intake
         self._own_hosts = own_hosts
-        # Also without an Origin: a browser's cache gives a script the answer that an <img> got.
+        # Sent even without an Origin header: a browser may give a script the cached response of an <img>.
         self._common = _CORS if keyring is not None else ()
         self._requests = Room(_REQUESTS_MAX, "the door has as many requests under way as it takes: try again")
         self._warned_at = -math.inf
 
     async def answer(self, exchange: Exchange) -> None:
         if exchange.is_received:
-            # Else botocore, after an empty body, takes this answer's status for that of the next one too.
+            # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
         try:
             await self._let_in(exchange)
@@ -88,7 +87,7 @@ class Door:
             request.close()
 
     def _refuse(self, exchange: Exchange, error: S3Error) -> None:
-        """An answer that has begun is broken off instead."""
+        """Send an S3 error response, or abort the response if it has already started."""
         headers = [("content-type", "application/xml"), *error.headers, *self._common]
         if error.status == 503:
             headers.append(RETRY_AFTER)

@@ -1,7 +1,6 @@
-"""Errors as S3 tells them: a code that clients act on, its status, and a message for people.
+"""S3 errors: a code for clients, its HTTP status, and a human-readable message.
 
-What passes by itself has a 503, which every client tries again. Whatever a message quotes, its document is
-well-formed XML.
+Transient errors use 503, which every client retries. Error documents are always well-formed XML.
 """
 
 from collections.abc import Sequence
@@ -46,7 +45,7 @@ _OF_THE_CLUSTER: Final[dict[type[errors.DwsError], str]] = {
 
 
 class S3Error(Exception):
-    """code: one of STATUS. headers: more fields of the answer."""
+    """An S3 error response. `code` must be a key of STATUS, and `headers` are added to the response."""
 
     def __init__(self, code: str, message: str = "", headers: Sequence[tuple[str, str]] = ()) -> None:
         super().__init__(message or code)
@@ -55,12 +54,12 @@ class S3Error(Exception):
         self.headers = headers
 
     def document(self) -> bytes:
-        """Without a declaration: an answer that fails late has sent that already."""
+        """Return the error as XML, without the declaration, which a slow response has already sent."""
         shown = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(self)[:TEXT_MAX])
         message = escape(shown, quote=False)
         return f"<Error><Code>{self.code}</Code><Message>{message}</Message></Error>".encode()
 
 
 def s3_error(error: errors.DwsError) -> S3Error:
-    """NotAllowed is no AccessDenied: it is about the door's own key, and not the client's."""
+    """Convert a cluster error. NotAllowed is about the gateway's own key, so it is not AccessDenied."""
     return S3Error(_OF_THE_CLUSTER.get(type(error), "ServiceUnavailable"), str(error))

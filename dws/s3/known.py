@@ -1,7 +1,7 @@
-"""What is known of objects that are read again and again: under a lease they cost no question.
+"""A metadata cache for repeatedly read objects. Under a lease, a read needs no request to the balancer.
 
-What `find` gives was visible after the call began. Writers wait for the holder of a lease, so none is taken
-while each object is read only once, as by a restore.
+`find` returns a version that was visible after the call began. Leases make writers wait, so no lease is taken
+while each object is read only once, as during a restore.
 """
 
 import sys
@@ -26,7 +26,7 @@ _FIELD_BYTES: Final = 200
 
 
 class Known(Struct, frozen=True):
-    """fields: of an answer with all of it."""
+    """An object's record, and the headers of a response that contains the whole object."""
 
     record: Record
     fields: dict[str, str]
@@ -39,18 +39,18 @@ class Known(Struct, frozen=True):
 
 
 class KnownObjects:
-    """balancer: its clients' endpoint."""
+    """A cache of object metadata, validated by leases. `balancer` is the balancer's client endpoint."""
 
     def __init__(self, storage: Storage, calls: LeaderCalls, balancer: str) -> None:
         self._storage = storage
         self._known: OrderedDict[tuple[str, str], Known] = OrderedDict()
         self._known_bytes = 0
-        # Neither has to tell anything: the lease learns from the lookups, and is asked at each use.
+        # No callbacks are needed: lookups update the lease keeper, which is consulted on every use.
         self._holding = Holding(calls, balancer, lambda names: None)
         self._lookups = Lookups(calls.loop, calls, balancer, self._holding, lambda *answer: None)
 
     async def find(self, bucket: str, key: str) -> Known:
-        """Raises S3Error if there is no such object."""
+        """Return the current metadata of an object. Raises S3Error if it does not exist."""
         known = self._known.get((bucket, key))
         if known is not None:
             leased = self._holding.find((known.record.name,))
@@ -70,7 +70,7 @@ class KnownObjects:
         return known
 
     def release(self) -> None:
-        """For good, so that no writer waits for a process that has ended."""
+        """Release the lease permanently, so that writers do not wait for a process that has exited."""
         self._holding.release()
 
 

@@ -1,4 +1,4 @@
-"""Listings of a bucket in their three forms. A page of one is one question to the balancer."""
+"""ListObjects, ListObjectsV2 and ListObjectVersions. A response normally takes one balancer request."""
 
 from base64 import b64decode, urlsafe_b64encode
 from typing import Final
@@ -15,7 +15,7 @@ from dws.s3.request import Request
 from dws.s3.storage import Storage
 from dws.s3.xml import element, escaped, fields, timestamp
 
-#: Folders of releases in a row that one page of a listing passes over.
+#: How many consecutive release folders one listing request may skip before it fails.
 _PASSED_MAX: Final = 1_000
 
 
@@ -41,7 +41,7 @@ async def list_objects(storage: Storage, request: Request) -> None:
 
 
 async def list_versions(storage: Storage, request: Request) -> None:
-    """As of a bucket that never had versions: tools empty one by this."""
+    """List objects as in an unversioned bucket. Some tools use this operation to empty a bucket."""
     marker, encode = request.query.get("key-marker", ""), key_encoder(request.query)
     listing, last = await _page(storage, request, marker)
     own = fields(
@@ -59,11 +59,11 @@ def _key_in(token: str) -> str:
 
 
 async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing, str | None]:
-    """With its last key or folder, if more follow."""
+    """Return one page of a listing and, if more results follow, its last key or folder."""
     query, bucket = request.query, request.bucket
     limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
     if delimiter.endswith(" ") or len(delimiter) > NAME_MAX_BYTES:
-        # It would match the space by which a folder's marker has a name.
+        # A trailing space would match the space that is appended to the name of a folder marker.
         raise S3Error("InvalidArgument", "a delimiter is no longer than a key, and does not end in a space")
     prefix, after = span_of(bucket, query.get("prefix", ""), after)
     listing = Listing([], False)
@@ -75,7 +75,7 @@ async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing
 
 
 async def _without_releases(storage: Storage, prefix: str, after: str, delimiter: str, limit: int) -> Listing:
-    """They are no objects, and `sync --delete` must leave them. It is empty only at the end."""
+    """List without site releases, which `sync --delete` must not remove. An empty result means the end."""
     for _ in range(_PASSED_MAX):
         listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
         records = [each for each in listing.records if not is_in_releases(each.name)]
@@ -90,7 +90,7 @@ async def _without_releases(storage: Storage, prefix: str, after: str, delimiter
 
 
 def _entries(request: Request, listing: Listing, tag: str, of_each: str) -> list[str]:
-    """What all forms have in common."""
+    """Return the XML elements that all three listing operations share."""
     query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
     head = fields(
         Name=bucket,
@@ -100,7 +100,7 @@ def _entries(request: Request, listing: Listing, tag: str, of_each: str) -> list
         EncodingType=query.get("encoding-type") or None,
         IsTruncated=listing.more,
     )
-    # Written out, since there are a thousand, and only the key has to be escaped.
+    # Formatted by hand for speed: there can be a thousand entries, and only the key needs escaping.
     objects = [
         f"<{tag}><Key>{escaped(encode(key_of(bucket, record.name)))}</Key>"
         f'<LastModified>{timestamp(record.modified)}</LastModified><ETag>"{etag_of(record)}"</ETag>'

@@ -1,7 +1,7 @@
-"""What is said of an object besides its bytes: from a request to a page's `extra`, and from there to answers.
+"""Conversion between S3 object metadata and a page's `extra` (user metadata).
 
-The pairs are header fields, and `etag`. A page that came by other means may have any pairs, or none: only
-those that are safe as fields of an object are told.
+`extra` stores header names and values, and the ETag. A page that was not written through S3 may have any
+entries, so only those that are safe as object headers are returned.
 """
 
 import re
@@ -20,12 +20,12 @@ from dws.s3.errors import S3Error
 
 ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560
-"""Names and values, as they are stored. The rest of an `extra` is for the key of an upload in parts."""
+"""The limit on stored names and values. The rest of `extra` is reserved for a multipart upload's key."""
 
 _OWN: Final = "x-amz-meta-"
 _STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
 OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
-#: What clients say when they know nothing.
+#: Content types that clients send by default when they do not know the real type.
 _NO_TYPES: Final = ("binary/octet-stream", "application/x-www-form-urlencoded")
 #: To ignore these would let a client believe that its object is encrypted, locked or appended to.
 _PROMISES: Final = ("x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes")
@@ -35,7 +35,7 @@ _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 
 
 class Metadata(Struct, frozen=True):
-    """content_type: if empty, the name tells it."""
+    """An object's content type and stored headers. An empty type is inferred from the object's name."""
 
     content_type: str
     pairs: dict[str, str]
@@ -45,7 +45,7 @@ class Metadata(Struct, frozen=True):
 
 
 def sent_metadata(headers: Fields) -> Metadata:
-    """Raises S3Error for what cannot be kept."""
+    """Return the object metadata in a request's headers. Raises S3Error if it cannot be stored."""
     pairs = {}
     for name in headers:
         if name.startswith(_OWN) or name in _STANDARD:
@@ -78,14 +78,14 @@ def checksums_of(record: Record) -> dict[str, str]:
 
 
 def etag_of(record: Record) -> str:
-    """Without quotes. Where no MD5 is known it looks like that of an upload in parts, which clients do not
-    hold against the bytes."""
+    """Return an object's ETag without quotes. If no MD5 is stored, return a multipart-style ETag, which
+    clients do not compare with the content."""
     etag = record.extra.get(ETAG, "")
     return etag if _TAG.fullmatch(etag) else f"{record.digest[:16].hex()}-1"
 
 
 def overrides_of(query: Mapping[str, str]) -> dict[str, str]:
-    """Fields that an address asks to be answered with, such as the name of a download."""
+    """Return the response headers that `response-*` query parameters set, such as a download's name."""
     fields = {OVERRIDES[name]: query[name].encode().decode("latin-1") for name in query.keys() & OVERRIDES}
     for name, value in fields.items():
         _check_field(name, value)

@@ -1,8 +1,8 @@
-"""Uploads in parts. This process keeps nothing of them, so any door can go on with one.
+"""S3 multipart uploads. All state is in the cluster, so any gateway can continue an upload.
 
-An upload is an empty page with the key and metadata of its object, and each part is a page. All expire a week
-after the upload began. Complete is one put of the parts' bytes where they lie. The object names its upload,
-so a client that missed the answer gets it again, and nothing is put twice.
+An upload is an empty page that holds the object's key and metadata, and each part is another page. All expire
+a week after the upload began. Completion is one server-side put of the parts. The object records its upload
+id, so a client that missed the response can retry without a second write.
 """
 
 import hashlib
@@ -37,7 +37,7 @@ KEEP_S: Final = MULTIPART_KEEP_S
 PARTS_MAX: Final = 10_000
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")
-#: In the `extra` of an upload, and of the object that it became.
+#: Keys in the `extra` of an upload page and of the completed object.
 _KEY: Final = "key"
 _UPLOAD: Final = "upload"
 #: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
@@ -48,7 +48,7 @@ _OF_UPLOAD: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass=
 async def create_upload(storage: Storage, request: Request) -> None:
     name, sent = name_of(request.bucket, request.key), sent_metadata(request.headers)
     await storage.require_bucket(request.bucket, for_writing=True)
-    # Uploads of one key are listed by their ids, and have to be in the order of their beginnings.
+    # Uploads of one key are listed by id, so ids must sort by start time.
     upload_id = f"{time.time_ns():016x}{secrets.token_hex(8)}"
     metadata = Metadata(sent.content_type or content_type(name), sent.pairs | {_KEY: request.key})
     end = int(time.time()) + KEEP_S
@@ -68,7 +68,7 @@ async def copy_part(storage: Storage, request: Request) -> None:
     upload, source = await _upload(storage, request), await source_of(storage, request)
     span, etag = asked_span(request, source), etag_of(source)
     if span != whole(source) or "-" in etag:
-        # Their MD5 would take the bytes through this process. This tells other bytes apart as well.
+        # An MD5 would require reading the bytes here. This hash also differs when the content differs.
         etag = blake3(b"%b%d-%d" % (source.digest, span.start, span.end)).hexdigest(16)
     work = copy(storage, request, name, span, Metadata("", {ETAG: etag}), expires=upload.expires)
     await answer_when_done(request, "CopyPartResult", work)
@@ -80,7 +80,6 @@ async def abort_upload(storage: Storage, request: Request) -> None:
     request.answer(204)
 
 
-# -- completing ------------------------------------------------------------------------------------------
 
 
 class NamedPart(NamedTuple):
@@ -137,7 +136,7 @@ async def _complete(storage: Storage, request: Request, name: str, parts: dict[i
         try:
             await _join(storage, request, name, parts, marks)
         except (S3Error, Conflict):
-            # An earlier try of the same client may have got there meanwhile.
+            # An earlier attempt by the same client may have completed the upload in the meantime.
             if not await is_complete():
                 raise
     await _discard(storage, request)
@@ -169,7 +168,6 @@ def _invalid_part(number: int) -> S3Error:
     return S3Error("InvalidPart", f"part {number} was not uploaded, or has another ETag")
 
 
-# -- listings --------------------------------------------------------------------------------------------
 
 
 async def list_parts(storage: Storage, request: Request) -> None:
@@ -214,11 +212,13 @@ async def list_uploads(storage: Storage, request: Request) -> None:
 
 
 async def _first_uploads(storage: Storage, request: Request, count: int) -> list[tuple[str, str, float]]:
-    """Key, id and beginning, in order; a folder has no id. A name has no room for both key and id, so all of
-    the bucket's uploads are looked at."""
+    """Return the first uploads as sorted (key, upload id, start time). A folder has an empty id.
+
+    All uploads of the bucket are scanned, because a page name is too short for both key and id.
+    """
     query = request.query
     prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
-    after = (query.get("key-marker", ""), query.get("upload-id-marker") or "~")  # behind all ids
+    after = (query.get("key-marker", ""), query.get("upload-id-marker") or "~")  # "~" sorts last
     first: list[tuple[str, str, float]] = []
     async for record in storage.client.list(f"{UPLOADS}{request.bucket}/"):
         key = record.extra.get(_KEY, "")
@@ -231,7 +231,6 @@ async def _first_uploads(storage: Storage, request: Request, count: int) -> list
     return first
 
 
-# -- an upload's pages -----------------------------------------------------------------------------------
 
 
 async def _upload(storage: Storage, request: Request) -> Record:
@@ -242,7 +241,7 @@ async def _upload(storage: Storage, request: Request) -> Record:
 
 
 async def _discard(storage: Storage, request: Request) -> None:
-    # The upload first, so that no more parts begin. One that is under way stays until it expires.
+    # Remove the upload page first, so that no new parts start. A part in flight stays until it expires.
     await storage.client.remove([UPLOADS + _path(request)])
     await storage.remove_below(_parts_prefix(request))
 

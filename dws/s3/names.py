@@ -1,8 +1,8 @@
-"""Buckets and keys as names of pages, and back: one name for each key, in the order of the keys.
+"""A reversible, order-preserving mapping from S3 buckets and keys to page names.
 
-The key `a/b` of the bucket `site` is the page `/site/a/b`. A name cannot end in a slash, as the marker of a
-folder does, so a last segment of nothing but spaces gets one more: `a/` is `/site/a/ `, the first in its
-folder. What is no object lies below HIDDEN_PREFIX, where no bucket is.
+The key `a/b` in the bucket `site` is the page `/site/a/b`. A page name cannot end in a slash as a folder
+marker does, so a space is appended if the last segment is empty or all spaces: `a/` becomes `/site/a/ `,
+which sorts first in its folder. Internal pages are stored under HIDDEN_PREFIX, outside all buckets.
 """
 
 import re
@@ -22,7 +22,7 @@ _NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
 
 def is_bucket(bucket: str) -> bool:
-    """Any folder at the top is one, also `js` or `My_Site`, which S3 would not make."""
+    """Return True for any valid top-level folder name, even `js` or `My_Site`, which S3 would reject."""
     is_folder = "/" not in bucket and not site_name_fault(f"/{bucket}")
     return is_folder and len(bucket.encode()) <= _BUCKET_MAX_BYTES
 
@@ -44,12 +44,12 @@ def check_new_bucket(bucket: str) -> None:
 
 
 def place_of(bucket: str, key: str) -> str:
-    """Where any text would stand among the names of the bucket's keys."""
+    """Map a key to a page name without validation, so that any string can be used as a sort position."""
     return f"/{bucket}/{key} " if _ends_blank(key) else f"/{bucket}/{key}"
 
 
 def name_of(bucket: str, key: str) -> str:
-    """Raises S3Error for a key that no page can stand for."""
+    """Return the page name for a key. Raises S3Error if the key has no valid page name."""
     name = place_of(bucket, key)
     if fault := site_name_fault(name) if key else "is empty":
         is_long = len(name.encode(errors="replace")) > NAME_MAX_BYTES
@@ -64,11 +64,11 @@ def key_of(bucket: str, name: str) -> str:
 
 
 def span_of(bucket: str, prefix: str, after: str) -> tuple[str, str]:
-    """What the names of the keys with this prefix and after this one begin with, and what they come after."""
+    """Convert a listing's key prefix and start-after key to the corresponding page names."""
     start = f"/{bucket}/{prefix}"
     first = place_of(bucket, after)
     if _ends_blank(prefix):
-        # A page of this very name is a key with a space less.
+        # The page named exactly `start` has a key with one space fewer, which does not match the prefix.
         first = max(first, start)
     return start, first[:NAME_MAX_BYTES]
 

@@ -1,6 +1,6 @@
-"""Operations that put and delete objects. An answer of success means what the return of a put means.
+"""S3 operations that write and delete objects. Success has the same guarantees as a successful put.
 
-Nothing of a body is asked for before its head was found right and its conditions hold.
+A body is read only after the request's headers and preconditions have been checked.
 """
 
 from typing import Final, NamedTuple
@@ -41,7 +41,7 @@ async def delete_object(storage: Storage, request: Request) -> None:
 
 
 async def delete_objects(storage: Storage, request: Request) -> None:
-    """One decision for all. A key that is refused is told, and does not keep the others."""
+    """Delete several objects in one commit. A rejected key is reported and does not block the others."""
     await storage.require_bucket(request.bucket, for_writing=True)
     deletions, is_quiet = _parse_deletions(await request.body.whole(XML_MAX_BYTES))
     names, conditions, deleted, errors = [], {}, [], []

@@ -1,7 +1,7 @@
-"""Which operation a request is, by its method, its target and the subresource in its query.
+"""Routing of an S3 request to its operation, by method, target and subresource.
 
-A request for an unknown subresource is never taken for one to the bucket or object itself. The
-caller has checked the signature and the right to the bucket, and answers what is raised.
+A request for an unknown subresource is never treated as a request for the bucket or object itself. The caller
+has already checked the signature and bucket access, and turns exceptions into responses.
 """
 
 from collections.abc import Awaitable, Callable
@@ -78,9 +78,9 @@ _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYL
 
 
 class Operations:
-    """calls: the runner's. balancer: its clients' endpoint. Belongs to the runner's loop.
+    """Runs S3 operations on the runner's event loop. `calls` must be the one that the runner uses.
 
-    See HostCheck for `s3_hosts` and `advertise`.
+    `balancer` is the balancer's client endpoint. See HostCheck for `s3_hosts` and `advertise`.
     """
 
     def __init__(
@@ -93,11 +93,11 @@ class Operations:
         self._reading = Reading(self._storage.client, self._known, runner)
 
     def ending(self) -> None:
-        """Before the server waits for all answers to end."""
+        """Release the cache's lease at shutdown, before the server waits for responses to finish."""
         self._known.release()
 
     async def answer(self, request: Request) -> None:
-        """Raises S3Error, DwsError and ClientGone."""
+        """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""
         await self._hosts.check(request)
         method, target, subresource = request.method, _target(request), _subresource(request)
         if target != "service":

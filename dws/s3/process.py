@@ -1,7 +1,6 @@
-"""The door as a process: its port, its workers, and its connection to the cluster.
+"""The S3 gateway process: its listener, workers, cluster connection and health checks.
 
-It tells everybody whether it is up and whether the balancer answers, at paths that no bucket can have.
-All else goes to door.py.
+The liveness and readiness checks need no authentication, and their paths cannot clash with a bucket.
 """
 
 import asyncio
@@ -41,7 +40,7 @@ _READY: Final = "/_dws/readyz"
 
 
 class DoorSettings(Struct, frozen=True, kw_only=True):
-    """As those of a gateway (dws/http/gateway.py)."""
+    """Settings of an S3 gateway. Most fields mean the same as in the HTTP gateway (dws/http/gateway.py)."""
 
     name: str
     balancer: str
@@ -60,7 +59,7 @@ class DoorSettings(Struct, frozen=True, kw_only=True):
 
 
 class _Application:
-    """As dws/http/service.py wants it."""
+    """The S3 gateway as an application for the HTTP server (dws/httpd/service.py)."""
 
     def __init__(self, settings: DoorSettings, access_log: AccessLog | None) -> None:
         self.access_log = access_log
@@ -100,8 +99,8 @@ class _Application:
 
 
 def serve(settings: DoorSettings) -> int:
-    """Run a door until SIGINT or SIGTERM."""
-    # It sends nobody anywhere, so unlike a gateway it need not know its address.
+    """Run an S3 gateway until SIGINT or SIGTERM."""
+    # The S3 gateway never redirects, so unlike the HTTP gateway it does not need its public address.
     host = settings.advertise or settings.bind
 
     def listening(port: int) -> None:
@@ -126,7 +125,7 @@ def serve(settings: DoorSettings) -> int:
 def serve_on(
     settings: DoorSettings, listener: socket.socket, listening: Callable[[int], None] = lambda port: None
 ) -> None:
-    """The only process, or one of the workers."""
+    """Serve S3 requests on `listener`, as the only process or as one of several workers."""
     with listener, access_log_of(settings.access_log) as access_log:
         certificate = certificate_of(settings.tls_cert, settings.tls_key)
         run_http(_Application(settings, access_log), listener, listening, certificate=certificate)

@@ -1,7 +1,7 @@
-"""GetObject and HeadObject: head and bytes are of one version, which was visible after the request came.
+"""GetObject and HeadObject. Headers and body are from one version that was visible after the request came.
 
-Bytes are sent as they are stored, never compressed, and in constant memory. Small objects are read together
-with those of other requests, and remembered by their digests, which cannot go out of date.
+Bytes are sent as stored, never compressed, in constant memory. Reads of small objects are batched across
+requests and cached by digest, so the cache cannot become stale.
 """
 
 import time
@@ -25,9 +25,9 @@ from dws.s3.known import Known, KnownObjects
 from dws.s3.metadata import checksums_of, overrides_of
 from dws.s3.request import Request
 
-#: For an object that is replaced between the question about it and that for its bytes.
+#: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
-#: Each has a few MiB on the way.
+#: Each stream holds a few MiB in flight. Further requests for large objects get SlowDown.
 _STREAMS_MAX: Final = 256
 _KEPT_MAX_BYTES: Final = 64 * MIB
 _KEPT_MAX: Final = 65_536
@@ -62,12 +62,12 @@ class Reading:
         raise S3Error("SlowDown", "the object is replaced faster than it can be read")
 
     async def _fetched(self, record: Record) -> bytes | None:
-        """None: it was replaced or removed."""
+        """Fetch and cache a small object's content. Return None if the object was replaced or removed."""
         try:
             body = await self._client.get(record.name)
         except (NotFound, OverBound):
             return None
-        # The client has checked them, but does not tell of which version they are.
+        # The client verified the bytes, but does not report which version they belong to.
         digest = blake3(body).digest()
         if len(body) <= INLINE_MAX_BYTES and digest not in self._kept:
             self._kept[digest] = body
@@ -77,7 +77,7 @@ class Reading:
         return body if digest == record.digest else None
 
     async def _located(self, record: Record) -> Page | None:
-        """None: it was replaced or removed."""
+        """Locate a large object's replicas. Return None if the object was replaced or removed."""
         deadline = time.monotonic() + self._client.timeout_s
         try:
             [page] = await self._runner.result(LocatePages(self._runner.directory, deadline, [record.name]))
@@ -91,7 +91,7 @@ class Reading:
         self._streams += 1
         try:
             reader = self._fetching.open(page, verdict.start, verdict.end)
-            # Before the head, while a failure can still be told.
+            # Read the first chunk before sending headers, while a failure can still get an error status.
             chunk = await reader.next()
             await send_stream(request, verdict.status, headers, chunk, reader.next)
             # It counts as a stream until the client has taken the last chunks, which stay in memory.

@@ -1,8 +1,8 @@
-"""A request that was let in, as operations see it.
+"""An authenticated and authorized S3 request.
 
-There is no Request without a signature that holds, by a key which may read its bucket or, for any method
-but GET and HEAD, write it. So nothing is shown to visitors here, whatever is private or behind a password.
-In a cluster without keys every signature holds. What must not live here: clocks, and what a request means.
+An S3Request exists only if its signature is valid and its access key may read the bucket (GET and HEAD) or
+write to it (other methods). Anonymous visitors therefore cannot reach private or password-protected pages
+through S3. In a cluster without keys, every signature is accepted.
 """
 
 import math
@@ -24,16 +24,17 @@ READS: Final = ("GET", "HEAD")
 
 _WITHOUT_KEYS: Final = Rights((EVERY_BUCKET,), (), math.inf)
 _PARAMETERS_MAX: Final = 200
-#: AWS's JavaScript SDK presigns uploads with the checksum of the body that it does not have.
+#: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
 _OF_NO_BODY: Final = ("x-amz-checksum-crc32", "AAAAAA==")
 
 _Headers = Sequence[tuple[str, str]]
 
 
 class Request:
-    """secrets: those that are valid; None: there are no keys. common: fields of every answer.
+    """A parsed S3 request. The constructor verifies the signature and bucket access, or raises S3Error.
 
-    bucket and key are decoded once, and not checked as names; both may be empty. Raises S3Error.
+    `secrets` are the valid cluster secrets, or None without keys. `common` are headers for every response.
+    `bucket` and `key` are percent-decoded once but not validated, and may be empty.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ def _target(exchange: Exchange) -> tuple[str, str, dict[str, str]]:
 
 
 def _meant_fields(fields: Fields, query: dict[str, str]) -> Fields:
-    """With those that presigning has moved to the query, and without the coding that is only framing."""
+    """Return the headers, adding those that presigning moved to the query and removing `aws-chunked`."""
     fields = joined(fields)
     for name, value in query.items():
         if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _OF_NO_BODY:

@@ -1,8 +1,7 @@
-"""AWS signatures of version 4, in a request's header or its query.
+"""AWS Signature Version 4, in the Authorization header or in the query string.
 
-One that holds covers method, path, query, Host and every x-amz- field, so nobody turns a presigned upload
-into a copy. Any region will do. No error tells the right signature. What must not live here: clocks, whose
-key it is (access_keys.py), and whether the body is the one that was signed (checksums.py, chunks.py).
+A valid signature covers the method, path, query, Host and every x-amz-* header, so a presigned upload cannot
+be turned into a copy. Any region is accepted. Errors never reveal the correct signature.
 """
 
 import hmac
@@ -37,7 +36,7 @@ _REMEMBERED: Final = 1024
 
 
 class Signature(Struct, frozen=True):
-    """As a request claims it. names: of the signed fields. payload: the body's hash, or its kind."""
+    """An unverified signature. `names` lists the signed headers; `payload` is the body's hash or type."""
 
     access_key: str
     scope: str
@@ -48,7 +47,7 @@ class Signature(Struct, frozen=True):
 
 
 class Chain:
-    """A request's signatures: that of each chunk of its body covers the one before. Raises S3Error."""
+    """Verifies a request's signature, then the chained signatures of its body chunks. Raises S3Error."""
 
     def __init__(self, signature: Signature, secret_key: str) -> None:
         self._keyed = _keyed(secret_key, signature.scope)
@@ -90,7 +89,7 @@ class Chain:
 
 
 def signature_of(query: Mapping[str, str], fields: Fields, now: float) -> Signature:
-    """Raises S3Error if there is none, or it is malformed or not for this time."""
+    """Parse a request's signature. Raises S3Error if it is missing, malformed, expired or not yet valid."""
     in_header = fields.get_all("authorization")
     if len(in_header) + ("X-Amz-Signature" in query) > 1:
         raise S3Error("InvalidArgument", "the request has more than one signature")
@@ -99,7 +98,7 @@ def signature_of(query: Mapping[str, str], fields: Fields, now: float) -> Signat
     if "X-Amz-Signature" in query:
         return _of_query(query, fields, now)
     if in_header or "Signature" in query:
-        # AWS's words, by which s3cmd knows to sign anew.
+        # This is AWS's exact wording, which s3cmd recognizes and retries with version 4.
         text = f"The authorization mechanism you have provided is not supported. Please use {_ALGORITHM}."
         raise S3Error("InvalidRequest", text if in_header else f"{text} boto3 and aws do for the region dws.")
     raise S3Error(
@@ -157,7 +156,7 @@ def _seconds(date: str) -> float:
 
 @lru_cache(_REMEMBERED)
 def _keyed(secret_key: str, scope: str) -> hmac.HMAC:
-    """To be copied for each use."""
+    """Return a cached HMAC initialized with the signing key. Callers must copy it before use."""
     key = f"AWS4{secret_key}".encode()
     for part in scope.split("/"):
         key = hmac.digest(key, part.encode(), "sha256")
@@ -172,7 +171,7 @@ def _canonical_query(query: Mapping[str, str]) -> str:
 
 
 def _canonical_fields(names: str, fields: Fields) -> str:
-    # Each once: a long field, named a thousand times, would cost a thousand times its length.
+    # Deduplicate the names. Otherwise a request could multiply the work by listing a long header many times.
     signed = dict.fromkeys(names.split(";"))
     for name in fields:
         if name not in signed and (name == "host" or name.startswith("x-amz-")) and name != PAYLOAD_FIELD:
@@ -183,7 +182,7 @@ def _canonical_fields(names: str, fields: Fields) -> str:
 
 
 def joined(fields: Fields) -> Fields:
-    """With the values of a repeated field as one, which is what a signature covers."""
+    """Return the headers with repeated values joined by commas, which is the form that is signed."""
     if not fields.repeated:
         return fields
     single = Fields(fields)

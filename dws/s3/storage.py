@@ -1,7 +1,7 @@
-"""The cluster as all operations use it: which buckets and objects there are, and how one is written.
+"""Cluster access for S3 operations: bucket and object lookups, writes and deletes.
 
-That a bucket exists is believed for a second, so a put costs no question about it; an object that is put
-into one that was just deleted brings it back.
+A bucket exists while it has a marker page or any other page. Its existence is cached for a second to save a
+lookup on each put, so a put into a bucket that was just deleted recreates the bucket.
 """
 
 import time
@@ -17,7 +17,7 @@ from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
 from dws.s3.request import Request
 
-#: Without progress. Less than the minute for which clients wait, so that they hear why.
+#: Timeout for a write that makes no progress. Clients wait 60 s, so they still receive the error.
 _WRITE_S: Final = 45.0
 _BELIEVED_S: Final = 1.0
 _BELIEVED_MAX: Final = 4_096
@@ -28,8 +28,6 @@ class Storage:
         self.client = client
         self._marked_until: dict[str, float] = {}
         self._missing_until: dict[str, float] = {}
-
-    # -- buckets: one exists while it has a marker, or a page ----------------------------------------
 
     async def is_marked(self, bucket: str) -> bool:
         self._marked_until.pop(bucket, None)
@@ -42,7 +40,7 @@ class Storage:
         return bool((await self.client.listing(f"/{bucket}/", limit=1)).records)
 
     async def has_bucket(self, bucket: str) -> bool:
-        """Return True if the bucket exists. Either answer may be a second old."""
+        """Return True if the bucket exists. The result may be up to a second old."""
         if time.monotonic() < self._missing_until.get(bucket, 0.0):
             return False
         try:
@@ -53,7 +51,7 @@ class Storage:
         return True
 
     async def require_bucket(self, bucket: str, *, for_writing: bool = False) -> None:
-        """for_writing: a mere folder gets its marker, so that it outlasts its last object."""
+        """Raise S3Error if the bucket is missing. `for_writing` adds a marker, so it persists when empty."""
         if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
             return
         if not await self.has_pages(bucket):
@@ -69,8 +67,6 @@ class Storage:
         await self.client.remove([BUCKETS + bucket], timeout_s=_WRITE_S)
         self._marked_until.pop(bucket, None)
 
-    # -- asking --------------------------------------------------------------------------------------
-
     async def record(self, name: str) -> Record | None:
         [stat] = await self.client.stat([name])
         return None if stat is None else stat.record
@@ -83,7 +79,7 @@ class Storage:
         return record
 
     async def folders(self, prefix: str) -> AsyncIterator[str]:
-        """Those directly below, by their own names."""
+        """Yield the names of the folders directly under `prefix`, relative to it."""
         after, more = "", True
         while more:
             listing = await self.client.listing(prefix, after=after, delimiter="/")
@@ -92,20 +88,20 @@ class Storage:
             after, more = listing.last, listing.more
 
     async def condition(self, request: Request, name: str) -> int:
-        """For a write. Raises S3Error if the request's conditions do not hold now."""
+        """Return the version that a write must replace. Raises S3Error if a precondition header fails."""
         return await self.version_for(name, WriteCondition(*map(request.headers.get, DELETE_CONDITIONS)))
 
     async def version_for(self, name: str, condition: WriteCondition) -> int:
         """Return the version that a write must replace. Raises S3Error if the condition does not hold now."""
         return ANY if condition == UNCONDITIONAL else version_to_replace(await self.record(name), condition)
 
-    # -- writing: what a client that has left sent never undoes what came after it ---------------------
+    # Writes abort if the client has disconnected, so an abandoned request cannot undo a later write.
 
     async def put(
         self, request: Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
         expires: int = 0, late_pairs: Callable[[], Mapping[str, str]] = dict,
     ) -> float:  # fmt: skip
-        """Returns the page's time. late_pairs: those that are known at the source's end."""
+        """Write a page and return its timestamp. `late_pairs` adds metadata once the source is read."""
         now = time.time()
 
         async def is_skipped(pairs: dict[str, str]) -> bool:
@@ -117,14 +113,14 @@ class Storage:
             return bool(result.skipped)
 
         if await is_skipped(metadata.pairs):
-            # A page that is the same keeps its time, and `aws s3 sync` would send a newer file for ever.
+            # An identical page would keep its old time, and `aws s3 sync` would upload the file every time.
             await is_skipped(metadata.pairs | {"again": repr(now)})
         return now
 
     async def put_body(
         self, request: Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0
     ) -> list[tuple[str, str]]:
-        """Returns the fields of the answer."""
+        """Store the request body as the page `name`, and return the response headers."""
         body = request.body
 
         def sums(quote: str = "") -> dict[str, str]:

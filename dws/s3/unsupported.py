@@ -1,7 +1,7 @@
-"""What S3 has and dws has not: versions, ACLs, lifecycles, tags and their like.
+"""Responses for S3 features that dws lacks, such as versioning, ACLs, lifecycles and tags.
 
-A client that asks is told what S3 tells where nothing was set, and goes on. One that sets something gets
-NotImplemented, so that nobody relies on it.
+Reading such a setting returns the same response as S3 does when it is unset, so clients can continue.
+Changing it returns NotImplemented, so that nobody relies on it.
 """
 
 from typing import Final
@@ -17,7 +17,7 @@ _GRANT: Final = (
     f"{ACCOUNT}</Grantee><Permission>FULL_CONTROL</Permission></Grant>"
 )
 _ACL: Final = ("AccessControlPolicy", OWNER + element("AccessControlList", _GRANT))
-#: Subresource → the root of its answer, and what is in it.
+#: Subresource → the root element and content of its default response.
 _OF_OBJECT: Final = {"acl": _ACL, "tagging": ("Tagging", element("TagSet"))}
 _OF_BUCKET: Final = {
     "accelerate": ("AccelerateConfiguration", ""),
@@ -28,7 +28,7 @@ _OF_BUCKET: Final = {
     "requestPayment": ("RequestPaymentConfiguration", fields(Payer="BucketOwner")),
     "versioning": ("VersioningConfiguration", ""),
 }
-#: Subresource → the code of the error that says that it is not set.
+#: Subresource → the error code that means "not configured".
 _NOT_SET: Final = {
     "cors": "NoSuchCORSConfiguration",
     "encryption": "ServerSideEncryptionConfigurationNotFoundError",

@@ -1,7 +1,7 @@
-"""The XML of S3: answers in which text stays text, and requests that are read within bounds.
+"""Building escaped S3 XML responses, and parsing XML requests within size limits.
 
-A request has no document type, and so no entities of its own; it is given up at the first element too many.
-The parser is fed in pieces, because it collects all attributes of a tag before it reports the tag.
+Document type declarations, and therefore custom entities, are rejected. Parsing stops at the first element
+over a limit. The parser is fed in pieces, because it collects all attributes of a tag before reporting it.
 """
 
 import re
@@ -15,11 +15,11 @@ from dws.limits import KIB, MIB
 from dws.s3.errors import S3Error
 
 DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
-#: Room for 10,000 parts with their checksums, and for 1,000 keys of the greatest length.
+#: Enough for 10,000 parts with their checksums, or for 1,000 keys of maximum length.
 XML_MAX_BYTES: Final = 4 * MIB
 ELEMENTS_MAX: Final = 60_000
 _DEPTH_MAX: Final = 8
-#: In the whole document. Clients send only namespace declarations.
+#: The limit for the whole document. Clients send no attributes except namespace declarations.
 _ATTRIBUTES_MAX: Final = ELEMENTS_MAX
 _ELEMENT_ATTRIBUTES_MAX: Final = 16
 #: Every full piece of this size must start an element, which limits the length of a tag.
@@ -30,12 +30,12 @@ _ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
 
 
 def escaped(text: str) -> str:
-    """What XML cannot carry becomes U+FFFD."""
+    """Escape text for XML. Characters that XML cannot represent become U+FFFD."""
     return _SPECIAL.sub(lambda found: _ESCAPED.get(found[0], "\ufffd"), text)
 
 
 def fields(**values: str | int | None) -> str:
-    """An element of text for each that is not None."""
+    """Return one XML text element for each keyword argument that is not None."""
     return "".join(
         f"<{name}>{escaped(value) if isinstance(value, str) else str(value).lower()}</{name}>"
         for name, value in values.items()
@@ -52,7 +52,7 @@ def root(name: str, *children: str) -> str:
 
 
 def timestamp(seconds: float) -> str:
-    """In whole seconds, so that a listing says what Last-Modified does."""
+    """Format a Unix time for XML, in whole seconds so that listings agree with Last-Modified."""
     return _timestamp(int(seconds))
 
 
@@ -66,7 +66,7 @@ def malformed(why: str) -> S3Error:
 
 
 def parse(body: bytes) -> Element:
-    """Without namespaces and attributes. Raises S3Error."""
+    """Parse an XML request body, dropping namespaces and attributes. Raises S3Error."""
     builder, parser = TreeBuilder(), expat.ParserCreate()
     count = depth = attribute_count = 0
 
@@ -99,6 +99,6 @@ def parse(body: bytes) -> Element:
             if count == count_before and len(piece) == _PIECE_BYTES:
                 raise malformed(f"has a tag or text of over {_PIECE_BYTES:,} bytes")
         parser.Parse(b"", True)
-    except (expat.ExpatError, LookupError, ValueError) as error:  # the last two for its encoding
+    except (expat.ExpatError, LookupError, ValueError) as error:  # the last two: unsupported encoding
         raise malformed(f"cannot be read: {error}") from None
     return builder.close()
