@@ -23,9 +23,9 @@ EVERY_BUCKET: Final = "."
 #: The same limit as at AWS, so that clients accept the key.
 _KEY_MAX_CHARS: Final = 128
 _SECRET_CHARS: Final = 40
-_MARK: Final = "DWS"
+_KEY_PREFIX: Final = "DWS"
 #: The first bytes of the secret's id, and the expiry time. Lines of writable and readable buckets follow.
-_HEAD: Final = struct.Struct(">4sI")
+_HEADER: Final = struct.Struct(">4sI")
 
 
 class Rights(Struct, frozen=True):
@@ -47,21 +47,21 @@ def buckets_of(prefixes: tuple[str, ...]) -> tuple[str, ...]:
     buckets = [prefix.strip("/") for prefix in prefixes]
     for bucket in buckets:
         if "/" in bucket:
-            raise ConfigError(f"an access key is for whole buckets: say /{bucket.partition('/')[0]}/")
+            raise ConfigError(f"S3 access keys apply to whole buckets: use /{bucket.partition('/')[0]}/")
         if bucket and not is_bucket(bucket):
-            raise ConfigError(f"no bucket can have the name {bucket!r}")
+            raise ConfigError(f"invalid bucket name {bucket!r}")
     return tuple(bucket or EVERY_BUCKET for bucket in buckets)
 
 
 def issue(rights: Rights, secret: Secret) -> tuple[str, str]:
     """Return an access key and its secret key. Raises ConfigError if the bucket names do not fit."""
     buckets = f"{'/'.join(rights.write)}\n{'/'.join(rights.read)}"
-    said = _HEAD.pack(bytes.fromhex(secret.key_id()), int(rights.until)) + buckets.encode()
-    access_key = _MARK + b32encode(said).decode().rstrip("=")
+    payload = _HEADER.pack(bytes.fromhex(secret.key_id()), int(rights.until)) + buckets.encode()
+    access_key = _KEY_PREFIX + b32encode(payload).decode().rstrip("=")
     if len(access_key) > _KEY_MAX_CHARS:
         raise ConfigError(
-            f"an access key for these buckets has {len(access_key)} characters, over the bound of"
-            f" {_KEY_MAX_CHARS}: make several, or say / for all buckets"
+            f"the access key for these buckets would have {len(access_key)} characters (limit:"
+            f" {_KEY_MAX_CHARS}): create several keys, or use / for all buckets"
         )
     return access_key, _secret_key(access_key, secret)
 
@@ -79,20 +79,20 @@ def check(access_key: str, secrets: tuple[Secret, ...], now: float) -> tuple[Rig
 
 @lru_cache(1024)
 def _read(access_key: str, secrets: tuple[Secret, ...]) -> tuple[Rights, str]:
-    encoded = access_key.removeprefix(_MARK)
+    encoded = access_key.removeprefix(_KEY_PREFIX)
     if encoded == access_key or len(access_key) > _KEY_MAX_CHARS:
-        raise _invalid("is not one of dws")
+        raise _invalid("was not issued by dws")
     try:
-        said = b32decode(encoded + "=" * (-len(encoded) % 8))
-        key_id, until = _HEAD.unpack_from(said)
-        lines = said[_HEAD.size :].decode().split("\n")
+        payload = b32decode(encoded + "=" * (-len(encoded) % 8))
+        key_id, until = _HEADER.unpack_from(payload)
+        lines = payload[_HEADER.size :].decode().split("\n")
         write, read = (tuple(filter(None, line.split("/"))) for line in lines)
     except (ValueError, struct.error):
-        raise _invalid("is cut off or mistyped") from None
+        raise _invalid("is truncated or mistyped") from None
     for secret in secrets:
         if secret.key_id().startswith(key_id.hex()):
             return Rights(write, read, until), _secret_key(access_key, secret)
-    raise _invalid("is of another cluster, or of keys that are no longer valid")
+    raise _invalid("belongs to another cluster, or the cluster keys that issued it are no longer valid")
 
 
 def _secret_key(access_key: str, secret: Secret) -> str:
@@ -101,5 +101,5 @@ def _secret_key(access_key: str, secret: Secret) -> str:
 
 def _invalid(why: str) -> S3Error:
     return S3Error(
-        "InvalidAccessKeyId", f"the access key {why}; `dws token --s3 /BUCKET/ --for 90d` makes one"
+        "InvalidAccessKeyId", f"the access key {why}; create one with `dws token --s3 /BUCKET/ --for 90d`"
     )

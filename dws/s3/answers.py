@@ -15,7 +15,7 @@ ACCOUNT: Final = fields(ID=OWNER_ID, DisplayName=OWNER_ID)
 OWNER: Final = element("Owner", ACCOUNT)
 
 _HEADERS: Final = [("content-type", "application/xml")]
-_SILENCE_S: Final = 5.0
+_KEEPALIVE_S: Final = 5.0
 
 
 def answer_xml(request: Request, name: str, *children: str) -> None:
@@ -23,7 +23,7 @@ def answer_xml(request: Request, name: str, *children: str) -> None:
 
 
 async def answer_when_done(
-    request: Request, name: str, work: Coroutine[Any, Any, str], silence_s: float = _SILENCE_S
+    request: Request, name: str, work: Coroutine[Any, Any, str], silence_s: float = _KEEPALIVE_S
 ) -> None:
     """Respond with the XML elements that `work` returns. If `work` is slow, send 200 and then whitespace to
     keep the connection alive, as S3 does. Clients know that an error document may follow."""

@@ -10,7 +10,7 @@ from dws.s3.errors import S3Error
 def whole_number(name: str, text: str) -> int:
     text = text.strip()
     if not (text.isascii() and text.isdigit() and len(text) < 20):
-        raise S3Error("InvalidArgument", f"{name}: {text[:40]!r} is no whole number of 0 or more")
+        raise S3Error("InvalidArgument", f"{name} must be a non-negative integer, got {text[:40]!r}")
     return int(text)
 
 
@@ -23,10 +23,10 @@ def key_encoder(query: Mapping[str, str]) -> Callable[[str], str]:
     """Return the function that encodes object keys in a listing, as selected by `encoding-type`."""
     encoding = query.get("encoding-type", "")
     if encoding not in ("", "url"):
-        raise S3Error("InvalidArgument", f"encoding-type is url, not {encoding[:40]!r}")
+        raise S3Error("InvalidArgument", f"encoding-type must be 'url', got {encoding[:40]!r}")
     return quote if encoding else str
 
 
 def check_version(version: str | None) -> None:
     if version and version != "null":
-        raise S3Error("NoSuchVersion", "dws keeps one version of an object, whose id is null")
+        raise S3Error("NoSuchVersion", "versioning is not supported: the only valid version id is 'null'")

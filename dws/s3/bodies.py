@@ -18,10 +18,10 @@ from dws.s3.checksums import BodyCheck
 from dws.s3.errors import S3Error
 
 #: Twice the maximum object size, to allow for aws-chunked framing.
-_BOUNDS: Final = BodyBounds(page_max_bytes=2 * PAGE_MAX_BYTES)
+_LIMITS: Final = BodyBounds(page_max_bytes=2 * PAGE_MAX_BYTES)
 #: Blocks of at least this size are hashed in a thread, which uses another core and blocks no other request.
 _THREAD_BYTES: Final = 256 * KIB
-_BUSY: Final = "the door has as many uploads under way as it takes: try again"
+_BUSY: Final = "too many concurrent uploads on this S3 gateway; retry later"
 _CODES: Final = {
     400: "IncompleteBody",
     408: "RequestTimeout",
@@ -43,7 +43,7 @@ class Intake:
     def ending(self) -> None:
         """Interrupt all body reads at shutdown. The clients get a 503 response and can retry."""
         for reader in self.readers:
-            reader.interrupt(BodyFailed(503, "the door is shutting down"))
+            reader.interrupt(BodyFailed(503, "the S3 gateway is shutting down"))
 
 
 class Body:
@@ -55,9 +55,9 @@ class Body:
         self._check = check
         self._intake = intake
         self._fields = exchange.headers
-        self._reader = BodyReader(exchange, int(self._fields.get("content-length", -1)), _BOUNDS)
+        self._reader = BodyReader(exchange, int(self._fields.get("content-length", -1)), _LIMITS)
         self._collected = Claim(intake.collected)
-        self._has_turn = False
+        self._has_slot = False
         self._has_ended = False
         intake.readers.add(self._reader)
 
@@ -72,20 +72,20 @@ class Body:
 
     async def whole(self, max_bytes: int) -> bytes:
         if self.size > max_bytes or len(data := await self._collect(max_bytes)) > max_bytes:
-            raise S3Error("MaxMessageLengthExceeded", f"this request's body has at most {max_bytes:,} bytes")
+            raise S3Error("MaxMessageLengthExceeded", f"request body too large (limit: {max_bytes:,} bytes)")
         return data
 
     async def source(self) -> bytes | SizedStream:
         """Return the body as the data source for a put. A body of up to one chunk is buffered, so that it can
         share a write batch and be resent if a server fails."""
         if self._reader.length < 0 and "transfer-encoding" not in self._fields:
-            raise S3Error("MissingContentLength", "say how long the object is, by Content-Length")
+            raise S3Error("MissingContentLength", "the upload requires a Content-Length header")
         first = await self._collect(CHUNK_BYTES) if self.size <= CHUNK_BYTES else b""
         if self._has_ended and len(first) <= CHUNK_BYTES:
             return first
         try:
             async with asyncio.timeout(self._intake.wait_s):
-                self._has_turn = await self._intake.streams.acquire()
+                self._has_slot = await self._intake.streams.acquire()
         except TimeoutError:
             raise TryAgain(_BUSY) from None
         return SizedStream(self._stream(first), self.size)
@@ -93,7 +93,7 @@ class Body:
     def close(self) -> None:
         self._intake.readers.remove(self._reader)
         self._collected.release()
-        if self._has_turn:
+        if self._has_slot:
             self._intake.streams.release()
 
     async def _collect(self, size_bytes: int) -> bytes:
@@ -128,5 +128,5 @@ class Body:
         return block
 
     def _count(self, size_bytes: int) -> None:
-        if not self._has_turn:
+        if not self._has_slot:
             self._collected.add(size_bytes)

@@ -23,7 +23,7 @@ async def list_buckets(storage: Storage, request: Request) -> None:
 async def create_bucket(storage: Storage, request: Request) -> None:
     """Create a bucket, ignoring the region. It may already exist: rclone creates it before writing."""
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
-        raise S3Error("NotImplemented", "dws does not lock objects")
+        raise S3Error("NotImplemented", "Object Lock is not supported")
     body = await request.body.whole(XML_MAX_BYTES)
     # An upload of an XML file with the bucket in Host must not look successful.
     if body and parse(body).tag not in ("CreateBucketConfiguration", "CreateBucketConstraint"):
@@ -45,7 +45,7 @@ async def delete_bucket(storage: Storage, request: Request) -> None:
     bucket = request.bucket
     await storage.require_bucket(bucket)
     if await storage.has_pages(bucket):
-        raise S3Error("BucketNotEmpty", f"the bucket {bucket!r} still has objects, or releases of a site")
+        raise S3Error("BucketNotEmpty", f"the bucket {bucket!r} still contains objects or site releases")
     await storage.remove_below(f"{UPLOADS}{bucket}/")
     await storage.remove_below(f"{PARTS}{bucket}/")
     await storage.unmark(bucket)

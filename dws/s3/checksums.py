@@ -72,7 +72,7 @@ def digest_of(field: str, data: bytes) -> bytes:
 def _new_hash(field: str) -> _Hash:
     algorithm = field.rpartition("-")[2]
     if algorithm not in _ALGORITHMS:
-        raise S3Error("InvalidRequest", f"{field} is none of the checksums {', '.join(_ALGORITHMS)}")
+        raise S3Error("InvalidRequest", f"unsupported checksum {field}; supported: {', '.join(_ALGORITHMS)}")
     return _ALGORITHMS[algorithm]()
 
 
@@ -88,23 +88,23 @@ class BodyCheck:
     ) -> None:
         self.decoded_bytes = 0
         self._hashes = {"md5": _ALGORITHMS["md5"]()}
-        self._promised: list[tuple[str, _Hash, bytes]] = []
+        self._expected: list[tuple[str, _Hash, bytes]] = []
         self._decoder = None
         if payload in _SIGNED_CHUNKS:
             self._decoder = ChunkDecoder(chain)
         elif payload == _UNSIGNED_CHUNKS or (payload == UNSIGNED_PAYLOAD and _DECODED_LENGTH in fields):
             self._decoder = ChunkDecoder(None)
         elif _SHA256.fullmatch(payload):
-            self._promised.append((PAYLOAD_FIELD, self._hash("sha256"), bytes.fromhex(payload)))
+            self._expected.append((PAYLOAD_FIELD, self._hash("sha256"), bytes.fromhex(payload)))
         elif payload != UNSIGNED_PAYLOAD:
-            raise S3Error("InvalidArgument", f"{PAYLOAD_FIELD} is neither a SHA-256 nor a known kind of body")
+            raise S3Error("InvalidArgument", f"{PAYLOAD_FIELD} must be a SHA-256 or a supported payload type")
         self.size = _size(fields, "content-length" if self._decoder is None else _DECODED_LENGTH)
         """The body size without aws-chunked framing, or -1 if the client did not declare it."""
         if "content-md5" in fields:
-            self._promise("content-md5", fields["content-md5"])
+            self._expect("content-md5", fields["content-md5"])
         in_head = checksum_fields(fields) if is_object else []
         for name in in_head:
-            self._promise(name, fields[name])
+            self._expect(name, fields[name])
         self._in_trailer = fields.get("x-amz-trailer", "").lower().replace(",", " ").split()
         self._checksums = [(name, self._hash(name)) for name in in_head + self._in_trailer]
 
@@ -123,7 +123,7 @@ class BodyCheck:
             data = self._decoder.feed(data)
         self.decoded_bytes += len(data)
         if 0 <= self.size < self.decoded_bytes:
-            raise S3Error("IncompleteBody", f"the body has more than the {self.size:,} bytes promised")
+            raise S3Error("IncompleteBody", f"the body is longer than the declared {self.size:,} bytes")
         for each in self._hashes.values():
             each.update(data)
         return data
@@ -131,13 +131,13 @@ class BodyCheck:
     def end(self) -> None:
         trailer = self._decoder.end() if self._decoder is not None else {}
         if self.decoded_bytes < self.size:
-            text = f"the body has {self.decoded_bytes:,} of the {self.size:,} bytes promised"
+            text = f"the body has only {self.decoded_bytes:,} of the declared {self.size:,} bytes"
             raise S3Error("IncompleteBody", text)
         if trailer.keys() != set(self._in_trailer):
-            raise S3Error("MalformedTrailerError", "the body's trailer is not what x-amz-trailer names")
+            raise S3Error("MalformedTrailerError", "the trailer fields do not match the x-amz-trailer header")
         for name, value in trailer.items():
-            self._promise(name, value)
-        for name, computed, digest in self._promised:
+            self._expect(name, value)
+        for name, computed, digest in self._expected:
             if computed.digest() != digest:
                 code = "XAmzContentSHA256Mismatch" if name == PAYLOAD_FIELD else "BadDigest"
                 raise S3Error(code, f"the body does not match its {name}")
@@ -149,7 +149,7 @@ class BodyCheck:
             self._hashes[algorithm] = _new_hash(field)
         return self._hashes[algorithm]
 
-    def _promise(self, field: str, value: str) -> None:
+    def _expect(self, field: str, value: str) -> None:
         computed = self._hash(field)
         try:
             digest = b64decode(value, validate=True)
@@ -158,14 +158,14 @@ class BodyCheck:
         if len(digest) != computed.digest_size:
             code = "InvalidDigest" if field == "content-md5" else "InvalidRequest"
             raise S3Error(code, f"{field} must be {computed.digest_size} bytes in Base64")
-        self._promised.append((field, computed, digest))
+        self._expected.append((field, computed, digest))
 
 
 def _size(fields: Mapping[str, str], name: str) -> int:
     if (text := fields.get(name)) is None:
         return -1
     if not (text.isdecimal() and len(text) <= 20):
-        raise S3Error("InvalidArgument", f"{name} is no number of bytes")
+        raise S3Error("InvalidArgument", f"{name} must be a non-negative integer")
     if int(text) > PAGE_MAX_BYTES:
-        raise S3Error("EntityTooLarge", f"an object has at most {PAGE_MAX_BYTES:,} bytes")
+        raise S3Error("EntityTooLarge", f"the object is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
     return int(text)

@@ -84,4 +84,4 @@ class ChunkDecoder:
 
 
 def _misframed() -> S3Error:
-    return S3Error("IncompleteBody", "the body is not aws-chunked, or a chunk has not the size that it says")
+    return S3Error("IncompleteBody", "invalid aws-chunked encoding, or a chunk has the wrong declared size")

@@ -51,7 +51,7 @@ def judge_read(headers: Mapping[str, str], record: Record) -> Verdict:
         raise _failed()
     if verdict.status == 416:
         size = ("content-range", f"bytes */{record.size}")
-        raise S3Error("InvalidRange", f"the object has {record.size:,} bytes, none in that range", (size,))
+        raise S3Error("InvalidRange", f"the range is outside the object's {record.size:,} bytes", (size,))
     return verdict
 
 
@@ -71,7 +71,7 @@ def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
     modified = None if modified_text is None else _seconds(modified_text)
     if record is None:
         if if_match is not None:
-            raise S3Error("NoSuchKey", "there is no object that If-Match could match")
+            raise S3Error("NoSuchKey", "the If-Match condition failed because the object does not exist")
         return ABSENT
     asked = Asked(if_match=if_match, if_none_match=if_none_match, if_unmodified_since=since)
     if _judge(record, asked).status != 200:
@@ -114,4 +114,4 @@ def _judge(record: Record, asked: Asked) -> Verdict:
 
 
 def _failed() -> S3Error:
-    return S3Error("PreconditionFailed", "the object is not as the request's conditions want it")
+    return S3Error("PreconditionFailed", "at least one precondition of the request was not met")

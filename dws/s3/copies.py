@@ -24,11 +24,11 @@ async def copy_object(storage: Storage, request: Request) -> None:
     name, metadata = name_of(request.bucket, request.key), sent_metadata(request.headers)
     directive = request.headers.get("x-amz-metadata-directive", "COPY").upper()
     if directive not in ("COPY", "REPLACE"):
-        raise S3Error("InvalidArgument", "x-amz-metadata-directive is COPY or REPLACE")
+        raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE")
     source = await source_of(storage, request)
     if directive == "COPY":
         if source.name == name and "x-amz-storage-class" not in request.headers:
-            raise S3Error("InvalidRequest", "a copy of an object onto itself has to REPLACE its metadata")
+            raise S3Error("InvalidRequest", "to copy an object onto itself, use metadata directive REPLACE")
         metadata = stored_metadata(source)
     await storage.require_bucket(request.bucket, for_writing=True)
     condition = await storage.condition(request, name)
@@ -45,7 +45,7 @@ async def copy(
     try:
         at = await storage.put(request, name, span, metadata, condition=condition, expires=expires)
     except SourceChanged:
-        raise S3Error("SlowDown", "the source changed while it was copied: try again") from None
+        raise S3Error("SlowDown", "the source object changed during the copy; retry the request") from None
     return fields(ETag=f'"{metadata.pairs[ETAG]}"', LastModified=timestamp(at))
 
 
@@ -74,7 +74,7 @@ def asked_span(request: Request, source: Record) -> Span:
         return whole(source)
     found = _RANGE.fullmatch(field)
     if found is None or int(found[1]) > int(found[2]):
-        raise S3Error("InvalidArgument", f"{COPY_SOURCE}-range has the form bytes=FIRST-LAST")
+        raise S3Error("InvalidArgument", f"{COPY_SOURCE}-range must have the form bytes=FIRST-LAST")
     if int(found[2]) >= source.size:
-        raise S3Error("InvalidRange", f"the source has only {source.size:,} bytes")
+        raise S3Error("InvalidRange", f"the copy range exceeds the source object's {source.size:,} bytes")
     return Span(source.name, source.version, int(found[1]), int(found[2]) + 1)

@@ -49,50 +49,50 @@ class Door:
         self._intake = intake
         self._own_hosts = own_hosts
         # Sent even without an Origin header: a browser may give a script the cached response of an <img>.
-        self._common = _CORS if keyring is not None else ()
-        self._requests = Room(_REQUESTS_MAX, "the door has as many requests under way as it takes: try again")
+        self._common_headers = _CORS if keyring is not None else ()
+        self._requests = Room(_REQUESTS_MAX, "too many concurrent requests on this S3 gateway; retry later")
         self._warned_at = -math.inf
 
-    async def answer(self, exchange: Exchange) -> None:
+    async def handle(self, exchange: Exchange) -> None:
         if exchange.is_received:
             # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
         try:
-            await self._let_in(exchange)
+            await self._dispatch(exchange)
         except S3Error as error:
-            self._refuse(exchange, error)
+            self._send_error(exchange, error)
         except DwsError as error:
-            self._refuse(exchange, s3_error(error))
+            self._send_error(exchange, s3_error(error))
         except ClientGone:
             raise
         except Exception:
             _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
-            self._refuse(exchange, S3Error("InternalError", "this is a fault of the door; its log says more"))
+            self._send_error(exchange, S3Error("InternalError", "internal error; see the S3 gateway's log"))
 
-    async def _let_in(self, exchange: Exchange) -> None:
+    async def _dispatch(self, exchange: Exchange) -> None:
         secrets = tuple(self._keyring.secrets()) if self._keyring is not None else None
         if secrets is None and exchange.method not in READS:
             if origins.refusal(exchange.headers, self._own_hosts):
                 raise S3Error(
-                    "AccessDenied", "pages of other web sites may write only to a cluster with keys"
+                    "AccessDenied", "cross-origin writes are allowed only if the cluster has keys configured"
                 )
         if exchange.method == "OPTIONS":
             exchange.response_empty(200, _PREFLIGHT)
             return
-        request = Request(exchange, secrets, time.time(), self._intake, self._common)
+        request = Request(exchange, secrets, time.time(), self._intake, self._common_headers)
         try:
             with Claim(self._requests, 1):
                 await self._operate(request)
         finally:
             request.close()
 
-    def _refuse(self, exchange: Exchange, error: S3Error) -> None:
+    def _send_error(self, exchange: Exchange, error: S3Error) -> None:
         """Send an S3 error response, or abort the response if it has already started."""
-        headers = [("content-type", "application/xml"), *error.headers, *self._common]
+        headers = [("content-type", "application/xml"), *error.headers, *self._common_headers]
         if error.status == 503:
             headers.append(RETRY_AFTER)
-        is_trouble = error.status >= 500 and error.code != "NotImplemented"
-        if is_trouble and (now := time.monotonic()) - self._warned_at >= _WARN_EVERY_S:
+        is_server_error = error.status >= 500 and error.code != "NotImplemented"
+        if is_server_error and (now := time.monotonic()) - self._warned_at >= _WARN_EVERY_S:
             self._warned_at = now
-            _log.warning("answered %s: %a", error.code, str(error))
+            _log.warning("S3 request failed with %s: %a", error.code, str(error))
         exchange.response_bytes(error.status, headers, DECLARATION.encode() + error.document())

@@ -32,7 +32,7 @@ _CODES: Final = {
 }
 STATUS: Final = {code: status for status, codes in _CODES.items() for code in codes.split()}
 
-_OF_THE_CLUSTER: Final[dict[type[errors.DwsError], str]] = {
+_CODE_BY_CLUSTER_ERROR: Final[dict[type[errors.DwsError], str]] = {
     errors.BadName: "InvalidArgument",
     errors.BadRequest: "InvalidRequest",
     errors.OverBound: "EntityTooLarge",
@@ -62,4 +62,4 @@ class S3Error(Exception):
 
 def s3_error(error: errors.DwsError) -> S3Error:
     """Convert a cluster error. NotAllowed is about the gateway's own key, so it is not AccessDenied."""
-    return S3Error(_OF_THE_CLUSTER.get(type(error), "ServiceUnavailable"), str(error))
+    return S3Error(_CODE_BY_CLUSTER_ERROR.get(type(error), "ServiceUnavailable"), str(error))

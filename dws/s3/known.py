@@ -43,35 +43,35 @@ class KnownObjects:
 
     def __init__(self, storage: Storage, calls: LeaderCalls, balancer: str) -> None:
         self._storage = storage
-        self._known: OrderedDict[tuple[str, str], Known] = OrderedDict()
-        self._known_bytes = 0
+        self._entries: OrderedDict[tuple[str, str], Known] = OrderedDict()
+        self._cached_bytes = 0
         # No callbacks are needed: lookups update the lease keeper, which is consulted on every use.
-        self._holding = Holding(calls, balancer, lambda names: None)
-        self._lookups = Lookups(calls.loop, calls, balancer, self._holding, lambda *answer: None)
+        self._leases = Holding(calls, balancer, lambda names: None)
+        self._lookups = Lookups(calls.loop, calls, balancer, self._leases, lambda *answer: None)
 
     async def find(self, bucket: str, key: str) -> Known:
         """Return the current metadata of an object. Raises S3Error if it does not exist."""
-        known = self._known.get((bucket, key))
-        if known is not None:
-            leased = self._holding.find((known.record.name,))
-            if leased and leased[0] and leased[0][0] == known.record.version:
-                return known
+        cached = self._entries.get((bucket, key))
+        if cached is not None:
+            leased = self._leases.find((cached.record.name,))
+            if leased and leased[0] and leased[0][0] == cached.record.version:
+                return cached
         record = await self._storage.require_object(bucket, key)
-        if known is not None and known.record == record:
-            if self._holding.until > lease_clock():
+        if cached is not None and cached.record == record:
+            if self._leases.until > lease_clock():
                 self._lookups.locate(record.name, None)
-            return known
-        if replaced := self._known.pop((bucket, key), None):
-            self._known_bytes -= replaced.memory_bytes
-        known = self._known[bucket, key] = Known(record, _fields_of(record))
-        self._known_bytes += known.memory_bytes
-        while self._known_bytes > _KNOWN_MAX_BYTES:
-            self._known_bytes -= self._known.popitem(last=False)[1].memory_bytes
-        return known
+            return cached
+        if replaced := self._entries.pop((bucket, key), None):
+            self._cached_bytes -= replaced.memory_bytes
+        cached = self._entries[bucket, key] = Known(record, _fields_of(record))
+        self._cached_bytes += cached.memory_bytes
+        while self._cached_bytes > _KNOWN_MAX_BYTES:
+            self._cached_bytes -= self._entries.popitem(last=False)[1].memory_bytes
+        return cached
 
     def release(self) -> None:
         """Release the lease permanently, so that writers do not wait for a process that has exited."""
-        self._holding.release()
+        self._leases.release()
 
 
 def _fields_of(record: Record) -> dict[str, str]:

@@ -16,7 +16,7 @@ from dws.s3.storage import Storage
 from dws.s3.xml import element, escaped, fields, timestamp
 
 #: How many consecutive release folders one listing request may skip before it fails.
-_PASSED_MAX: Final = 1_000
+_SKIPPED_MAX: Final = 1_000
 
 
 async def list_objects(storage: Storage, request: Request) -> None:
@@ -55,7 +55,7 @@ def _key_in(token: str) -> str:
     try:
         return b64decode(token, b"-_", validate=True).decode()
     except ValueError:
-        raise S3Error("InvalidArgument", "the continuation token is none that a listing gave") from None
+        raise S3Error("InvalidArgument", "invalid continuation token") from None
 
 
 async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing, str | None]:
@@ -64,7 +64,7 @@ async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing
     limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
     if delimiter.endswith(" ") or len(delimiter) > NAME_MAX_BYTES:
         # A trailing space would match the space that is appended to the name of a folder marker.
-        raise S3Error("InvalidArgument", "a delimiter is no longer than a key, and does not end in a space")
+        raise S3Error("InvalidArgument", "the delimiter must not end in a space or be longer than a key")
     prefix, after = span_of(bucket, query.get("prefix", ""), after)
     listing = Listing([], False)
     if limit and len(prefix) <= NAME_MAX_BYTES:
@@ -76,7 +76,7 @@ async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing
 
 async def _without_releases(storage: Storage, prefix: str, after: str, delimiter: str, limit: int) -> Listing:
     """List without site releases, which `sync --delete` must not remove. An empty result means the end."""
-    for _ in range(_PASSED_MAX):
+    for _ in range(_SKIPPED_MAX):
         listing = await storage.client.listing(prefix, after=after, delimiter=delimiter, limit=limit)
         records = [each for each in listing.records if not is_in_releases(each.name)]
         folders = [each for each in listing.folders if not is_in_releases(each)]
@@ -85,11 +85,11 @@ async def _without_releases(storage: Storage, prefix: str, after: str, delimiter
         site, is_inside, _rest = listing.last.partition(RELEASES_FOLDER)
         after = max(listing.last, f"{site}{RELEASES_FOLDER}\U0010ffff" if is_inside else "")
     raise S3Error(
-        "InvalidArgument", f"over {_PASSED_MAX:,} sites with releases lie here: give a longer prefix"
+        "InvalidArgument", f"the listing would skip over {_SKIPPED_MAX:,} release folders: use a longer prefix"
     )
 
 
-def _entries(request: Request, listing: Listing, tag: str, of_each: str) -> list[str]:
+def _entries(request: Request, listing: Listing, tag: str, per_object: str) -> list[str]:
     """Return the XML elements that all three listing operations share."""
     query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
     head = fields(
@@ -104,7 +104,7 @@ def _entries(request: Request, listing: Listing, tag: str, of_each: str) -> list
     objects = [
         f"<{tag}><Key>{escaped(encode(key_of(bucket, record.name)))}</Key>"
         f'<LastModified>{timestamp(record.modified)}</LastModified><ETag>"{etag_of(record)}"</ETag>'
-        f"<Size>{record.size}</Size><StorageClass>STANDARD</StorageClass>{of_each}</{tag}>"
+        f"<Size>{record.size}</Size><StorageClass>STANDARD</StorageClass>{per_object}</{tag}>"
         for record in listing.records
     ]
     folders = [fields(Prefix=encode(key_of(bucket, folder))) for folder in listing.folders]

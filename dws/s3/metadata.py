@@ -22,13 +22,13 @@ ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560
 """The limit on stored names and values. The rest of `extra` is reserved for a multipart upload's key."""
 
-_OWN: Final = "x-amz-meta-"
+_USER_PREFIX: Final = "x-amz-meta-"
 _STANDARD: Final = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
 OVERRIDES: Final = {f"response-{name}": name for name in (*_STANDARD, "content-type")}
 #: Content types that clients send by default when they do not know the real type.
-_NO_TYPES: Final = ("binary/octet-stream", "application/x-www-form-urlencoded")
+_DEFAULT_TYPES: Final = ("binary/octet-stream", "application/x-www-form-urlencoded")
 #: To ignore these would let a client believe that its object is encrypted, locked or appended to.
-_PROMISES: Final = ("x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes")
+_UNSUPPORTED: Final = ("x-amz-server-side-encryption", "x-amz-object-lock-", "x-amz-write-offset-bytes")
 _NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
 _TAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
@@ -48,24 +48,24 @@ def sent_metadata(headers: Fields) -> Metadata:
     """Return the object metadata in a request's headers. Raises S3Error if it cannot be stored."""
     pairs = {}
     for name in headers:
-        if name.startswith(_OWN) or name in _STANDARD:
+        if name.startswith(_USER_PREFIX) or name in _STANDARD:
             pairs[name] = ",".join(headers.get_all(name))
             _check_field(name, pairs[name])
-        elif name.startswith(_PROMISES):
+        elif name.startswith(_UNSUPPORTED):
             raise S3Error("NotImplemented", f"{name[:80]}: dws does not encrypt, lock or append to objects")
     if sum(len(name) + len(value.encode()) for name, value in pairs.items()) > METADATA_MAX_BYTES:
-        raise S3Error("MetadataTooLarge", f"an object's metadata has at most {METADATA_MAX_BYTES:,} bytes")
+        raise S3Error("MetadataTooLarge", f"object metadata too large (limit: {METADATA_MAX_BYTES:,} bytes)")
     kind = headers.get("content-type", "").strip()
     if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
-        raise S3Error("InvalidArgument", f"Content-Type has at most {CONTENT_TYPE_MAX} characters of ASCII")
-    return Metadata("" if bare_type(kind) in _NO_TYPES else kind, pairs)
+        raise S3Error("InvalidArgument", f"Content-Type must be at most {CONTENT_TYPE_MAX} ASCII characters")
+    return Metadata("" if bare_type(kind) in _DEFAULT_TYPES else kind, pairs)
 
 
 def stored_metadata(record: Record) -> Metadata:
     pairs = {
         name: value
         for name, value in record.extra.items()
-        if (name.startswith(_OWN) or name in _STANDARD) and _is_field(name, value)
+        if (name.startswith(_USER_PREFIX) or name in _STANDARD) and _is_field(name, value)
     }
     return Metadata(record.content_type, pairs)
 
@@ -98,4 +98,4 @@ def _is_field(name: str, value: str) -> bool:
 
 def _check_field(name: str, value: str) -> None:
     if not _is_field(name, value):
-        raise S3Error("InvalidArgument", f"the field {name[:80]!r} has a character that HTTP does not allow")
+        raise S3Error("InvalidArgument", f"the header {name[:80]!r} contains a character not allowed in HTTP")

@@ -42,7 +42,7 @@ _KEY: Final = "key"
 _UPLOAD: Final = "upload"
 #: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
 _VERIFIED: Final = "verified"
-_OF_UPLOAD: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass="STANDARD")
+_UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass="STANDARD")
 
 
 async def create_upload(storage: Storage, request: Request) -> None:
@@ -53,8 +53,8 @@ async def create_upload(storage: Storage, request: Request) -> None:
     metadata = Metadata(sent.content_type or content_type(name), sent.pairs | {_KEY: request.key})
     end = int(time.time()) + KEEP_S
     await storage.put(request, f"{UPLOADS}{request.bucket}/{upload_id}", b"", metadata, expires=end)
-    told = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
-    answer_xml(request, "InitiateMultipartUploadResult", told)
+    details = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
+    answer_xml(request, "InitiateMultipartUploadResult", details)
 
 
 async def upload_part(storage: Storage, request: Request) -> None:
@@ -102,10 +102,10 @@ def named_parts(body: bytes) -> dict[int, NamedPart]:
         for each in parse(body).findall("Part")
     ]
     if not parts:
-        raise malformed("names no part")
+        raise malformed("lists no parts")
     for (before, _), (number, _) in pairwise(parts):
         if number <= before:
-            raise S3Error("InvalidPartOrder", f"part {number} follows part {before}: numbers have to rise")
+            raise S3Error("InvalidPartOrder", f"parts must be in ascending order: {number} follows {before}")
     for number, part in parts:
         if not _ID.fullmatch(part.etag):
             raise _invalid_part(number)
@@ -161,11 +161,11 @@ async def _join(
     try:
         await storage.put(request, name, spans, metadata, condition=await storage.condition(request, name))
     except SourceChanged:
-        raise S3Error("SlowDown", "a part changed while the upload was completed: try again") from None
+        raise S3Error("SlowDown", "a part changed while completing the upload; retry the request") from None
 
 
 def _invalid_part(number: int) -> S3Error:
-    return S3Error("InvalidPart", f"part {number} was not uploaded, or has another ETag")
+    return S3Error("InvalidPart", f"part {number} was not uploaded, or its ETag does not match")
 
 
 
@@ -182,7 +182,7 @@ async def list_parts(storage: Storage, request: Request) -> None:
         NextPartNumberMarker=_number_of(records[-1]) if records else marker, MaxParts=limit,
         IsTruncated=bool(limit) and listing.more,
     )  # fmt: skip
-    answer_xml(request, "ListPartsResult", head, _OF_UPLOAD, *map(_part_entry, records))
+    answer_xml(request, "ListPartsResult", head, _UPLOAD_ELEMENTS, *map(_part_entry, records))
 
 
 def _part_entry(part: Record) -> str:
@@ -197,8 +197,8 @@ async def list_uploads(storage: Storage, request: Request) -> None:
     entries, key, upload_id = [], "", ""
     for key, upload_id, began in found[:limit]:
         if upload_id:
-            told = fields(Key=encode(key), UploadId=upload_id, Initiated=timestamp(began))
-            entries.append(element("Upload", told, _OF_UPLOAD))
+            details = fields(Key=encode(key), UploadId=upload_id, Initiated=timestamp(began))
+            entries.append(element("Upload", details, _UPLOAD_ELEMENTS))
         else:
             entries.append(element("CommonPrefixes", fields(Prefix=encode(key))))
     head = fields(
@@ -253,7 +253,7 @@ def _path(request: Request) -> str:
 
 
 def _no_upload() -> S3Error:
-    return S3Error("NoSuchUpload", "this key has no such upload: it may be complete, aborted, or a week old")
+    return S3Error("NoSuchUpload", "no such upload for this key: completed, aborted, or expired after a week")
 
 
 def _parts_prefix(request: Request) -> str:
@@ -269,7 +269,7 @@ def _number_of(part: Record) -> int:
 
 
 def _part_number(text: str) -> int:
-    number = whole_number("a part's number", text)
+    number = whole_number("the part number", text)
     if not 1 <= number <= PARTS_MAX:
-        raise S3Error("InvalidArgument", f"a part's number is from 1 to {PARTS_MAX:,}, not {number:,}")
+        raise S3Error("InvalidArgument", f"the part number must be from 1 to {PARTS_MAX:,}, got {number:,}")
     return number

@@ -29,7 +29,7 @@ def is_bucket(bucket: str) -> bool:
 
 def check_bucket(bucket: str) -> None:
     if not is_bucket(bucket):
-        raise S3Error("InvalidBucketName", f"no bucket can have the name {bucket[:80]!r}")
+        raise S3Error("InvalidBucketName", f"invalid bucket name {bucket[:80]!r}")
 
 
 def is_dns_bucket(bucket: str) -> bool:
@@ -39,18 +39,18 @@ def is_dns_bucket(bucket: str) -> bool:
 
 def check_new_bucket(bucket: str) -> None:
     if not is_dns_bucket(bucket):
-        rule = "3 to 63 small letters and digits, with hyphens or single dots between them"
-        raise S3Error("InvalidBucketName", f"the name of a new bucket has {rule}")
+        rule = "3 to 63 lowercase letters and digits, with hyphens or single dots between them"
+        raise S3Error("InvalidBucketName", f"the name of a new bucket must have {rule}")
 
 
-def place_of(bucket: str, key: str) -> str:
+def _unchecked_name(bucket: str, key: str) -> str:
     """Map a key to a page name without validation, so that any string can be used as a sort position."""
     return f"/{bucket}/{key} " if _ends_blank(key) else f"/{bucket}/{key}"
 
 
 def name_of(bucket: str, key: str) -> str:
     """Return the page name for a key. Raises S3Error if the key has no valid page name."""
-    name = place_of(bucket, key)
+    name = _unchecked_name(bucket, key)
     if fault := site_name_fault(name) if key else "is empty":
         is_long = len(name.encode(errors="replace")) > NAME_MAX_BYTES
         code = "KeyTooLongError" if is_long else "InvalidArgument"
@@ -66,7 +66,7 @@ def key_of(bucket: str, name: str) -> str:
 def span_of(bucket: str, prefix: str, after: str) -> tuple[str, str]:
     """Convert a listing's key prefix and start-after key to the corresponding page names."""
     start = f"/{bucket}/{prefix}"
-    first = place_of(bucket, after)
+    first = _unchecked_name(bucket, after)
     if _ends_blank(prefix):
         # The page named exactly `start` has a key with one space fewer, which does not match the prefix.
         first = max(first, start)

@@ -65,7 +65,7 @@ def _parse_deletions(body: bytes) -> tuple[list[_Deletion], bool]:
     document = parse(body)
     objects = document.findall("Object")
     if not 0 < len(objects) <= BATCH_MAX_PAGES:
-        raise malformed(f"names {len(objects):,} objects, not 1 to {BATCH_MAX_PAGES:,}")
+        raise malformed(f"must list 1 to {BATCH_MAX_PAGES:,} objects, got {len(objects):,}")
     deletions = []
     for each in objects:
         values = {child.tag: child.text or "" for child in each}

@@ -89,14 +89,14 @@ class Operations:
     ) -> None:  # fmt: skip
         self._storage = Storage(AsyncClient(runner))
         self._hosts = HostCheck(self._storage, s3_hosts, advertise)
-        self._known = KnownObjects(self._storage, calls, balancer)
-        self._reading = Reading(self._storage.client, self._known, runner)
+        self._cache = KnownObjects(self._storage, calls, balancer)
+        self._reader = Reading(self._storage.client, self._cache, runner)
 
     def ending(self) -> None:
         """Release the cache's lease at shutdown, before the server waits for responses to finish."""
-        self._known.release()
+        self._cache.release()
 
-    async def answer(self, request: Request) -> None:
+    async def handle(self, request: Request) -> None:
         """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""
         await self._hosts.check(request)
         method, target, subresource = request.method, _target(request), _subresource(request)
@@ -105,7 +105,7 @@ class Operations:
         check_version(request.query.get("versionId"))
         if method in READS and target == "object" and not subresource:
             _check_request(request, _READ_PARAMETERS, READ_CONDITIONS)
-            await self._reading.get_object(request)
+            await self._reader.get_object(request)
         elif operation := _OPERATIONS.get((method, target, subresource)):
             _check_request(request, (subresource, *operation.parameters), operation.enforced)
             await operation.handler(self._storage, request)
@@ -115,7 +115,7 @@ class Operations:
             check_conditions(request, ())
             await answer_unsupported(self._storage, request, subresource)
         else:
-            raise S3Error("MethodNotAllowed", f"dws has no operation with {method} at this address")
+            raise S3Error("MethodNotAllowed", f"the method {method} is not allowed for this resource")
 
 
 def _target(request: Request) -> str:
@@ -133,6 +133,6 @@ def _check_request(request: Request, parameters: tuple[str, ...], enforced: tupl
         if not request.bucket:
             raise S3Error("InvalidRequest", f"with the parameter {name[:40]!r}, {_NO_BUCKET}")
         if name == "partNumber":
-            raise S3Error("InvalidArgument", "partNumber goes with an uploadId")
+            raise S3Error("InvalidArgument", "partNumber requires an uploadId")
         raise S3Error("NotImplemented", f"the subresource or query parameter {name[:40]!r} is not supported")
     check_conditions(request, enforced)

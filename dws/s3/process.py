@@ -77,11 +77,11 @@ class _Application:
         self._operations = Operations(
             self._runner, self._calls, settings.balancer, settings.s3_hosts, advertise
         )
-        self._door = Door(self._operations.answer, keyring, self._intake, hosts)
+        self._gateway = Door(self._operations.handle, keyring, self._intake, hosts)
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
         if exchange.path not in (_LIVE, _READY) or exchange.method not in READS:
-            await self._door.answer(exchange)
+            await self._gateway.handle(exchange)
             return
         try:
             if exchange.path == _READY:
@@ -105,12 +105,12 @@ def serve(settings: DoorSettings) -> int:
 
     def listening(port: int) -> None:
         url = url_of(host, port, certificate_of(settings.tls_cert, settings.tls_key))
-        _log.info("%s serves %s by S3 at %s", settings.name, settings.balancer, url)
+        _log.info("%s serves the S3 API for %s at %s", settings.name, settings.balancer, url)
         if settings.data is not None:
             announce(settings.data, _ROLE, settings.name, url)
 
     if keyring_of(settings.keys) is None:
-        _log.info("there are no keys: any access key may read and write all buckets")
+        _log.info("no cluster keys are configured: any access key may read and write all buckets")
     listeners = listeners_for(settings.workers, settings.bind, settings.port)
     try:
         if settings.workers > 1:

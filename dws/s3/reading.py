@@ -21,7 +21,7 @@ from dws.nodes.fetching import Fetching
 from dws.nodes.loop_runner import LoopRunner
 from dws.s3.conditions import judge_read
 from dws.s3.errors import S3Error
-from dws.s3.known import Known, KnownObjects
+from dws.s3.cached import Known, KnownObjects
 from dws.s3.metadata import checksums_of, overrides_of
 from dws.s3.request import Request
 
@@ -29,39 +29,39 @@ from dws.s3.request import Request
 _ATTEMPTS: Final = 16
 #: Each stream holds a few MiB in flight. Further requests for large objects get SlowDown.
 _STREAMS_MAX: Final = 256
-_KEPT_MAX_BYTES: Final = 64 * MIB
-_KEPT_MAX: Final = 65_536
+_BODIES_MAX_BYTES: Final = 64 * MIB
+_BODIES_MAX: Final = 65_536
 _IN_304: Final = ("etag", "last-modified", "cache-control", "expires")
 
 
 class Reading:
-    def __init__(self, client: AsyncClient, known: KnownObjects, runner: LoopRunner) -> None:
+    def __init__(self, client: AsyncClient, cached: KnownObjects, runner: LoopRunner) -> None:
         self._client = client
-        self._known = known
+        self._cache = cached
         self._runner = runner
         self._fetching = Fetching(runner.loop, runner)
         self._streams = 0
-        self._kept: OrderedDict[bytes, bytes] = OrderedDict()
-        self._kept_bytes = 0
+        self._bodies: OrderedDict[bytes, bytes] = OrderedDict()
+        self._bodies_bytes = 0
 
     async def get_object(self, request: Request) -> None:
         if request.query.get("partNumber", "1") != "1":
-            raise S3Error("InvalidPartNumber", "a complete object is one part: ask for a range")
+            raise S3Error("InvalidPartNumber", "partNumber must be 1; use a Range header for partial reads")
         for _ in range(_ATTEMPTS):
-            known = await self._known.find(request.bucket, request.key)
-            record = known.record
+            cached = await self._cache.find(request.bucket, request.key)
+            record = cached.record
             verdict = judge_read(request.headers, record)
-            headers = _headers(request, known, verdict)
+            headers = _headers(request, cached, verdict)
             if request.method == "HEAD" or verdict.start == verdict.end:
                 return request.answer(verdict.status, headers)
             if record.size > INLINE_MAX_BYTES:
-                if page := await self._located(record):
+                if page := await self._locate(record):
                     return await self._stream(request, page, verdict, headers)
-            elif body := self._kept.get(record.digest) or await self._fetched(record):
+            elif body := self._bodies.get(record.digest) or await self._fetch(record):
                 return request.answer(verdict.status, headers, body[verdict.start : verdict.end])
-        raise S3Error("SlowDown", "the object is replaced faster than it can be read")
+        raise S3Error("SlowDown", "the object was repeatedly overwritten during the read; retry later")
 
-    async def _fetched(self, record: Record) -> bytes | None:
+    async def _fetch(self, record: Record) -> bytes | None:
         """Fetch and cache a small object's content. Return None if the object was replaced or removed."""
         try:
             body = await self._client.get(record.name)
@@ -69,14 +69,14 @@ class Reading:
             return None
         # The client verified the bytes, but does not report which version they belong to.
         digest = blake3(body).digest()
-        if len(body) <= INLINE_MAX_BYTES and digest not in self._kept:
-            self._kept[digest] = body
-            self._kept_bytes += len(body)
-            while self._kept_bytes > _KEPT_MAX_BYTES or len(self._kept) > _KEPT_MAX:
-                self._kept_bytes -= len(self._kept.popitem(last=False)[1])
+        if len(body) <= INLINE_MAX_BYTES and digest not in self._bodies:
+            self._bodies[digest] = body
+            self._bodies_bytes += len(body)
+            while self._bodies_bytes > _BODIES_MAX_BYTES or len(self._bodies) > _BODIES_MAX:
+                self._bodies_bytes -= len(self._bodies.popitem(last=False)[1])
         return body if digest == record.digest else None
 
-    async def _located(self, record: Record) -> Page | None:
+    async def _locate(self, record: Record) -> Page | None:
         """Locate a large object's replicas. Return None if the object was replaced or removed."""
         deadline = time.monotonic() + self._client.timeout_s
         try:
@@ -87,7 +87,7 @@ class Reading:
 
     async def _stream(self, request: Request, page: Page, verdict: Verdict, headers: Headers) -> None:
         if self._streams >= _STREAMS_MAX:
-            raise S3Error("SlowDown", f"{_STREAMS_MAX} large objects are being sent already")
+            raise S3Error("SlowDown", f"too many concurrent large downloads (limit: {_STREAMS_MAX})")
         self._streams += 1
         try:
             reader = self._fetching.open(page, verdict.start, verdict.end)
@@ -100,10 +100,10 @@ class Reading:
             self._streams -= 1
 
 
-def _headers(request: Request, known: Known, verdict: Verdict) -> Headers:
+def _headers(request: Request, cached: Known, verdict: Verdict) -> Headers:
     status, start, end = verdict
-    fields = dict(known.fields)
-    if known.record.modified > (now := time.time()):
+    fields = dict(cached.fields)
+    if cached.record.modified > (now := time.time()):
         # RFC 9110, 8.8.2.1: never later than Date. The writer's clock, or a file's time, can be ahead.
         fields["last-modified"] = http_date(now // 1)
     if status == 304:
@@ -112,7 +112,7 @@ def _headers(request: Request, known: Known, verdict: Verdict) -> Headers:
         fields |= overrides_of(request.query)
     if status == 206:
         fields["content-length"] = str(end - start)
-        fields["content-range"] = f"bytes {start}-{end - 1}/{known.record.size}"
+        fields["content-range"] = f"bytes {start}-{end - 1}/{cached.record.size}"
     elif request.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
-        fields |= checksums_of(known.record)
+        fields |= checksums_of(cached.record)
     return list(fields.items())

@@ -25,7 +25,7 @@ READS: Final = ("GET", "HEAD")
 _WITHOUT_KEYS: Final = Rights((EVERY_BUCKET,), (), math.inf)
 _PARAMETERS_MAX: Final = 200
 #: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
-_OF_NO_BODY: Final = ("x-amz-checksum-crc32", "AAAAAA==")
+_EMPTY_BODY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
 
 _Headers = Sequence[tuple[str, str]]
 
@@ -55,7 +55,7 @@ class Request:
                 raise S3Error("AccessDenied", f"the access key may not write to the bucket {self.bucket!r}")
         elif self.bucket or self.key:
             self.check_read(self.bucket)
-        self.headers = _meant_fields(exchange.headers, self.query)
+        self.headers = _effective_headers(exchange.headers, self.query)
         self._payload = signature.payload
         self._intake = intake
         self._common = common
@@ -98,19 +98,19 @@ def _target(exchange: Exchange) -> tuple[str, str, dict[str, str]]:
     except UnicodeDecodeError:
         raise S3Error("InvalidURI", "the path or the query is not valid UTF-8") from None
     except ValueError:
-        raise S3Error("InvalidURI", f"a query has at most {_PARAMETERS_MAX} parameters") from None
+        raise S3Error("InvalidURI", f"too many query parameters (limit: {_PARAMETERS_MAX})") from None
     if len(query := dict(pairs)) < len(pairs):
-        raise S3Error("InvalidArgument", "the query has a parameter more than once")
+        raise S3Error("InvalidArgument", "the query string contains a duplicate parameter")
     return bucket, key, query
 
 
-def _meant_fields(fields: Fields, query: dict[str, str]) -> Fields:
+def _effective_headers(fields: Fields, query: dict[str, str]) -> Fields:
     """Return the headers, adding those that presigning moved to the query and removing `aws-chunked`."""
     fields = joined(fields)
     for name, value in query.items():
-        if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _OF_NO_BODY:
+        if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _EMPTY_BODY_CHECKSUM:
             if not (name.isascii() and (name + value).isprintable()):
-                raise S3Error("InvalidArgument", f"{name} has a character that no header can have")
+                raise S3Error("InvalidArgument", f"{name} contains a character not allowed in a header")
             fields.setdefault(name.lower(), value.encode().decode("latin-1"))
     if "aws-chunked" in fields.get("content-encoding", ""):
         codings = map(str.strip, fields.pop("content-encoding").split(","))

@@ -22,7 +22,7 @@ UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
 PAYLOAD_FIELD: Final = "x-amz-content-sha256"
 
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
-_OF_NOTHING: Final = sha256().hexdigest()
+_EMPTY_SHA256: Final = sha256().hexdigest()
 _SKEW_S: Final = 900
 _PRESIGNED_MAX_S: Final = 7 * 86_400
 _AUTHORIZATION: Final = re.compile(
@@ -32,7 +32,7 @@ _CREDENTIAL: Final = re.compile(r"([!-~]+?)/([0-9]{8}/[\w.-]{0,64}/s3/aws4_reque
 _NAMES: Final = re.compile(r"[!-~]+")
 _PLAIN_PATH: Final = re.compile(r"[\w/.~-]*", re.ASCII)
 _SPACES: Final = re.compile(r"[ \t]+")
-_REMEMBERED: Final = 1024
+_CACHE_SIZE: Final = 1024
 
 
 class Signature(Struct, frozen=True):
@@ -63,26 +63,26 @@ class Chain:
         )
         for path in paths:
             canonical = f"{method}\n{path}\n{rest}\n{first.payload}".encode("latin-1", "replace")
-            if self._holds("", sha256(canonical).hexdigest(), first.value):
+            if self._is_valid("", sha256(canonical).hexdigest(), first.value):
                 return
         raise S3Error(
             "SignatureDoesNotMatch",
-            "the secret key is wrong, or the request was changed after it was signed, as by a proxy that"
-            " rewrites Host or the path",
+            "the secret key is wrong, or the request was changed after it was signed, for example by a proxy"
+            " that rewrites Host or the path",
         )
 
     def check_chunk(self, sha256_hex: str, given: str) -> None:
-        self._check_next("-PAYLOAD", f"{_OF_NOTHING}\n{sha256_hex}", given)
+        self._check_next("-PAYLOAD", f"{_EMPTY_SHA256}\n{sha256_hex}", given)
 
     def check_trailer(self, sha256_hex: str, given: str) -> None:
         self._check_next("-TRAILER", sha256_hex, given)
 
     def _check_next(self, kind: str, hashes: str, given: str) -> None:
-        if not self._holds(kind, f"{self._last}\n{hashes}", given):
+        if not self._is_valid(kind, f"{self._last}\n{hashes}", given):
             raise S3Error("SignatureDoesNotMatch", "the body was changed after it was signed")
         self._last = given
 
-    def _holds(self, kind: str, hashes: str, given: str) -> bool:
+    def _is_valid(self, kind: str, hashes: str, given: str) -> bool:
         keyed = self._keyed.copy()
         keyed.update(f"{_ALGORITHM}{kind}\n{self._first.date}\n{self._first.scope}\n{hashes}".encode())
         return given.isascii() and hmac.compare_digest(keyed.hexdigest(), given)
@@ -94,59 +94,60 @@ def signature_of(query: Mapping[str, str], fields: Fields, now: float) -> Signat
     if len(in_header) + ("X-Amz-Signature" in query) > 1:
         raise S3Error("InvalidArgument", "the request has more than one signature")
     if in_header and in_header[0].startswith(_ALGORITHM):
-        return _of_header(in_header[0], fields, now)
+        return _parse_header(in_header[0], fields, now)
     if "X-Amz-Signature" in query:
-        return _of_query(query, fields, now)
+        return _parse_query(query, fields, now)
     if in_header or "Signature" in query:
         # This is AWS's exact wording, which s3cmd recognizes and retries with version 4.
         text = f"The authorization mechanism you have provided is not supported. Please use {_ALGORITHM}."
-        raise S3Error("InvalidRequest", text if in_header else f"{text} boto3 and aws do for the region dws.")
+        hint = "" if in_header else " In boto3 or the aws CLI, set the region to dws."
+        raise S3Error("InvalidRequest", text + hint)
     raise S3Error(
         "AccessDenied",
-        "the request is not signed. `dws token --s3` makes an access key, and in a cluster without keys any"
-        " will do; visitors read pages at a gateway",
+        "the request is not signed. Create an access key with `dws token --s3`; a cluster without keys"
+        " accepts any access key. For anonymous reads, use the HTTP gateway",
     )
 
 
-def _of_header(authorization: str, fields: Fields, now: float) -> Signature:
+def _parse_header(authorization: str, fields: Fields, now: float) -> Signature:
     malformed = "AuthorizationHeaderMalformed"
-    if (said := _AUTHORIZATION.fullmatch(authorization)) is None:
-        raise S3Error(malformed, "Authorization takes Credential, SignedHeaders and Signature")
-    credential, names, value = said.groups()
+    if (match := _AUTHORIZATION.fullmatch(authorization)) is None:
+        raise S3Error(malformed, "Authorization must contain Credential, SignedHeaders and Signature")
+    credential, names, value = match.groups()
     date = fields.get("x-amz-date", "")
     if abs(skew_s := now - _seconds(date)) > _SKEW_S:
-        text = f"the request's time is {abs(skew_s):,.0f} s from the server's, over the bound of {_SKEW_S}"
+        text = f"the request time differs from the server time by {abs(skew_s):,.0f} s (limit: {_SKEW_S} s)"
         raise S3Error("RequestTimeTooSkewed", text)
-    return _signature(malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _OF_NOTHING), value)
+    return _signature(malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _EMPTY_SHA256), value)
 
 
-def _of_query(query: Mapping[str, str], fields: Fields, now: float) -> Signature:
+def _parse_query(query: Mapping[str, str], fields: Fields, now: float) -> Signature:
     malformed = "AuthorizationQueryParametersError"
-    algorithm, credential, date, lasts, names, value = (
+    algorithm, credential, date, expires, names, value = (
         query.get(f"X-Amz-{name}", "")
         for name in ("Algorithm", "Credential", "Date", "Expires", "SignedHeaders", "Signature")
     )
     if algorithm != _ALGORITHM:
         raise S3Error(malformed, f"X-Amz-Algorithm must be {_ALGORITHM}")
-    if not (lasts.isdecimal() and len(lasts) < 10 and int(lasts) <= _PRESIGNED_MAX_S):
-        raise S3Error(malformed, f"X-Amz-Expires must be seconds, at most {_PRESIGNED_MAX_S} (a week)")
+    if not (expires.isdecimal() and len(expires) < 10 and int(expires) <= _PRESIGNED_MAX_S):
+        raise S3Error(malformed, f"X-Amz-Expires must be from 0 to {_PRESIGNED_MAX_S} seconds (one week)")
     age_s = now - _seconds(date)
-    if not -_SKEW_S <= age_s <= int(lasts):
+    if not -_SKEW_S <= age_s <= int(expires):
         raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
     payload = fields.get(PAYLOAD_FIELD) if PAYLOAD_FIELD in names else query.get("X-Amz-Content-Sha256")
     return _signature(malformed, credential, date, names, payload or UNSIGNED_PAYLOAD, value)
 
 
 def _signature(malformed: str, credential: str, date: str, names: str, payload: str, value: str) -> Signature:
-    said = _CREDENTIAL.fullmatch(credential)
-    if said is None or said[2][:8] != date[:8]:
+    match = _CREDENTIAL.fullmatch(credential)
+    if match is None or match[2][:8] != date[:8]:
         raise S3Error(malformed, f"the credential must be ACCESS_KEY/{date[:8]}/REGION/s3/aws4_request")
     if not _NAMES.fullmatch(names):
-        raise S3Error(malformed, "the signed headers must be names, with semicolons between them")
-    return Signature(said[1], said[2], date, names, payload, value)
+        raise S3Error(malformed, "SignedHeaders must be a semicolon-separated list of header names")
+    return Signature(match[1], match[2], date, names, payload, value)
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def _seconds(date: str) -> float:
     try:
         return datetime.strptime(date, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
@@ -154,7 +155,7 @@ def _seconds(date: str) -> float:
         raise S3Error("AccessDenied", "X-Amz-Date must be a time such as 20260131T235959Z") from None
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def _keyed(secret_key: str, scope: str) -> hmac.HMAC:
     """Return a cached HMAC initialized with the signing key. Callers must copy it before use."""
     key = f"AWS4{secret_key}".encode()

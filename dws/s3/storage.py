@@ -19,8 +19,8 @@ from dws.s3.request import Request
 
 #: Timeout for a write that makes no progress. Clients wait 60 s, so they still receive the error.
 _WRITE_S: Final = 45.0
-_BELIEVED_S: Final = 1.0
-_BELIEVED_MAX: Final = 4_096
+_BUCKET_CACHE_TTL_S: Final = 1.0
+_BUCKET_CACHE_MAX: Final = 4_096
 
 
 class Storage:
@@ -33,7 +33,7 @@ class Storage:
         self._marked_until.pop(bucket, None)
         if await self.record(BUCKETS + bucket) is None:
             return False
-        _believe(self._marked_until, bucket)
+        _cache_bucket(self._marked_until, bucket)
         return True
 
     async def has_pages(self, bucket: str) -> bool:
@@ -46,7 +46,7 @@ class Storage:
         try:
             await self.require_bucket(bucket)
         except S3Error:
-            _believe(self._missing_until, bucket)
+            _cache_bucket(self._missing_until, bucket)
             return False
         return True
 
@@ -55,7 +55,7 @@ class Storage:
         if time.monotonic() < self._marked_until.get(bucket, 0.0) or await self.is_marked(bucket):
             return
         if not await self.has_pages(bucket):
-            raise S3Error("NoSuchBucket", f"there is no bucket {bucket!r}")
+            raise S3Error("NoSuchBucket", f"the bucket {bucket!r} does not exist")
         if for_writing:
             await self.mark(bucket)
 
@@ -75,7 +75,7 @@ class Storage:
         record = await self.record(name_of(bucket, key))
         if record is None:
             await self.require_bucket(bucket)
-            raise S3Error("NoSuchKey", f"there is no object {key[:80]!r} in the bucket {bucket!r}")
+            raise S3Error("NoSuchKey", f"the object {key[:80]!r} does not exist in the bucket {bucket!r}")
         return record
 
     async def folders(self, prefix: str) -> AsyncIterator[str]:
@@ -142,7 +142,7 @@ class Storage:
             after, more = listing.last, listing.more
 
 
-def _believe(cache: dict[str, float], bucket: str) -> None:
-    if len(cache) >= _BELIEVED_MAX:
+def _cache_bucket(cache: dict[str, float], bucket: str) -> None:
+    if len(cache) >= _BUCKET_CACHE_MAX:
         cache.clear()
-    cache[bucket] = time.monotonic() + _BELIEVED_S
+    cache[bucket] = time.monotonic() + _BUCKET_CACHE_TTL_S

@@ -18,8 +18,8 @@ _GRANT: Final = (
 )
 _ACL: Final = ("AccessControlPolicy", OWNER + element("AccessControlList", _GRANT))
 #: Subresource → the root element and content of its default response.
-_OF_OBJECT: Final = {"acl": _ACL, "tagging": ("Tagging", element("TagSet"))}
-_OF_BUCKET: Final = {
+_OBJECT_DEFAULTS: Final = {"acl": _ACL, "tagging": ("Tagging", element("TagSet"))}
+_BUCKET_DEFAULTS: Final = {
     "accelerate": ("AccelerateConfiguration", ""),
     "acl": _ACL,
     "location": ("LocationConstraint", ""),
@@ -43,7 +43,7 @@ _NOT_SET: Final = {
     "website": "NoSuchWebsiteConfiguration",
 }
 UNSUPPORTED: Final = frozenset({
-    *_OF_BUCKET, *_NOT_SET, "analytics", "attributes", "intelligent-tiering", "inventory", "legal-hold",
+    *_BUCKET_DEFAULTS, *_NOT_SET, "analytics", "attributes", "intelligent-tiering", "inventory", "legal-hold",
     "metrics", "restore", "retention", "select", "session", "torrent",
 })  # fmt: skip
 
@@ -53,8 +53,8 @@ async def answer_unsupported(storage: Storage, request: Request, subresource: st
         await storage.require_object(request.bucket, request.key)
     else:
         await storage.require_bucket(request.bucket)
-    defaults = _OF_OBJECT if request.key else _OF_BUCKET
-    text = f"dws does not have S3's {subresource[:40]!r}"
+    defaults = _OBJECT_DEFAULTS if request.key else _BUCKET_DEFAULTS
+    text = f"the S3 feature {subresource[:40]!r} is not supported"
     if request.method == "GET" and subresource in defaults:
         answer_xml(request, *defaults[subresource])
     elif request.method == "GET" and subresource in _NOT_SET:

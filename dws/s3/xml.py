@@ -78,7 +78,7 @@ def parse(body: bytes) -> Element:
                 f"has over {_ELEMENT_ATTRIBUTES_MAX} attributes in one element, or {_ATTRIBUTES_MAX:,} in all"
             )
         if count > ELEMENTS_MAX or depth > _DEPTH_MAX:
-            raise malformed(f"has over {ELEMENTS_MAX:,} elements, or over {_DEPTH_MAX} within each other")
+            raise malformed(f"has over {ELEMENTS_MAX:,} elements, or is nested over {_DEPTH_MAX} levels deep")
         builder.start(name.rpartition(":")[2], {})
 
     def end(name: str) -> None:
@@ -87,7 +87,7 @@ def parse(body: bytes) -> Element:
         builder.end(name.rpartition(":")[2])
 
     def refuse(*declared: object) -> None:
-        raise malformed("has a document type")
+        raise malformed("must not contain a DOCTYPE declaration")
 
     parser.buffer_text = True
     parser.StartElementHandler, parser.EndElementHandler = start, end
@@ -100,5 +100,5 @@ def parse(body: bytes) -> Element:
                 raise malformed(f"has a tag or text of over {_PIECE_BYTES:,} bytes")
         parser.Parse(b"", True)
     except (expat.ExpatError, LookupError, ValueError) as error:  # the last two: unsupported encoding
-        raise malformed(f"cannot be read: {error}") from None
+        raise malformed(f"cannot be parsed: {error}") from None
     return builder.close()
