@@ -1,8 +1,7 @@
-"""Apps: WSGI and ASGI callables as nodes of a cluster. An app itself imports at most `client`.
+"""Hosting of WSGI and ASGI apps as cluster nodes. Apps need to import nothing from here except `client`.
 
-Start with node.py, a process that answers an app's requests; exchange.py is what passes between its loop and
-the thread in which wsgi.py or asgi.py call the app. master.py keeps several such processes running. How
-requests get here: dws/http/apps.py.
+Start reading at node.py, which serves an app's requests. exchange.py connects its loop to the app's threads
+(wsgi.py, asgi.py), and master.py supervises the processes. Requests come from dws/http/app_proxy/router.py.
 """
 
 from dws.apps.cluster import client

@@ -1,12 +1,9 @@
-"""ASGI apps (version 3, HTTP and WebSockets), called in an event loop of their own.
-
-What lives here: the loop and its thread, the app's lifespan, and the scope of each request. What must not:
-a request's messages (asgi_http.py, asgi_websocket.py), and sockets.
+"""Runs an ASGI 3 app (HTTP, WebSocket and lifespan) on a dedicated event loop and thread.
 
 Guarantees
-  - `begin` returns at once, and each request that comes in is answered, broken off, or left by its visitor.
+  - `begin` returns immediately. Every request ends with a response, an abort or a client disconnect.
   - Requests share no context variables, neither with each other nor with their caller.
-  - `start` and `stop` end within a bound, whatever the app does.
+  - `start` and `stop` return within a time limit, whatever the app does.
 """
 
 import asyncio
@@ -27,21 +24,21 @@ from dws.errors import ConfigError
 
 _log = logging.getLogger("dws.app")
 
-#: With 2.4 frameworks would notice that a visitor has left only when they send, and not while they wait.
+#: With spec 2.4, frameworks would notice a client disconnect only when they send, not while they wait.
 _HTTP: Final = {"version": "3.0", "spec_version": "2.3"}
 _LIFESPAN: Final = {"version": "3.0", "spec_version": "2.0"}
 
-#: Some apps load a model before they are ready.
+#: The startup timeout is long because some apps load a model first.
 _START_MOST_S: Final = 600.0
-#: At the end: for requests that still run, for those that were then cancelled, for the app's own shutdown.
+#: Shutdown timeouts: for running requests, for cancelled requests, and for the app's lifespan shutdown.
 _FINISH_S: Final = 5.0
 _CANCEL_S: Final = 2.0
 _SHUTDOWN_S: Final = 10.0
 
 
 class Asgi:
-    """app: the callable. name: for the log. server: host and port that it is reached at.
-    threads: for what the app has asyncio run in threads."""
+    """Runs an ASGI app. `name` appears in logs, `server` is the listening host and port, and `threads` is the
+    size of the event loop's default executor."""
 
     def __init__(
         self, app: Callable[..., Awaitable[None]], name: str, server: tuple[str, int], threads: int
@@ -56,11 +53,11 @@ class Asgi:
         self._tasks: set[asyncio.Task[None]] = set()
         self._lifespan = _Lifespan(app, name)
         self._stopped = asyncio.Event()
-        # Not waited for at exit: an app may block its loop for ever.
+        # A daemon thread, because an app may block its loop forever.
         self._thread = threading.Thread(target=self._run, name=f"app-{name}", daemon=True)
 
     def start(self) -> None:
-        """Returns when the app is ready. Raises ConfigError, with the app's own message, if it cannot be."""
+        """Start the app and wait until it is ready. Raises ConfigError if its startup fails or times out."""
         self._thread.start()
         try:
             self._lifespan.started.result(_START_MOST_S)
@@ -72,26 +69,26 @@ class Asgi:
             raise
 
     def begin(self, exchange: Exchange) -> None:
-        """Have the app answer. Called in any thread."""
+        """Queue a request for the app. Safe to call from any thread."""
         self._begun.append(exchange)
         if not self._is_called:
-            # One call for all that come until it is run: each costs more than all else of a short request.
+            # One wakeup serves all queued requests: a wakeup costs more than the rest of a short request.
             self._is_called = True
             self._loop.call_soon_threadsafe(self._begin_all)
 
     def soon(self, call: Callable[[], None]) -> None:
-        """Have this called by the loop, as soon as a task lets it."""
+        """Schedule `call` on the app's event loop."""
         self._loop.call_soon_threadsafe(call)
 
     def stop(self) -> None:
-        """Requests that still run have a moment to end; then the app may clean up."""
+        """Give running requests a short time to finish, then run the app's lifespan shutdown."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stopped.set)
             self._thread.join(_FINISH_S + _CANCEL_S + _SHUTDOWN_S + _CANCEL_S)
             if self._thread.is_alive():
                 _log.error("app %s: it blocks its event loop: left as it is", self._name)
 
-    # -- in the loop's thread ---------------------------------------------------------------------
+    # The methods below run in the event loop's thread.
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -100,7 +97,7 @@ class Asgi:
             try:
                 self._loop.run_until_complete(main)
             except (SystemExit, KeyboardInterrupt):
-                # Of a task that the app made: asyncio lets these two through, and stops.
+                # If one of the app's tasks raises these, asyncio propagates them and stops the loop.
                 _log.exception("app %s: a task of its own ended with this", self._name)
         self._loop.run_until_complete(self._loop.shutdown_asyncgens())
         self._loop.close()
@@ -113,11 +110,11 @@ class Asgi:
         await _cancelled(self._tasks)
         self._lifespan.shut_down()
         await asyncio.wait([lifespan], timeout=_SHUTDOWN_S)
-        # What the app has begun and forgotten, too.
+        # Also cancel any background tasks that the app left running.
         await _cancelled(asyncio.all_tasks() - {asyncio.current_task()})
 
     def _begin_all(self) -> None:
-        # First: a request that comes from here on is seen below, or has a call of its own.
+        # Clear the flag first: a request that arrives later is either seen below or schedules a new call.
         self._is_called = False
         while self._begun:
             self._tasks.add(self._loop.create_task(self._answer(self._begun.popleft()), context=Context()))
@@ -126,7 +123,7 @@ class Asgi:
         call = (WebSocketCall if exchange.request.websocket else HttpCall)(exchange, self._name)
         try:
             await call.run(self._app, self._scope(exchange))
-        except BaseException as error:  # SystemExit too: it would end the loop
+        except BaseException as error:  # including SystemExit, which would stop the loop
             call.fail(error)
         finally:
             self._tasks.discard(asyncio.current_task())
@@ -137,7 +134,7 @@ class Asgi:
             (name.lower().encode("latin-1", "replace"), value.encode("latin-1", "replace"))
             for name, value in request.headers
         ]
-        if request.host and b"host" not in dict(headers):  # HTTP/2 has it elsewhere
+        if request.host and b"host" not in dict(headers):  # HTTP/2 has no Host header
             headers.insert(0, (b"host", request.host.encode("latin-1", "replace")))
         address, port = split_netloc(request.client)
         scope = {
@@ -176,12 +173,12 @@ async def _cancelled(tasks: "set[asyncio.Task[Any]]") -> None:
 
 
 class _Lifespan:
-    """The app's start and end, if it knows of them. Many apps know of requests alone, and then raise."""
+    """Runs the ASGI lifespan protocol. Many apps do not support it and raise an exception instead."""
 
     def __init__(self, app: Callable[..., Awaitable[None]], name: str) -> None:
         self.state: dict[str, Any] = {}
         self.started: Future[None] = Future()
-        """Done when requests may come. Fails with ConfigError."""
+        """Resolves when the app is ready for requests, or fails with ConfigError."""
         self.is_there = False
         self._app = app
         self._name = name
@@ -196,7 +193,7 @@ class _Lifespan:
             if self.is_there:
                 _log.error("app %s: its lifespan failed", self._name, exc_info=error)
             elif not self.started.done():
-                # The standard has it go on. Raised after it was told to start, it may be its own failure.
+                # ASGI says to continue. An exception after lifespan.startup may be a real failure, so warn.
                 level = logging.WARNING if self._is_told else logging.INFO
                 _log.log(level, "app %s: taken to have no lifespan, since it raised %r", self._name, error)
         if not self.started.done():
@@ -222,7 +219,7 @@ class _Lifespan:
             text = str(message.get("message", "")).strip() or "it gave no reason"
             _log.error("app %s: its startup failed: %s", self._name, text)
             if not self.started.done():
-                # Frameworks send a traceback, whose last line says it.
+                # Frameworks send a traceback, and its last line is the error message.
                 self.started.set_exception(
                     ConfigError(f"app {self._name}: its startup failed: {text.splitlines()[-1]}")
                 )

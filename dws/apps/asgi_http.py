@@ -1,8 +1,4 @@
-"""One request to an ASGI app: the messages that it receives and sends.
-
-Guarantees: an app that is ahead of its visitor waits, and hears when the visitor has left. What must not live
-here: the event loop and the scope (asgi.py), and the rules of answers (reply.py).
-"""
+"""The ASGI `receive` and `send` calls for one HTTP request, with backpressure and disconnect detection."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -14,12 +10,12 @@ from dws.apps.reply import PART_BYTES, WAIT_MOST_S, BadAnswer, Reply, as_bytes, 
 _T = TypeVar("_T")
 Message = dict[str, Any]
 
-#: Parts that an app may send after the last that counts. More come from one that streams without end.
+#: How many body messages are ignored after the response has ended. More suggest an endless stream.
 _IGNORED_MAX: Final = 100
 
 
 class HttpCall(Reply):
-    """One request's messages, and the waits of its task for the visitor."""
+    """One HTTP request to an ASGI app. `send_message` waits while the client is slower than the app."""
 
     def __init__(self, exchange: Exchange, app_name: str) -> None:
         super().__init__(exchange, app_name)
@@ -28,7 +24,7 @@ class HttpCall(Reply):
         self._waiting: list[asyncio.Future[None]] | None = None
 
     async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
-        """Raises what the app does, BadAnswer, or Gone."""
+        """Call the app. Raises the app's exception, InvalidResponse or ClientDisconnected."""
         await app(scope, self.receive, self.send_message)
         self._check_end()
 
@@ -68,7 +64,7 @@ class HttpCall(Reply):
             try:
                 await self._take(part, more)
             except Gone:
-                # An app that has answered goes on with its background work. One that streams must end.
+                # After its last message, an app may continue with background work. A streaming app must stop.
                 if more:
                     raise
 
@@ -90,12 +86,13 @@ class HttpCall(Reply):
         if not more:
             self.is_over = True
         if self._is_done():
-            self._look()  # for a task that waits for the end
+            self._look()  # wake any task that waits for the response to end
         if more:
-            await asyncio.sleep(0)  # other requests have their turn, however fast this visitor is
+            await asyncio.sleep(0)  # let other requests run, even if this client is fast
 
     def _ignore(self, part: bytes) -> None:
-        """HEAD, or more than the length; or the app had said that there was no more."""
+        """Discard body data sent after the response ended: for HEAD, past its length, or after the last part.
+        """
         if part:
             self.send(part)
         self._ignored += 1
@@ -106,7 +103,7 @@ class HttpCall(Reply):
         return self.exchange.has_room() or None
 
     def _check_end(self) -> None:
-        """The app has returned."""
+        """Raise an exception if the app returned without completing its response."""
         if self.exchange.ended:
             return
         if self.exchange.is_gone:
@@ -116,7 +113,7 @@ class HttpCall(Reply):
         raise BadAnswer("the app returned before its answer ended: wanted a last http.response.body")
 
     async def _soon(self, look: Callable[[], _T | None]) -> _T:
-        """What `look` finds, unless the client stalls or leaves. Raises Gone."""
+        """Wait for `poll` to return a value. Raises ClientDisconnected if the client stalls or leaves."""
         try:
             async with asyncio.timeout(WAIT_MOST_S):
                 return await self._until(look)
@@ -124,7 +121,7 @@ class HttpCall(Reply):
             raise Gone(f"nothing was heard of the visitor for {WAIT_MOST_S:g} s") from None
 
     async def _until(self, look: Callable[[], _T | None]) -> _T:
-        """What `look` finds, as soon as it is not None."""
+        """Wait until `poll` returns a value other than None, and return that value."""
         loop = asyncio.get_running_loop()
         if self._waiting is None:
             self._waiting = []

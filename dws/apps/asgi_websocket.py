@@ -1,11 +1,9 @@
-"""One WebSocket of an ASGI app: the handshake, and the messages that the app receives and sends.
-
-What must not live here: frames, and when a visitor is given up (websocket.py).
+"""One WebSocket connection of an ASGI app: the handshake, and the messages that the app receives and sends.
 
 Guarantees
-  - Pings and the end are handled while the app does something else, as long as it has read most of what came.
-  - `send` waits while the visitor is slower, and raises Gone once it has ended.
-  - However the app ends, the visitor is told: by a status before it has accepted, by a close code after.
+  - Pings and close frames are handled while the app is busy, unless too many messages are still unread.
+  - `send` waits while the client is slower, and raises ClientDisconnected after the connection has closed.
+  - When the app exits, the client gets an HTTP status (before the accept) or a close code (after it).
 """
 
 import asyncio
@@ -27,19 +25,19 @@ from dws.apps.websocket import WebSocket
 _KEY: Final = re.compile(r"[A-Za-z0-9+/]{22}==")
 _VERSION: Final = "13"
 _PLAIN_TEXT: Final = ("content-type", "text/plain; charset=utf-8")
-#: ASGI's extension by which an app gives an ordinary answer instead.
+#: The ASGI extension that lets an app reject the handshake with an ordinary HTTP response.
 _DENIAL: Final = "websocket.http.response"
 
 
 class WebSocketCall(HttpCall):
-    """Until it is accepted it is a request like others."""
+    """A WebSocket connection to an ASGI app. It behaves like an HTTP request until the app accepts it."""
 
     def __init__(self, exchange: Exchange, app_name: str) -> None:
         super().__init__(exchange, app_name)
         self._socket = WebSocket(monotonic())
         self._is_announced = False
         self._reading: asyncio.Task[None] | None = None
-        """From when it is accepted."""
+        """The task that reads frames from the client; None until the app accepts the connection."""
         self._are_pongs_waiting = False
 
     async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
@@ -75,8 +73,6 @@ class WebSocketCall(HttpCall):
             "extensions": {_DENIAL: {}},
         }
 
-    # -- what the app calls --------------------------------------------------------------------------
-
     async def receive(self) -> Message:
         if not self._is_announced:
             self._is_announced = True
@@ -86,7 +82,7 @@ class WebSocketCall(HttpCall):
     def _next_message(self) -> Message | None:
         socket = self._socket
         if (data := socket.take()) is not None:
-            self._look()  # there may be room to read on
+            self._look()  # the reader may have buffer space again
             return {"type": "websocket.receive", "text" if isinstance(data, str) else "bytes": data}
         if self._is_done():
             socket.lose()
@@ -123,18 +119,16 @@ class WebSocketCall(HttpCall):
     async def _send(self, data: str | bytes) -> None:
         if not self._may_send():
             await self._soon(self._may_send)
-            # It takes bytes, though a ping may be far behind them.
+            # The client is reading, so it is alive, even if a ping is queued behind much data.
             self._socket.heard(monotonic())
         self._socket.send(data)
         self._pass_on()
-        await asyncio.sleep(0)  # others have their turn, however fast this visitor is
+        await asyncio.sleep(0)  # let other requests run, even if this client is fast
 
     def _may_send(self) -> bool | None:
         if self._socket.closed is not None:
             raise Gone("the WebSocket is closed")
         return self._has_room()
-
-    # -- the visitor's bytes -------------------------------------------------------------------------
 
     async def _read(self) -> None:
         socket = self._socket
@@ -146,13 +140,13 @@ class WebSocketCall(HttpCall):
                 socket.tick(monotonic())
             except Gone:
                 socket.lose()
-            # One that pings and reads nothing must not fill the memory with pongs.
+            # A client that sends pings but never reads must not fill the memory with pongs.
             self._are_pongs_waiting |= not self._pass_on()
             self._look()
             await asyncio.sleep(0)
 
     def _read_once(self) -> bool | None:
-        """True if something has happened. Raises Gone."""
+        """Process pending input. Return True on progress, otherwise None. Raises ClientDisconnected."""
         exchange, socket = self.exchange, self._socket
         if exchange.has_room():
             self._are_pongs_waiting = False
@@ -167,10 +161,10 @@ class WebSocketCall(HttpCall):
         return True
 
     def _pass_on(self) -> bool:
-        """All frames at once, so that no other comes into their midst. False if they left no room."""
+        """Queue all outgoing frames at once, so none are interleaved. Return False if the buffer is full."""
         exchange, has_room = self.exchange, True
         if data := self._socket.outgoing():
-            with suppress(Gone):  # the app hears of it by its next call
+            with suppress(Gone):  # the app's next call reports the disconnect
                 for piece in cut(data):
                     has_room = exchange.send(piece)
         if self._socket.closed is not None:

@@ -1,8 +1,4 @@
-"""The cluster, for the apps that it serves.
-
-What lives here: one client for all of an app's threads. What must not: what a client can do
-(dws/nodes/client.py).
-"""
+"""A cluster client for hosted apps, shared by all threads of a process."""
 
 import os
 from typing import Final
@@ -10,36 +6,36 @@ from typing import Final
 from dws.nodes.client import Client, connect
 from dws.nodes.keyring import Keyring
 
-#: The environment that a program is given outside the cluster, too.
+#: The same environment variables that programs outside the cluster use.
 _BALANCER: Final = "DWS_BALANCER"
 _KEY: Final = "DWS_KEY"
 _PLACE: Final = "DWS_PLACE"
 
 
 class _Served:
-    """By which cluster, once a worker has said it."""
+    """Connection settings of the cluster that hosts this app. The worker sets them at startup."""
 
     balancer = ""
     place = ""
     keyring: Keyring | None = None
 
 
-#: By process id: one that was forked cannot use its parent's.
+#: Clients by process id, because a forked process cannot use its parent's client.
 _clients: Final[dict[int, Client]] = {}
 
 
 def served_by(balancer: str, keyring: Keyring | None, place: str = "") -> None:
-    """For `client`, from now on."""
+    """Set the cluster that `client` connects to."""
     _Served.balancer = balancer
     _Served.keyring = keyring
     _Served.place = place
 
 
 def client() -> Client:
-    """This process's client of the cluster that serves the app: to be used, and not to be closed.
+    """Return this process's shared client for the cluster that hosts the app. Do not close it.
 
-    Elsewhere, as in tests or under another server, it is that of DWS_BALANCER, DWS_KEY and DWS_PLACE, as
-    for the command line.
+    Outside a dws app worker, such as in tests or under another server, the client is configured from
+    DWS_BALANCER, DWS_KEY and DWS_PLACE, like the command line.
     """
     pid = os.getpid()
     if pid not in _clients:

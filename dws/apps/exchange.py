@@ -1,11 +1,8 @@
-"""One request to an app and its answer, between the node's loop and the thread that runs the app.
-
-What lives here: the bytes on their way, both ways, and their bounds. What must not: sockets, and how an
-app is called (wsgi.py, asgi.py).
+"""Buffers for one request and its response, shared by the node's loop and the thread that runs the app.
 
 Guarantees
-  - Either side holds at most ROOM_BYTES and one part for the other; the side that is ahead waits.
-  - Once the visitor is gone all that the app's side calls raises Gone, but for `end` and `fail`.
+  - Each direction buffers at most ROOM_BYTES plus one part. The faster side waits.
+  - After the client disconnects, the app's I/O calls raise ClientDisconnected, except `end` and `fail`.
 """
 
 import threading
@@ -17,24 +14,24 @@ from typing import Final
 from dws.limits import KIB
 from dws.messages import AppRequest
 
-#: Of a body, or of an answer, that waits for the other side.
+#: The buffer limit for a request body, and for a response. When it is reached, the faster side waits.
 ROOM_BYTES: Final = 512 * KIB
 
-#: Name and value of each field, in order; of an answer, in characters that HTTP's headers have (latin-1).
+#: Header names and values, in order. Response headers contain only latin-1 characters.
 Headers = Sequence[tuple[str, str]]
 
 
 class Gone(ConnectionError):
-    """The visitor has left, or the HTTP process that asked: nobody wants the answer.
+    """The client, or the HTTP process that forwarded its request, is gone. Nobody needs the response.
 
-    An OSError, which frameworks take for what it is, and ASGI asks for.
+    This is an OSError because ASGI requires one, and frameworks recognize it as a disconnect.
     """
 
 
 class Exchange:
-    """request, body: as they came; the body's beginning, all of it unless `request.more`.
+    """One request to an app and its response. `body` is the whole request body unless `request.more` is set.
 
-    changed: told, in whichever thread, that there is something for the node's loop to do.
+    `changed` is called, from any thread, when the node's loop has work to do for this exchange.
     """
 
     __slots__ = (
@@ -45,16 +42,16 @@ class Exchange:
     def __init__(self, request: AppRequest, body: bytes, changed: "Callable[[Exchange], None]") -> None:
         self.request = request
         self.status = 0
-        """Of the answer, once it has begun."""
+        """The response status, or 0 until the response starts."""
         self.headers: Headers = ()
         self.ended = False
-        """Whether nothing follows the parts that wait."""
+        """True if no more response data follows the buffered parts."""
         self.broken = ""
-        """Why the answer has no end, once it has broken off; the parts that wait are still good."""
+        """The reason why the response was aborted, or "". The buffered parts are still valid."""
         self.is_draining = False
-        """Whether the process wants it to end, which a WebSocket never does by itself."""
+        """True if the process is draining and this WebSocket should close, as it never ends by itself."""
         self.moved_at = 0.0
-        """When bytes last came, were read by the app, or were passed on; 0 if none have."""
+        """When bytes last arrived, were read by the app, or were forwarded; 0 if that has not happened."""
         self._changed = changed
         self._lock = threading.Lock()
         self._gone = False
@@ -66,7 +63,7 @@ class Exchange:
         self._parts_bytes = 0
 
     def note_progress(self) -> None:
-        """Time limits count from now."""
+        """Restart the inactivity timeout."""
         self.moved_at = monotonic()
 
     # -- the app's side ---------------------------------------------------------------------------
@@ -76,7 +73,7 @@ class Exchange:
         return self._gone
 
     def receive(self) -> bytes | None:
-        """The next part of the body; empty at its end, and None if it has yet to come."""
+        """Return the next part of the request body, b"" at its end, or None if it has not arrived yet."""
         with self._lock:
             self._check()
             if not self._body:
@@ -90,13 +87,14 @@ class Exchange:
         return part
 
     def start(self, status: int, headers: Headers) -> None:
-        """Begin the answer. It goes out with the first part, or with `flush`."""
+        """Start the response. The headers are sent with the first body part, or by `flush`."""
         self._check()
         self.headers = headers
         self.status = status
 
     def send(self, part: bytes) -> bool:
-        """A part of the answer; whether there is room for more. It is taken in any case."""
+        """Queue a part of the response, even if the buffer is full. Return True if there is space for more.
+        """
         with self._lock:
             self._check()
             self._parts.append(part)
@@ -106,21 +104,21 @@ class Exchange:
         return has_room
 
     def flush(self) -> None:
-        """Have the head sent though there is no part yet."""
+        """Send the response headers without waiting for a body part."""
         self._changed(self)
 
     def end(self) -> None:
-        """The answer is complete."""
+        """Mark the response as complete."""
         self.ended = True
         self._changed(self)
 
     def fail(self, reason: str) -> None:
-        """Break off an answer that has begun, so that the client does not take the part for the whole."""
+        """Abort a response that has started, so that the client does not mistake it for a complete one."""
         self.broken = reason
         self._changed(self)
 
     def answer(self, status: int, headers: Headers, body: bytes) -> None:
-        """All of the answer at once: the cheapest way."""
+        """Send a complete response in one call. This is the fastest path."""
         self._check()
         self.headers = headers
         if body:
@@ -131,13 +129,13 @@ class Exchange:
         self._changed(self)
 
     def has_room(self) -> bool:
-        """Whether more of the answer may be sent now."""
+        """Return True if the response buffer has space for more data."""
         self._check()
         return self._parts_bytes < ROOM_BYTES
 
     def watch(self, wake: Callable[[], None]) -> None:
-        """From now on have `wake` called, in the loop's thread, whenever there may be more of the body, room
-        for more of the answer, or no client waits for it. Look before you wait, and after."""
+        """Register `wake`, which is called in the loop's thread on new body data, free buffer space or a
+        disconnect. Check the condition both before and after waiting."""
         self._wake = wake
 
     def _check(self) -> None:
@@ -147,7 +145,7 @@ class Exchange:
     # -- the loop's side --------------------------------------------------------------------------
 
     def feed(self, part: bytes, more: bool) -> None:
-        """More of the body; `more` still follows."""
+        """Add a part of the request body. `more` is True if further parts follow."""
         with self._lock:
             if part:
                 self._body.append(part)
@@ -165,7 +163,7 @@ class Exchange:
         return bool(self._parts)
 
     def take(self, most_bytes: int) -> tuple[bytes, bool]:
-        """What waits of the answer, a part of any size at least; whether more follows."""
+        """Return buffered response data (up to `max_bytes`, or one larger part) and whether more follows."""
         with self._lock:
             parts: list[bytes] = []
             taken_bytes = 0
@@ -185,7 +183,7 @@ class Exchange:
         self._woken()
 
     def leave(self) -> None:
-        """Nobody waits for the answer any more."""
+        """Mark the client as disconnected, and drop all buffered data."""
         with self._lock:
             self._gone = True
             self._parts.clear()

@@ -1,11 +1,7 @@
-"""An app, found by the name that its author types.
+"""Imports an app from a `module:name` string, and detects whether it is WSGI or ASGI.
 
-What lives here: from `module:name` to a callable, and which of the two protocols it speaks. What must not:
-how it is called (wsgi.py, asgi.py).
-
-Guarantees
-  - Whatever is wrong with the name, or with the app's module, is a ConfigError that names the cause.
-  - An import that fails shows the app's own traceback, from its own first line on.
+Any problem with the name or the module raises a ConfigError that states the cause. A failed import also logs
+the traceback, starting at the app's own code.
 """
 
 import ast
@@ -24,7 +20,7 @@ from dws.errors import ConfigError
 _log = logging.getLogger("dws.app")
 
 _EXAMPLE: Final = "wanted MODULE:NAME, such as shop:app"
-#: What a module's app is called if nothing is said.
+#: The attribute names that are tried if the target names only a module.
 _USUAL_NAMES: Final = ("app", "application")
 
 
@@ -34,8 +30,8 @@ class App(NamedTuple):
 
 
 def load(target: str) -> App:
-    """The app that `target` names: module:name, module:factory(), or a module alone, which has an `app` or
-    `application`. A path to the module's file does as well. The current directory is looked in first."""
+    """Load `module:name`, `module:factory()`, or a module that defines `app` or `application`. The module may
+    also be given as a file path. The current directory is searched first."""
     source, _, expression = target.strip().partition(":")
     name = _module_name(source, target)
     module = _imported(name)
@@ -63,13 +59,13 @@ def _module_name(source: str, target: str) -> str:
 def _imported(name: str) -> ModuleType:
     here = os.getcwd()
     sys.path[:] = [here, *(path for path in sys.path if path not in ("", here))]
-    # A module that was written a moment ago may be missing from what the import system remembers.
+    # A module that was just written may be missing from the import system's caches.
     importlib.invalidate_caches()
     try:
         return importlib.import_module(name)
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # SystemExit too: a script that parses arguments, say
+    except BaseException as error:  # including SystemExit, e.g. from a script that parses arguments
         missing = error.name if isinstance(error, ModuleNotFoundError) else None
         if missing and (name == missing or name.startswith(missing + ".")):
             raise ConfigError(f"there is no module {missing} (looked in {here} first)") from None
@@ -82,7 +78,7 @@ def _imported(name: str) -> ModuleType:
 
 
 def _own_part(trace: TracebackType | None) -> TracebackType | None:
-    """Without the frames of this module and of the import system, with which it begins."""
+    """Return the traceback without its leading frames from this module and the import system."""
     while trace is not None:
         file = trace.tb_frame.f_code.co_filename
         if file not in (__file__, importlib.__file__) and not file.startswith("<frozen importlib"):
@@ -92,7 +88,7 @@ def _own_part(trace: TracebackType | None) -> TracebackType | None:
 
 
 def _evaluated(module: ModuleType, expression: str, target: str) -> tuple[Any, str]:
-    """What a name in the module stands for, or what it returns if it is called there; and how to show it."""
+    """Evaluate a name or factory call in `module`. Return the result and a label for error messages."""
     try:
         tree = ast.parse(expression, mode="eval").body
         call = tree if isinstance(tree, ast.Call) else None
@@ -148,7 +144,7 @@ def _usual(module: ModuleType) -> Any:
 
 
 def _module_text(module: ModuleType) -> str:
-    """Its file too: another module of the same name may have come first."""
+    """Describe a module with its file path, because another module of that name may shadow the app."""
     file = getattr(module, "__file__", None)
     return f"module {module.__name__} ({file})" if file else f"module {module.__name__}"
 
@@ -166,10 +162,10 @@ def _judged(found: Any, shown: str) -> App:
         raise ConfigError(f"{shown} is {_described(found)}, not an app: that is a callable (WSGI or ASGI)")
     if inspect.isclass(found):
         if inspect.iscoroutinefunction(found.__call__):
-            if _takes(found.__call__, 4):  # self too
+            if _takes(found.__call__, 4):  # including self
                 raise ConfigError(f"{shown} is a class: name an object of it, app = {found.__name__}(), say")
             raise ConfigError(_asgi_2(shown))
-        # Its objects are awaited, or are the parts of an answer, as PEP 3333 has it.
+        # Its instances are either awaitable (ASGI) or iterate over the response body (PEP 3333).
         return App(found, hasattr(found, "__await__"))
     is_coroutine = inspect.iscoroutinefunction(found) or inspect.iscoroutinefunction(
         getattr(found, "__call__", None)  # noqa: B004 - the method itself is wanted
@@ -192,11 +188,11 @@ def _asgi_2(shown: str) -> str:
 
 
 def _takes(call: Any, count: int) -> bool:
-    """Whether it can be called with so many arguments, as far as can be told."""
+    """Return True if `call` accepts `count` positional arguments, or if its signature is unknown."""
     try:
         signature = inspect.signature(call)
     except (TypeError, ValueError):
-        return True  # written in C, say
+        return True  # for example, a function written in C
     try:
         signature.bind(*range(count))
     except TypeError:

@@ -1,10 +1,7 @@
-"""An app's processes on one machine, started, watched, and replaced.
+"""Starts, monitors and restarts an app's worker processes on one host.
 
-What lives here: their command, and when they are replaced. What must not: what runs in them (worker.py),
-and how they are kept running (dws/nodes/worker_slots.py).
-
-Each is its own node of the cluster, so requests are spread over all of them by their load, and one that dies
-takes only its own along. It is started again after a pause that grows if it dies again and again.
+Each worker is a separate cluster node, so requests are balanced across the workers by load, and a crash
+affects only that worker's requests. A crashed worker is restarted with increasing backoff.
 """
 
 import logging
@@ -23,8 +20,8 @@ _log = logging.getLogger("dws.app")
 
 
 def run_master(node: AppNodeSettings, workers: int, reload: Path | None) -> int:
-    """Run until told to stop. node: of each process. reload: below this directory a change of a Python file
-    replaces them all. Returns the exit code; not 0 if the app cannot be loaded."""
+    """Run workers until a stop signal, and return the exit code, which is nonzero if the app fails to load.
+    If `reload` is set, a change to a Python file under that directory restarts all workers."""
     has_changed = _changes(reload) if reload is not None else lambda: False
     ports = [node.port and node.port + number for number in range(workers)]
     # The app may be in the working directory.

@@ -1,16 +1,12 @@
-"""A process that answers an app's requests: its sockets, and the loop that owns them.
-
-What lives here: requests taken in, bodies and answers passed on as either side has room, what balancers are
-told, and the end in order. What must not: how the app is called (wsgi.py, asgi.py), and which process gets a
-request (patterns/pool.py, in the HTTP processes).
+"""The sockets and event loop of an app worker, which serves requests forwarded by HTTP processes.
 
 Guarantees
-  - What was sent with `hold` begins after its AppGo, or never. So a request whose AppHeld did not come can be
-    sent elsewhere, whatever it does.
-  - Each request is answered, or broken off, within the time that it has; an app that leaves no thread free
-    for longer ends the process, and master.py starts another.
-  - Told to stop, it takes no more requests, and ends when those that it has are answered.
-  - Open WebSockets take no room from requests. They are closed when the process is drained, or told to stop.
+  - A request sent with `hold` starts only after its AppGo. If its AppHeld never arrives, the request can
+    therefore be sent to another worker, even if it is not idempotent.
+  - Every request gets a response or is aborted within its timeout. If the app blocks all threads for longer,
+    the process exits and master.py starts another.
+  - After a stop signal, the worker rejects new requests and exits when the current ones are finished.
+  - Open WebSockets do not count against the request limit. They are closed on drain or stop.
 """
 
 import logging
@@ -69,40 +65,42 @@ from patterns.zeromq.sockets import make_socket
 
 _log = logging.getLogger("dws.app")
 
-#: Of an answer in one message.
+#: The maximum response data in one message.
 PART_BYTES: Final = 256 * KIB
-#: Requests that an HTTP process may send for each that is worked on: the next one is there when one ends.
+#: Requests that an HTTP process may send per execution slot, so that the next one is already queued.
 _AHEAD: Final = 2
-#: … and that are taken in: several HTTP processes may choose the same moment.
+#: Requests accepted per execution slot. It is higher because several HTTP processes may send at once.
 _TAKEN: Final = 4
-#: With so many open, a request for one more is answered 503.
+#: Open WebSockets per process. Further WebSocket requests get a 503 response.
 _WEBSOCKETS_MAX: Final = 4096
 _TICK_S: Final = 1.0
 _HELLO_S: Final = 0.9
-#: How long a held request is kept without its AppGo.
+#: A held request is dropped if its AppGo does not arrive within this time.
 _HELD_S: Final = 10.0
-#: An HTTP process that has a request here talks all the time. One that has been silent for so long is gone.
+#: An HTTP process with open requests polls constantly, so it is considered dead after this much silence.
 _ASKER_GONE_S: Final = 10.0
-#: HTTP processes hear within this time that a process takes no more requests.
+#: HTTP processes learn within this time that a worker has stopped accepting requests.
 _HEARD_OF_S: Final = 1.5
 _ROUND: Final = 64
-#: An AppTalk is answered within this time, if with nothing: so its sender knows that somebody is there.
+#: A poll (AppTalk) gets a reply within this time, even an empty one, to show that the worker is alive.
 _TALK_S: Final = 0.2
-#: Talks of one HTTP process that wait for something to tell; more are answered at once.
+#: Polls of one HTTP process that may wait for results. Beyond this, the oldest gets a reply immediately.
 _TALKS: Final = 2
-#: Of all that is told at once, so that it stays far below the bound of a frame, headers and all.
+#: Limits for one reply, which keep it far below the frame size limit even with headers.
 _TOLD_BYTES: Final = 2 * MIB
 _TOLD_ITEMS: Final = 64
 _NOTHING, _HEAD, _MORE = range(3)
 _TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("cache-control", "no-store")]
-#: The exit code of a process whose app has left no thread free.
+#: The exit code of a worker whose app has blocked all threads.
 STUCK: Final = 75
 
 
 class AppNodeSettings(Struct, frozen=True, kw_only=True):
-    """app: `MODULE:NAME`. room: requests that it works on at once. timeout_s: for an answer to begin. since:
-    when the app was started here, of which this may be a later process. stop_s: what requests get to end once
-    the process is told to."""
+    """Settings of an app worker. `app` is `MODULE:NAME`, and `room` is the number of concurrent requests.
+
+    `timeout_s` limits the wait for a response to start, and `stop_s` is the grace period at shutdown. `since`
+    is when the app was first started on this host, which may be before this process started.
+    """
 
     app: str
     name: str
@@ -120,8 +118,8 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
 
 
 class _Asker:
-    """An HTTP process. talks: of its that are owed an answer, with the time when it is due at the latest.
-    ready: what is to be told it. has: its requests here. heard_at: when it last said something."""
+    """An HTTP process that forwards requests to this worker. `polls` holds its waiting polls with their
+    deadlines, `ready` the items to send to it, and `active` the number of its open requests."""
 
     __slots__ = ("has", "heard_at", "name", "ready", "ready_bytes", "talks")
 
@@ -135,8 +133,8 @@ class _Asker:
 
 
 class _Visit(Exchange):
-    """asked: what its asker waits for: the answer's beginning, or more of it. untaken: parts of the body
-    for which there was no room yet."""
+    """A request in progress. `awaited` is what the HTTP process waits for: the response head or more data.
+    `unacked` counts the body parts that are not acknowledged yet because the buffer was full."""
 
     __slots__ = ("asked", "asker", "is_held", "since", "untaken")
 
@@ -195,14 +193,14 @@ class AppNode:
         self._told = ""
         self._askers: dict[bytes, _Asker] = {}
         self._moved: set[_Asker] = set()
-        """Those for which a message may be waiting."""
+        """The HTTP processes that may have items waiting to be sent."""
         self._talk_at = inf
-        """Then a talk has to be answered, whatever there is to tell."""
+        """The earliest time at which a waiting poll needs a reply, even an empty one."""
         self._visits: dict[tuple[_Asker, int], _Visit] = {}
         self._websockets: set[_Visit] = set()
-        """The visits that were answered 101. They count as nobody's requests."""
+        """Requests that were upgraded with status 101. They do not count against any request limit."""
         self._lost = 0
-        """Threads that the app has not given back, though nobody waits for them any more."""
+        """The number of app threads that are still busy with abandoned requests."""
         self._figures = AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
         self._cpu = time.process_time(), time.monotonic()
         self._changes: deque[_Visit] = deque()
@@ -223,7 +221,7 @@ class AppNode:
         }
 
     def run(self, running: Running) -> int:
-        """running: the app, in threads of its own. Returns the process's exit code."""
+        """Serve requests with `executor` until the worker stops, and return the process's exit code."""
         self._running = running
         interrupts.take(lambda *_: self.stop())
         settings = self._settings
@@ -233,7 +231,7 @@ class AppNode:
         return self._exit_code
 
     def stop(self) -> None:
-        """Take no more requests, and end when those that there are have ended."""
+        """Stop accepting requests, and exit when the current ones have finished."""
         if self._ends_at is None:
             now = time.monotonic()
             self._ends_at = now + self._settings.stop_s
@@ -299,7 +297,7 @@ class AppNode:
     def _go(self, asker: _Asker, item: AppGo) -> None:
         visit = self._visits.get((asker, item.call))
         if visit is None:
-            # It waited for too long.
+            # The held request has expired.
             asker.ready.append(AppRefused(item.call))
         elif visit.is_held:
             visit.is_held = False
@@ -318,7 +316,7 @@ class AppNode:
     def _body(self, asker: _Asker, item: AppBody) -> None:
         visit = self._visits.get((asker, item.call))
         if visit is None:
-            # The app has answered without it.
+            # The app responded without reading the rest of the body.
             asker.ready.append(AppTaken(item.call))
             return
         visit.feed(item.data, item.more)
@@ -333,7 +331,7 @@ class AppNode:
     # -- answers -------------------------------------------------------------------------------------
 
     def _changed(self, visit: Any) -> None:
-        """Called by the app's threads, and by the loop's."""
+        """Queue a changed request for the loop, and wake the loop. Safe to call from any thread."""
         self._changes.append(visit)
         if not self._is_woken:
             self._is_woken = True
@@ -344,7 +342,7 @@ class AppNode:
 
     def _drain_changes(self, _: int) -> int:
         os.eventfd_read(self._event)
-        # Before they are taken: a thread that adds one from now on wakes the loop again.
+        # Clear the flag before draining, so that a thread that adds a change from now on wakes the loop.
         self._is_woken = False
         changes = self._changes
         while changes:
@@ -354,7 +352,7 @@ class AppNode:
         return 0
 
     def _pass_on(self, visit: _Visit) -> None:
-        """Have its asker told what there is by now."""
+        """Queue any available acknowledgements and response data for the request's HTTP process."""
         asker, call = visit.asker, visit.request.call
         if visit.untaken and (visit.wants_body or visit.ended):
             self._take(visit)
@@ -382,7 +380,7 @@ class AppNode:
         self._moved.add(asker)
 
     def _tell(self, asker: _Asker) -> None:
-        """Answer its oldest talk with what is ready."""
+        """Reply to the oldest poll of an HTTP process with the items that are ready."""
         ready, items = asker.ready, []
         if asker.ready_bytes <= _TOLD_BYTES and len(ready) <= _TOLD_ITEMS:
             items = list(ready)
@@ -431,7 +429,7 @@ class AppNode:
         self._take(visit)
 
     def _drop(self, visit: _Visit) -> None:
-        """Nobody waits for it any more."""
+        """Remove an abandoned request, and signal the disconnect to the app."""
         self._forget(visit)
         visit.leave()
 
@@ -486,11 +484,11 @@ class AppNode:
             _log.error("%s: nothing can begin, since the app lets go of nothing", self._settings.name)
             self._exit_code = STUCK
             self.stop()
-            # Whatever it has will not be answered.
+            # Skip the grace period, because the open requests will never finish.
             self._ends_at = self._idle_at
 
     def _give_up(self, visit: _Visit) -> None:
-        """It has had its time; whatever the app says later is dropped."""
+        """Respond with 504 to a request that timed out. Any later output from the app is discarded."""
         request, name = visit.request, self._settings.name
         where = self._running.where(visit)
         _log.error(

@@ -1,12 +1,9 @@
-"""An app's answer on its way into the exchange: checked against HTTP, or replaced by an error.
-
-What lives here: the rules that answers of WSGI and ASGI share, the pages for a visitor whose request failed,
-and the log lines for the app's author. What must not: how an app is called, and waiting (wsgi.py, asgi.py).
+"""Validation of WSGI and ASGI responses against HTTP's rules, with error pages and logs for failures.
 
 Guarantees
-  - Only a possible status, possible headers and no more than the promised length go out.
-  - An answer with less than was promised, or that the app gave up, never looks complete.
-  - Visitors see nothing of an error's text.
+  - Only a valid status, valid headers and at most the declared Content-Length are sent.
+  - A response that is too short, or that the app aborted, never looks complete.
+  - Clients never see the text of an exception.
 """
 
 import logging
@@ -20,10 +17,10 @@ from dws.limits import KIB
 
 _log = logging.getLogger("dws.app")
 
-#: Larger ones are cut, so that little waits for a slow visitor, whatever an app gives at once.
+#: Larger body parts are split, so that little is buffered for a slow client.
 PART_BYTES: Final = 256 * KIB
 
-#: They are between two ends of one connection, of which an app knows nothing.
+#: Hop-by-hop headers describe one connection, which an app knows nothing about.
 _HOP_BY_HOP: Final = frozenset(
     ("connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "trailers",
      "transfer-encoding", "upgrade")
@@ -31,13 +28,13 @@ _HOP_BY_HOP: Final = frozenset(
 _TOKEN: Final = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]+")
 _IMPOSSIBLE: Final = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
 _PLAIN, _LENGTH, _HOP = range(3)
-#: Of names that were looked at. Apps use few; one that makes up names must not fill the memory.
+#: A cache of validated header names. Its size is limited, because an app may generate names.
 _kinds: dict[str, int] = {}
 _KINDS_MAX: Final = 1024
-#: The HTTP process gives up long before, and says so. This bound is for one that does not.
+#: A fallback timeout. Normally the HTTP process times out much earlier and notifies the worker.
 WAIT_MOST_S: Final = 600.0
 
-#: An exception that was raised because of another, and so on.
+#: How many chained exceptions are searched for a client disconnect.
 _CHAIN_MAX: Final = 20
 
 _PAGE: Final = """\
@@ -59,19 +56,20 @@ _BAD: Final = _PAGE.format(
 
 
 class BadAnswer(Exception):
-    """The app's answer is not possible; the text tells its author why."""
+    """The app's response violates HTTP, WSGI or ASGI. The message is meant for the app's author."""
 
 
 def checked_headers(headers: Iterable[tuple[str, str]]) -> tuple[list[tuple[str, str]], int]:
-    """The fields that go out, and the Content-Length among them or -1. Raises BadAnswer.
+    """Return the response headers to send and their Content-Length, or -1. Raises InvalidResponse.
 
-    Fields of the connection are left out: PEP 3333 forbids them, and many apps that stream set one.
+    Hop-by-hop headers are dropped rather than rejected: PEP 3333 forbids them, but many streaming apps set
+    one.
     """
     checked = []
     length = -1
     try:
         for name, value in headers:
-            # Only str itself, and nothing derived from it, can be sent on.
+            # Only exact str objects can be serialized, not instances of subclasses.
             kind = _kinds.get(name) if type(name) is str else None
             if kind is None:
                 name, kind = _checked_name(name)
@@ -117,7 +115,7 @@ def _checked_value(name: str, value: Any) -> str:
 
 
 def as_bytes(part: Any) -> bytes:
-    """A part of an answer. What may still change is copied."""
+    """Return a part of a response body as bytes, copying mutable buffers. Raises InvalidResponse."""
     if isinstance(part, bytes):
         return part
     if isinstance(part, (bytearray, memoryview)):
@@ -127,7 +125,7 @@ def as_bytes(part: Any) -> bytes:
 
 
 def cut(part: bytes) -> Iterable[bytes]:
-    """The part in pieces that are small enough to be sent."""
+    """Split a body part into pieces of at most PART_BYTES."""
     return (part,) if len(part) <= PART_BYTES else _pieces(part)
 
 
@@ -137,9 +135,9 @@ def _pieces(part: bytes) -> Iterator[bytes]:
 
 
 class Reply:
-    """One answer. `begin`, `send` what there is, `finish`; or `fail` at any time.
+    """Writes one response: call `begin`, `send` for each part, then `finish`; or call `fail` at any time.
 
-    The head goes out with the first bytes of the body, and can be replaced until then.
+    The status and headers are sent with the first body bytes, and can be replaced until then.
     """
 
     __slots__ = (
@@ -156,17 +154,17 @@ class Reply:
     def __init__(self, exchange: Exchange, app_name: str) -> None:
         self.exchange = exchange
         self.status = 0
-        """What the app has said; 0 before."""
+        """The status that the app has set, or 0 if it has not set one yet."""
         self.is_over = False
-        """Whether more of the body would only be dropped."""
+        """True if any further body data would be discarded."""
         self._app_name = app_name
         self._headers: Headers = ()
         self._length = -1
         self._sent_bytes = 0
-        self._is_bare = False  # HTTP allows it no body
+        self._is_bare = False  # True if HTTP forbids a body in this response
 
     def begin(self, status: int, headers: list[tuple[str, str]], length: int) -> None:
-        """With headers and length as `checked_headers` gives them."""
+        """Set the response status. `headers` and `length` must come from `checked_headers`."""
         if status == 204 and length >= 0:
             headers = [field for field in headers if _kinds.get(field[0]) != _LENGTH]
             length = -1
@@ -176,7 +174,7 @@ class Reply:
         self.status = status
 
     def send_all(self, body: bytes) -> None:
-        """All that there is still of the body, which is small."""
+        """Send the rest of the body, which must be small, and finish the response."""
         size = len(body)
         if self._is_bare or self.exchange.status or 0 <= self._length != size:
             self.expect(size)
@@ -187,10 +185,10 @@ class Reply:
             self.exchange.answer(self.status, self._headers, body)
 
     def expect(self, size: int) -> None:
-        """So many bytes follow. Raises BadAnswer if that is known to be too few before any has gone out.
+        """Declare the body size before any of it is sent. Raises InvalidResponse if it is too short.
 
-        Adds Content-Length if the app gave none, except for an empty body: for HEAD an app may leave out
-        the body and its length.
+        Adds Content-Length if the app gave none, except for an empty body: for HEAD an app may leave out the
+        body and its length.
         """
         if self.exchange.status or self.status in (204, 304):
             return
@@ -201,7 +199,7 @@ class Reply:
             raise self._too_short(size)
 
     def send(self, part: bytes) -> bool:
-        """A part, not empty; whether there is room for more."""
+        """Send a non-empty body part. Return True if there is buffer space for more."""
         exchange = self.exchange
         if exchange.ended:
             if not self.is_over:
@@ -231,7 +229,7 @@ class Reply:
         return has_room
 
     def flush(self) -> None:
-        """Have the head sent before any of the body."""
+        """Send the status and headers without waiting for body data."""
         exchange = self.exchange
         if exchange.status:
             return
@@ -243,7 +241,7 @@ class Reply:
             exchange.flush()
 
     def finish(self) -> None:
-        """That was all. Raises BadAnswer if it is less than promised."""
+        """End the response. Raises InvalidResponse if the body is shorter than its Content-Length."""
         exchange = self.exchange
         if exchange.ended:
             return
@@ -262,7 +260,7 @@ class Reply:
         _log.warning("%s: %s", self.where, reason)
 
     def fail(self, error: BaseException) -> None:
-        """The app raised this, or its answer did. Never raises."""
+        """Log an exception from the app, then send an error page or abort the response. Never raises."""
         exchange = self.exchange
         if (exchange.is_gone or exchange.ended) and _is_of_leaving(error):
             _log.debug("%s: the visitor left before the end", self.where)
@@ -291,13 +289,13 @@ class Reply:
 
     @property
     def where(self) -> str:
-        """For log lines. The path is quoted: a visitor chose it, line ends and all."""
+        """The app and request as a log prefix. The path is quoted, because it may contain line breaks."""
         request = self.exchange.request
         return f"app {self._app_name}: {request.method} {quote(request.root + request.path)}"
 
 
 def _is_of_leaving(error: BaseException | None) -> bool:
-    """Whether it goes back to the visitor's leaving, as what frameworks make of that does."""
+    """Return True if `error` was caused by a client disconnect, even if a framework has wrapped it."""
     for _ in range(_CHAIN_MAX):
         if error is None or isinstance(error, Gone):
             break

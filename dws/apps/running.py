@@ -1,8 +1,4 @@
-"""Threads that run an app.
-
-What lives here: which thread has which request, and whether one is left. What must not: how an app is called
-(wsgi.py, asgi.py).
-"""
+"""Executors that run an app's requests in threads or asyncio tasks, and detect a stuck app."""
 
 import sys
 import threading
@@ -16,31 +12,30 @@ from dws.apps.exchange import Exchange
 
 
 class Running(Protocol):
-    """An app at work. Called by the node's loop: nothing of it waits."""
+    """Runs an app's requests. The node's loop calls these methods, so none of them may block."""
 
     @property
     def begin(self) -> Callable[[Exchange], None]: ...
 
     def lost(self) -> int:
-        """Requests that the app works on though nobody waits for them."""
+        """Return the number of abandoned requests that the app is still processing."""
 
     def is_stuck(self, now: float, late_s: float) -> bool:
-        """Whether nothing can begin, and has not been able to for so long."""
+        """Return True if the app has been unable to start any request for `timeout_s`."""
 
     def where(self, exchange: Exchange) -> str:
-        """What the app does for a request, for the log; empty if that is not known."""
+        """Return a log suffix that shows what the app is doing for a request, or "" if that is unknown."""
 
 
 class Calling(Protocol):
-    """How an app is called, by one of its threads."""
+    """Calls the app for one request, in one of the app's threads."""
 
     def answer(self, exchange: Exchange) -> None:
-        """Never raises."""
+        """Run the app and send its response. Never raises."""
 
 
 class Threads:
-    """Each request has a thread for itself. They are daemons: an app that never returns must not keep the
-    process."""
+    """A thread pool for WSGI requests. It uses daemon threads, so that a hung app cannot block exit."""
 
     def __init__(self, calling: Calling, threads: int) -> None:
         self._calling = calling
@@ -64,7 +59,7 @@ class Threads:
                 continue
             at_work[me] = exchange, time.monotonic()
             answer(exchange)
-            # Without a reference to the request that was answered last, and to all of its app's.
+            # Drop the references, so that an idle thread does not keep the last request in memory.
             del at_work[me], exchange
 
     def lost(self) -> int:
@@ -90,11 +85,11 @@ class Loop(Protocol):
     def begin(self, exchange: Exchange) -> None: ...
 
     def soon(self, call: Callable[[], None]) -> None:
-        """Have this called by the loop."""
+        """Schedule `call` on the app's event loop."""
 
 
 class Tasks:
-    """Nothing can begin while a task keeps the loop for itself."""
+    """An executor for ASGI requests. The app counts as stuck while one task blocks the event loop."""
 
     def __init__(self, loop: Loop) -> None:
         self.begin = loop.begin

@@ -1,11 +1,9 @@
-"""The server's side of an open WebSocket (RFC 6455): bytes and times in, messages and bytes out.
-
-The library websockets does the framing. What must not live here: clocks, waiting, ASGI (asgi_websocket.py).
+"""The server side of an open WebSocket (RFC 6455), without I/O. The `websockets` library does the framing.
 
 Guarantees
-  - Messages come out whole and in order, also those that came just before the end.
-  - A message over MESSAGE_MAX_BYTES, bad text or a bad frame closes it, with the code that says so.
-  - A silent visitor is pinged, and given up if it stays silent; never while its bytes wait for the app.
+  - Messages are delivered whole and in order, including those received just before the close.
+  - An oversized message, invalid UTF-8 or an invalid frame closes the connection with the matching code.
+  - A silent client is pinged and then disconnected, but never while its data is waiting for the app.
 """
 
 from collections import deque
@@ -16,12 +14,13 @@ from websockets.protocol import Protocol, Side
 
 from dws.limits import KIB, MIB
 
+#: The limit on one message from the client. A larger one closes the connection with code 1009.
 MESSAGE_MAX_BYTES: Final = 16 * MIB
-#: Of silence until a ping, and again until the end. Proxies cut a connection that is idle for a minute.
+#: The idle time before a ping, and the timeout for its pong. Proxies close connections idle for a minute.
 PING_S: Final = 20.0
-#: Of messages that the app has not taken.
+#: Reading pauses while the app has this much unread message data.
 _UNREAD_BYTES: Final = 256 * KIB
-#: What a message counts besides its length: empty ones take memory, too.
+#: Added to the size of each message, because empty messages also use memory.
 _OVERHEAD_BYTES: Final = 64
 _REASON_MAX_BYTES: Final = 123
 
@@ -29,7 +28,7 @@ _REASON_MAX_BYTES: Final = 123
 class WebSocket:
     def __init__(self, now: float) -> None:
         self.closed: Close | None = None
-        """Why it has ended. After the next `outgoing` the connection is to be closed."""
+        """The close code and reason, once closed. The caller must then send `outgoing` and disconnect."""
         self._protocol = Protocol(Side.SERVER, max_size=MESSAGE_MAX_BYTES)
         self._fragments = bytearray()
         self._is_text = False
@@ -42,7 +41,7 @@ class WebSocket:
         return self._unread_bytes < _UNREAD_BYTES
 
     def heard(self, now: float) -> None:
-        """The visitor has given a sign of life."""
+        """Record activity from the client, which postpones the next ping."""
         self.wake_at = now + PING_S
         self._is_pinged = False
 
@@ -69,7 +68,7 @@ class WebSocket:
             self._unread_bytes += len(message) + _OVERHEAD_BYTES
 
     def take(self) -> str | bytes | None:
-        """The visitor's next message, if one has come."""
+        """Return the client's next message, or None if there is none yet."""
         if not self._unread:
             return None
         message = self._unread.popleft()
@@ -77,21 +76,21 @@ class WebSocket:
         return message
 
     def send(self, message: str | bytes) -> None:
-        """Not once it is closed."""
+        """Queue a message for the client. Must not be called after the WebSocket has closed."""
         if isinstance(message, str):
             self._protocol.send_text(message.encode())
         else:
             self._protocol.send_binary(message)
 
     def close(self, code: int, reason: str = "") -> None:
-        """The visitor's reply is not waited for: the HTTP process lingers for it."""
+        """Send a close frame without waiting for the client's reply. The HTTP process waits for that."""
         if self.closed is None:
             reason = reason.encode()[:_REASON_MAX_BYTES].decode(errors="ignore")
             self._protocol.fail(code, reason)
             self.closed = Close(code, reason)
 
     def lose(self) -> None:
-        """No more bytes come. If that is because the HTTP process ends, the visitor still hears of it."""
+        """Handle the end of input. Send a close frame in case the cause is an HTTP process shutting down."""
         if self.closed is None:
             self._protocol.fail(CloseCode.GOING_AWAY)
             self.closed = Close(CloseCode.ABNORMAL_CLOSURE, "")

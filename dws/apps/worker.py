@@ -1,7 +1,4 @@
-"""The main of a process that answers an app's requests.
-
-What lives here: an app that is loaded, its threads and its node, put together. What must not: what each does.
-"""
+"""The entry point of an app worker process: loads the app and connects it to an AppNode."""
 
 import logging
 import os
@@ -18,13 +15,13 @@ from dws.apps.running import Tasks, Threads
 from dws.apps.wsgi import Wsgi
 from dws.nodes.keyring import keyring_of
 
-#: Requests at once, unless it is said.
+#: The default numbers of concurrent requests, for WSGI and for ASGI.
 THREADS: Final = 8
 TASKS: Final = 256
 
 
 def run_worker(settings: AppNodeSettings) -> int:
-    """Answer requests until told to stop; the exit code. Raises ConfigError if the app cannot be had."""
+    """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start."""
     served_by(settings.balancer, keyring_of(settings.keys), settings.place)
     loaded = load(settings.app)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
@@ -34,7 +31,7 @@ def run_worker(settings: AppNodeSettings) -> int:
     finally:
         node.close()
     if code == STUCK:
-        # What the app does is not waited for.
+        # Exit immediately, without waiting for the stuck app.
         logging.shutdown()
         os._exit(code)
     return code

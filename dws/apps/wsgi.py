@@ -1,14 +1,11 @@
-"""WSGI apps, called as PEP 3333 says.
-
-What lives here: the environ, the body as a file, start_response, and the waits of an app's thread. What must
-not: the rules of answers (reply.py), and sockets.
+"""Runs WSGI apps according to PEP 3333.
 
 Guarantees
-  - `answer` never raises, and each request that comes in is answered, broken off, or left by its visitor.
-  - An answer's part goes out when the app gives it; a thread waits while its visitor is slower.
-  - The app's `close()` is called, whatever went wrong.
+  - `handle` never raises. Every request ends with a response, an abort or a client disconnect.
+  - Each body part is sent as soon as the app yields it. The thread waits while the client is slower.
+  - The `close()` method of the app's response is always called.
 
-Most requests have no body and are answered at once by a short one. They cost no lock and no file.
+The common case, a request without a body and a short response, needs no lock and no file.
 """
 
 import io
@@ -33,18 +30,17 @@ _ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 
 _BLOCK_BYTES: Final = 64 * KIB
 
-#: HTTP's name of a field → its key in the environ, or "" if apps must not see it. Visitors choose names: only
-#: so many are remembered.
+#: Header name → its environ key, or "" if apps must not see it. Limited in size, as clients choose names.
 _keys: dict[str, str] = {}
 _KEYS_MAX: Final = 1024
-#: "200 OK" → 200, for those that apps have used.
+#: A cache of parsed status lines: "200 OK" → 200.
 _statuses: dict[str, int] = {}
 _STATUSES_MAX: Final = 1024
 
 
 class Wsgi:
-    """app: the callable. name: for the log. server: host and port, for requests that name none.
-    threads: how many may call `answer` at a time."""
+    """Calls a WSGI app. `name` appears in logs, `server` is the default host and port, and `threads` is the
+    number of threads that may call `handle` at once."""
 
     def __init__(
         self, app: Callable[..., Iterable[bytes]], name: str, server: tuple[str, int], threads: int
@@ -52,7 +48,7 @@ class Wsgi:
         self._app = app
         self._name = name
         self._server = ("", "", "", "")
-        """What the last request's host and scheme mean: the next one's are the same, mostly."""
+        """The last request's host and scheme, with the server name and port parsed from them, as a cache."""
         self._environ = {
             "GATEWAY_INTERFACE": "CGI/1.1",
             "SERVER_SOFTWARE": "dws",
@@ -77,7 +73,7 @@ class Wsgi:
                 call.send_list(parts)
                 return
             call.send_parts(parts)
-        except BaseException as error:  # SystemExit too: it would end the thread
+        except BaseException as error:  # including SystemExit, which would end the thread
             call.fail(error)
         close = getattr(parts, "close", None)
         if close is not None:
@@ -95,7 +91,7 @@ class Wsgi:
             for name, value in headers:
                 environ[_keys[name]] = value
         except KeyError:
-            pass  # not seen before: one is missing, then
+            pass  # an uncached header name: the length check below detects it
         if len(environ) != len(self._environ) + len(headers):
             environ.update(_joined(headers))
         environ.pop("", None)
@@ -122,7 +118,7 @@ class Wsgi:
                 server = self._server = _server_of(host, scheme)
             environ["SERVER_NAME"] = server[2]
             environ["SERVER_PORT"] = server[3]
-            if "HTTP_HOST" not in environ:  # HTTP/2 has it elsewhere
+            if "HTTP_HOST" not in environ:  # HTTP/2 has no Host header
                 environ["HTTP_HOST"] = host
         size = request.size
         if request.more:
@@ -149,9 +145,9 @@ def _server_of(host: str, scheme: str) -> tuple[str, str, str, str]:
 
 
 def _key(name: str) -> str:
-    """The key of a field of this name."""
+    """Return and cache the environ key for a header name, or "" if the header must be hidden."""
     if "_" in name:
-        key = ""  # X_User would pose as X-User, which a proxy has checked
+        key = ""  # X_User could impersonate an X-User header that a proxy has checked
     else:
         key = name.upper().replace("-", "_")
         if key not in ("CONTENT_TYPE", "CONTENT_LENGTH"):
@@ -162,7 +158,7 @@ def _key(name: str) -> str:
 
 
 def _joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """The environ's fields, some of which came more than once or were not seen before."""
+    """Return the environ entries for the headers. This slow path handles repeated and uncached names."""
     fields: dict[str, list[str]] = {}
     for name, value in headers:
         fields.setdefault(_key(name), []).append(value)
@@ -170,20 +166,20 @@ def _joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 
 def _native(text: str) -> str:
-    """Bytes of UTF-8 as characters of latin-1, which is how WSGI has all text."""
+    """Return the UTF-8 bytes of `text` decoded as latin-1, which is how WSGI represents strings."""
     return text if text.isascii() else text.encode().decode("latin-1")
 
 
 def _path_info(request: AppRequest) -> str:
-    """With the bytes that are no UTF-8, which only the raw path still has."""
+    """Return PATH_INFO for a non-ASCII path, preserving invalid UTF-8 bytes from the raw path."""
     came = unquote_to_bytes(request.raw_path).removeprefix(request.root.encode())
     return came.decode("latin-1") if came.decode(errors="replace") == request.path else _native(request.path)
 
 
 def _status_number(status: Any) -> int:
-    """Raises BadAnswer if it is not like "200 OK"."""
+    """Return the code of a status line such as "200 OK". Raises InvalidResponse if it is invalid."""
     digits = status.partition(" ")[0] if isinstance(status, str) else ""
-    # 1xx comes before an answer, and is none.
+    # 1xx statuses are informational, and cannot be the final response.
     if not (len(digits) == 3 and digits.isascii() and digits.isdecimal() and digits >= "200"):
         raise BadAnswer(f"its status is {status!r}: wanted one like '200 OK'")
     if len(_statuses) < _STATUSES_MAX:
@@ -192,9 +188,9 @@ def _status_number(status: Any) -> int:
 
 
 class _Call(Reply):
-    """One call of the app: what it is handed, and the waits of its thread for the visitor."""
+    """One call of a WSGI app: provides `start_response` and `write`, and blocks for a slow client."""
 
-    _moved: Condition | None = None  # made when something is waited for, which is seldom
+    _moved: Condition | None = None  # created lazily, because few requests need to wait
     _moves = 0
 
     def start_response(
@@ -207,7 +203,7 @@ class _Call(Reply):
                 try:
                     raise exc_info[1].with_traceback(exc_info[2])
                 finally:
-                    exc_info = None  # it refers to this frame
+                    exc_info = None  # break the reference cycle with this frame
         number = _statuses.get(status) or _status_number(status)
         fields, length = checked_headers(headers)
         self.begin(number, fields, length)
@@ -261,7 +257,7 @@ class _Call(Reply):
         return self.exchange.has_room() or None
 
     def watch(self) -> Condition:
-        """Of both ways: the thread that reads a body may be another than the one that answers."""
+        """Create the condition that signals progress. Reading and writing may use different threads."""
         moved = self._moved = Condition()
 
         def wake() -> None:
@@ -273,11 +269,11 @@ class _Call(Reply):
         return moved
 
     def wait(self, look: Callable[[], _T | None]) -> _T:
-        """What `look` finds, as soon as it is not None. Raises Gone."""
+        """Block until `poll` returns a value other than None, and return it. Raises ClientDisconnected."""
         moved = self._moved or self.watch()
         while True:
             moves = self._moves
-            # Not with the lock held: this may call the loop's side, which may be about to wake this one.
+            # Poll without the lock: polling may call into the loop, which may be about to wake this thread.
             if (found := look()) is not None:
                 return found
             with moved:
@@ -286,7 +282,7 @@ class _Call(Reply):
 
 
 class _Body(io.RawIOBase):
-    """A body that is still coming in."""
+    """A readable stream for a request body that is still arriving."""
 
     def __init__(self, call: _Call) -> None:
         call.watch()
@@ -318,11 +314,11 @@ class _Body(io.RawIOBase):
 
 
 class FileWrapper:
-    """A file as the parts of an answer."""
+    """The `wsgi.file_wrapper`: iterates over a file in blocks."""
 
     def __init__(self, file: Any, block_size: int = _BLOCK_BYTES) -> None:
         self._file = file
-        # What apps ask for is meant for sockets: 8 KiB, mostly. Here each part costs a turn of the loop.
+        # Apps usually request 8 KiB, which suits sockets. Here each block costs a loop iteration.
         self._block_bytes = max(block_size, _BLOCK_BYTES)
 
     def __iter__(self) -> Iterator[bytes]:
