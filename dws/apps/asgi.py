@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from concurrent.futures import TimeoutError as TooLong
+from concurrent.futures import TimeoutError as FutureTimeout
 from contextvars import Context
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ _HTTP: Final = {"version": "3.0", "spec_version": "2.3"}
 _LIFESPAN: Final = {"version": "3.0", "spec_version": "2.0"}
 
 #: The startup timeout is long because some apps load a model first.
-_START_MOST_S: Final = 600.0
+_START_TIMEOUT_S: Final = 600.0
 #: Shutdown timeouts: for running requests, for cancelled requests, and for the app's lifespan shutdown.
 _FINISH_S: Final = 5.0
 _CANCEL_S: Final = 2.0
@@ -48,8 +48,8 @@ class Asgi:
         self._server = server
         self._loop = _new_loop()
         self._loop.set_default_executor(ThreadPoolExecutor(threads, thread_name_prefix=f"app-{name}"))
-        self._begun: deque[Exchange] = deque()
-        self._is_called = False
+        self._pending: deque[Exchange] = deque()
+        self._is_scheduled = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._lifespan = _Lifespan(app, name)
         self._stopped = asyncio.Event()
@@ -60,20 +60,20 @@ class Asgi:
         """Start the app and wait until it is ready. Raises ConfigError if its startup fails or times out."""
         self._thread.start()
         try:
-            self._lifespan.started.result(_START_MOST_S)
-        except TooLong:
+            self._lifespan.started.result(_START_TIMEOUT_S)
+        except FutureTimeout:
             self.stop()
-            raise ConfigError(f"app {self._name} was not ready within {_START_MOST_S:g} s") from None
+            raise ConfigError(f"app {self._name} was not ready within {_START_TIMEOUT_S:g} s") from None
         except ConfigError:
             self.stop()
             raise
 
     def begin(self, exchange: Exchange) -> None:
         """Queue a request for the app. Safe to call from any thread."""
-        self._begun.append(exchange)
-        if not self._is_called:
+        self._pending.append(exchange)
+        if not self._is_scheduled:
             # One wakeup serves all queued requests: a wakeup costs more than the rest of a short request.
-            self._is_called = True
+            self._is_scheduled = True
             self._loop.call_soon_threadsafe(self._begin_all)
 
     def soon(self, call: Callable[[], None]) -> None:
@@ -86,40 +86,40 @@ class Asgi:
             self._loop.call_soon_threadsafe(self._stopped.set)
             self._thread.join(_FINISH_S + _CANCEL_S + _SHUTDOWN_S + _CANCEL_S)
             if self._thread.is_alive():
-                _log.error("app %s: it blocks its event loop: left as it is", self._name)
+                _log.error("app %s: its event loop is blocked; skipping the clean shutdown", self._name)
 
     # The methods below run in the event loop's thread.
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
-        main = self._loop.create_task(self._live())
+        main = self._loop.create_task(self._main())
         while not main.done():
             try:
                 self._loop.run_until_complete(main)
             except (SystemExit, KeyboardInterrupt):
                 # If one of the app's tasks raises these, asyncio propagates them and stops the loop.
-                _log.exception("app %s: a task of its own ended with this", self._name)
+                _log.exception("app %s: a background task raised an exit exception", self._name)
         self._loop.run_until_complete(self._loop.shutdown_asyncgens())
         self._loop.close()
 
-    async def _live(self) -> None:
+    async def _main(self) -> None:
         lifespan = asyncio.create_task(self._lifespan.run(), context=Context())
         await self._stopped.wait()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=_FINISH_S)
-        await _cancelled(self._tasks)
+        await _cancel_all(self._tasks)
         self._lifespan.shut_down()
         await asyncio.wait([lifespan], timeout=_SHUTDOWN_S)
         # Also cancel any background tasks that the app left running.
-        await _cancelled(asyncio.all_tasks() - {asyncio.current_task()})
+        await _cancel_all(asyncio.all_tasks() - {asyncio.current_task()})
 
     def _begin_all(self) -> None:
         # Clear the flag first: a request that arrives later is either seen below or schedules a new call.
-        self._is_called = False
-        while self._begun:
-            self._tasks.add(self._loop.create_task(self._answer(self._begun.popleft()), context=Context()))
+        self._is_scheduled = False
+        while self._pending:
+            self._tasks.add(self._loop.create_task(self._handle(self._pending.popleft()), context=Context()))
 
-    async def _answer(self, exchange: Exchange) -> None:
+    async def _handle(self, exchange: Exchange) -> None:
         call = (WebSocketCall if exchange.request.websocket else HttpCall)(exchange, self._name)
         try:
             await call.run(self._app, self._scope(exchange))
@@ -152,7 +152,7 @@ class Asgi:
         }
         if request.raw_path:
             scope["raw_path"] = request.raw_path.encode()
-        if self._lifespan.is_there:
+        if self._lifespan.is_supported:
             scope["state"] = self._lifespan.state.copy()
         return scope
 
@@ -165,7 +165,7 @@ def _new_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-async def _cancelled(tasks: "set[asyncio.Task[Any]]") -> None:
+async def _cancel_all(tasks: "set[asyncio.Task[Any]]") -> None:
     for task in tasks:
         task.cancel()
     if tasks:
@@ -179,23 +179,23 @@ class _Lifespan:
         self.state: dict[str, Any] = {}
         self.started: Future[None] = Future()
         """Resolves when the app is ready for requests, or fails with ConfigError."""
-        self.is_there = False
+        self.is_supported = False
         self._app = app
         self._name = name
         self._ends = asyncio.Event()
-        self._is_told = False
+        self._startup_sent = False
 
     async def run(self) -> None:
         scope = {"type": "lifespan", "asgi": _LIFESPAN.copy(), "state": self.state}
         try:
             await self._app(scope, self._receive, self._send)
         except BaseException as error:
-            if self.is_there:
-                _log.error("app %s: its lifespan failed", self._name, exc_info=error)
+            if self.is_supported:
+                _log.error("app %s: the lifespan handler failed", self._name, exc_info=error)
             elif not self.started.done():
                 # ASGI says to continue. An exception after lifespan.startup may be a real failure, so warn.
-                level = logging.WARNING if self._is_told else logging.INFO
-                _log.log(level, "app %s: taken to have no lifespan, since it raised %r", self._name, error)
+                level = logging.WARNING if self._startup_sent else logging.INFO
+                _log.log(level, "app %s: assuming no lifespan support because it raised %r", self._name, error)
         if not self.started.done():
             self.started.set_result(None)
 
@@ -203,8 +203,8 @@ class _Lifespan:
         self._ends.set()
 
     async def _receive(self) -> Message:
-        if not self._is_told:
-            self._is_told = True
+        if not self._startup_sent:
+            self._startup_sent = True
             return {"type": "lifespan.startup"}
         await self._ends.wait()
         return {"type": "lifespan.shutdown"}
@@ -212,18 +212,18 @@ class _Lifespan:
     async def _send(self, message: Message) -> None:
         kind = message["type"]
         if kind == "lifespan.startup.complete":
-            self.is_there = True
+            self.is_supported = True
             if not self.started.done():
                 self.started.set_result(None)
         elif kind == "lifespan.startup.failed":
-            text = str(message.get("message", "")).strip() or "it gave no reason"
-            _log.error("app %s: its startup failed: %s", self._name, text)
+            text = str(message.get("message", "")).strip() or "no reason given"
+            _log.error("app %s: startup failed: %s", self._name, text)
             if not self.started.done():
                 # Frameworks send a traceback, and its last line is the error message.
                 self.started.set_exception(
-                    ConfigError(f"app {self._name}: its startup failed: {text.splitlines()[-1]}")
+                    ConfigError(f"app {self._name}: startup failed: {text.splitlines()[-1]}")
                 )
         elif kind == "lifespan.shutdown.failed":
-            _log.error("app %s: its shutdown failed: %s", self._name, message.get("message", ""))
+            _log.error("app %s: shutdown failed: %s", self._name, message.get("message", ""))
         elif kind != "lifespan.shutdown.complete":
-            raise RuntimeError(f"{kind} is no message of a lifespan")
+            raise RuntimeError(f"invalid ASGI lifespan message type: {kind}")

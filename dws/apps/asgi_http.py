@@ -49,15 +49,15 @@ class HttpCall(Reply):
         kind = message["type"]
         if kind == "http.response.start":
             if self.status:
-                raise BadAnswer("it sent http.response.start again")
+                raise BadAnswer("the app sent http.response.start twice")
             status = message["status"]
             if not isinstance(status, int) or not 200 <= status <= 999:
-                raise BadAnswer(f"its status is {status!r}: wanted a number like 200")
+                raise BadAnswer(f"the status must be an integer such as 200, got {status!r}")
             self.begin(int(status), *checked_headers(decoded(message.get("headers", ()))))
         elif kind != "http.response.body":
-            raise BadAnswer(f"it sent {kind}, which is not supported here")
+            raise BadAnswer(f"the app sent the unsupported message type {kind}")
         elif not self.status:
-            raise BadAnswer("it sent http.response.body before http.response.start")
+            raise BadAnswer("the app sent http.response.body before http.response.start")
         else:
             part = as_bytes(message.get("body", b""))
             more = bool(message.get("more_body", False))
@@ -97,7 +97,7 @@ class HttpCall(Reply):
             self.send(part)
         self._ignored += 1
         if self._ignored > _IGNORED_MAX:
-            raise Gone("nobody takes more of this answer")
+            raise Gone("the response has ended, but the app keeps sending body data")
 
     def _has_room(self) -> bool | None:
         return self.exchange.has_room() or None
@@ -109,24 +109,24 @@ class HttpCall(Reply):
         if self.exchange.is_gone:
             raise Gone
         if not self.status:
-            raise BadAnswer("the app returned without an answer: it sent no http.response.start")
-        raise BadAnswer("the app returned before its answer ended: wanted a last http.response.body")
+            raise BadAnswer("the app returned without sending http.response.start")
+        raise BadAnswer("the app returned without sending a final http.response.body")
 
-    async def _soon(self, look: Callable[[], _T | None]) -> _T:
+    async def _soon(self, poll: Callable[[], _T | None]) -> _T:
         """Wait for `poll` to return a value. Raises ClientDisconnected if the client stalls or leaves."""
         try:
             async with asyncio.timeout(WAIT_MOST_S):
-                return await self._until(look)
+                return await self._until(poll)
         except TimeoutError:
-            raise Gone(f"nothing was heard of the visitor for {WAIT_MOST_S:g} s") from None
+            raise Gone(f"the client was inactive for {WAIT_MOST_S:g} s") from None
 
-    async def _until(self, look: Callable[[], _T | None]) -> _T:
+    async def _until(self, poll: Callable[[], _T | None]) -> _T:
         """Wait until `poll` returns a value other than None, and return that value."""
         loop = asyncio.get_running_loop()
         if self._waiting is None:
             self._waiting = []
-            self.exchange.watch(lambda: _tell(loop, self._look))
-        while (found := look()) is None:
+            self.exchange.watch(lambda: _notify(loop, self._look))
+        while (found := poll()) is None:
             moved = loop.create_future()
             # An app that polls for a disconnect cancels a wait each time.
             self._waiting = [*(each for each in self._waiting if not each.done()), moved]
@@ -141,9 +141,9 @@ class HttpCall(Reply):
             self._waiting.clear()
 
 
-def _tell(loop: asyncio.AbstractEventLoop, look: Callable[[], None]) -> None:
+def _notify(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
     try:
-        loop.call_soon_threadsafe(look)
+        loop.call_soon_threadsafe(callback)
     except RuntimeError:
         pass  # the app was stopped, and the loop is closed
 
@@ -152,4 +152,4 @@ def decoded(headers: Any) -> list[tuple[str, str]]:
     try:
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
     except (TypeError, ValueError, AttributeError):
-        raise BadAnswer("its headers are no list of pairs of bytes, (name, value)") from None
+        raise BadAnswer("the response headers must be a list of (name, value) pairs of bytes") from None

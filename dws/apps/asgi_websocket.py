@@ -42,7 +42,7 @@ class WebSocketCall(HttpCall):
 
     async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
         if self._field("version") != _VERSION or not _KEY.fullmatch(self._field("key")):
-            text = f"a WebSocket takes Sec-WebSocket-Version {_VERSION} and a Sec-WebSocket-Key of 16 bytes\n"
+            text = f"expected Sec-WebSocket-Version {_VERSION} and a Sec-WebSocket-Key of 16 bytes\n"
             self.exchange.answer(400, [_PLAIN_TEXT, ("sec-websocket-version", _VERSION)], text.encode())
             return
         code = CloseCode.INTERNAL_ERROR
@@ -53,7 +53,7 @@ class WebSocketCall(HttpCall):
             if self._reading is not None:
                 self._reading.cancel()
                 self._socket.close(code)
-                self._pass_on()
+                self._flush_frames()
         if not (self.status or self._is_done()):
             raise BadAnswer("the app returned without websocket.accept or websocket.close")
         self._check_end()
@@ -62,13 +62,13 @@ class WebSocketCall(HttpCall):
         wanted = f"sec-websocket-{suffix}"
         return ",".join(value for name, value in self.exchange.request.headers if name == wanted)
 
-    def _scope(self, of_request: Message) -> Message:
-        return {key: value for key, value in of_request.items() if key != "method"} | {
+    def _scope(self, http_scope: Message) -> Message:
+        return {key: value for key, value in http_scope.items() if key != "method"} | {
             "type": "websocket",
             "asgi": {"version": "3.0", "spec_version": "2.4"},
-            "scheme": "wss" if of_request["scheme"] == "https" else "ws",
+            "scheme": "wss" if http_scope["scheme"] == "https" else "ws",
             # Socket.IO looks for these two.
-            "headers": [*of_request["headers"], (b"upgrade", b"websocket"), (b"connection", b"Upgrade")],
+            "headers": [*http_scope["headers"], (b"upgrade", b"websocket"), (b"connection", b"Upgrade")],
             "subprotocols": self._field("protocol").replace(",", " ").split(),
             "extensions": {_DENIAL: {}},
         }
@@ -97,7 +97,7 @@ class WebSocketCall(HttpCall):
             await self._send(text if isinstance(text, str) else as_bytes(message.get("bytes")))
         elif kind == "websocket.close" and is_accepted:
             self._socket.close(message.get("code") or CloseCode.NORMAL_CLOSURE, message.get("reason") or "")
-            self._pass_on()
+            self._flush_frames()
         elif kind == "websocket.accept" and not self.status:
             self._accept(message)
         elif kind == "websocket.close" and not self.status:
@@ -106,7 +106,7 @@ class WebSocketCall(HttpCall):
         elif kind.startswith(_DENIAL) and not is_accepted:
             await super().send_message(message | {"type": kind.removeprefix("websocket.")})
         else:
-            raise BadAnswer(f"it sent {kind} {'after' if self.status else 'before'} the handshake's answer")
+            raise BadAnswer(f"the app sent {kind} {'after' if self.status else 'before'} the handshake ended")
 
     def _accept(self, message: Message) -> None:
         fields = [("sec-websocket-accept", accept_key(self._field("key")))]
@@ -122,7 +122,7 @@ class WebSocketCall(HttpCall):
             # The client is reading, so it is alive, even if a ping is queued behind much data.
             self._socket.heard(monotonic())
         self._socket.send(data)
-        self._pass_on()
+        self._flush_frames()
         await asyncio.sleep(0)  # let other requests run, even if this client is fast
 
     def _may_send(self) -> bool | None:
@@ -141,7 +141,7 @@ class WebSocketCall(HttpCall):
             except Gone:
                 socket.lose()
             # A client that sends pings but never reads must not fill the memory with pongs.
-            self._are_pongs_waiting |= not self._pass_on()
+            self._are_pongs_waiting |= not self._flush_frames()
             self._look()
             await asyncio.sleep(0)
 
@@ -160,7 +160,7 @@ class WebSocketCall(HttpCall):
             socket.lose()
         return True
 
-    def _pass_on(self) -> bool:
+    def _flush_frames(self) -> bool:
         """Queue all outgoing frames at once, so none are interleaved. Return False if the buffer is full."""
         exchange, has_room = self.exchange, True
         if data := self._socket.outgoing():

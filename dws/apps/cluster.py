@@ -12,7 +12,7 @@ _KEY: Final = "DWS_KEY"
 _PLACE: Final = "DWS_PLACE"
 
 
-class _Served:
+class _HostCluster:
     """Connection settings of the cluster that hosts this app. The worker sets them at startup."""
 
     balancer = ""
@@ -26,9 +26,9 @@ _clients: Final[dict[int, Client]] = {}
 
 def served_by(balancer: str, keyring: Keyring | None, place: str = "") -> None:
     """Set the cluster that `client` connects to."""
-    _Served.balancer = balancer
-    _Served.keyring = keyring
-    _Served.place = place
+    _HostCluster.balancer = balancer
+    _HostCluster.keyring = keyring
+    _HostCluster.place = place
 
 
 def client() -> Client:
@@ -39,15 +39,15 @@ def client() -> Client:
     """
     pid = os.getpid()
     if pid not in _clients:
-        new = _connected()
+        new = _connect()
         if _clients.setdefault(pid, new) is not new:
             new.close()  # another thread was quicker
     return _clients[pid]
 
 
-def _connected() -> Client:
-    if not _Served.balancer:
+def _connect() -> Client:
+    if not _HostCluster.balancer:
         balancer = os.environ.get(_BALANCER, "tcp://127.0.0.1:5600")
         return connect(balancer, key=os.environ.get(_KEY), place=os.environ.get(_PLACE, ""))
-    key = _Served.keyring.key if _Served.keyring is not None else None
-    return Client(_Served.balancer, key=key, place=_Served.place)
+    key = _HostCluster.keyring.key if _HostCluster.keyring is not None else None
+    return Client(_HostCluster.balancer, key=key, place=_HostCluster.place)

@@ -140,7 +140,7 @@ class Exchange:
 
     def _check(self) -> None:
         if self._gone:
-            raise Gone("nobody waits for this answer any more")
+            raise Gone("the client has disconnected")
 
     # -- the loop's side --------------------------------------------------------------------------
 
@@ -152,7 +152,7 @@ class Exchange:
                 self._body_bytes += len(part)
             self._body_ended = not more
         self.note_progress()
-        self._woken()
+        self._notify()
 
     @property
     def wants_body(self) -> bool:
@@ -162,12 +162,12 @@ class Exchange:
     def has_parts(self) -> bool:
         return bool(self._parts)
 
-    def take(self, most_bytes: int) -> tuple[bytes, bool]:
+    def take(self, max_bytes: int) -> tuple[bytes, bool]:
         """Return buffered response data (up to `max_bytes`, or one larger part) and whether more follows."""
         with self._lock:
             parts: list[bytes] = []
             taken_bytes = 0
-            while self._parts and (not parts or taken_bytes + len(self._parts[0]) <= most_bytes):
+            while self._parts and (not parts or taken_bytes + len(self._parts[0]) <= max_bytes):
                 parts.append(self._parts.popleft())
                 taken_bytes += len(parts[-1])
             was_full = self._parts_bytes >= ROOM_BYTES
@@ -175,12 +175,12 @@ class Exchange:
             more = bool(self._parts) or not self.ended
         self.note_progress()
         if was_full:
-            self._woken()
+            self._notify()
         return parts[0] if len(parts) == 1 else b"".join(parts), more
 
     def drain(self) -> None:
         self.is_draining = True
-        self._woken()
+        self._notify()
 
     def leave(self) -> None:
         """Mark the client as disconnected, and drop all buffered data."""
@@ -188,8 +188,8 @@ class Exchange:
             self._gone = True
             self._parts.clear()
             self._body.clear()
-        self._woken()
+        self._notify()
 
-    def _woken(self) -> None:
+    def _notify(self) -> None:
         if self._wake is not None:
             self._wake()

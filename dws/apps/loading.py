@@ -19,9 +19,9 @@ from dws.errors import ConfigError
 
 _log = logging.getLogger("dws.app")
 
-_EXAMPLE: Final = "wanted MODULE:NAME, such as shop:app"
+_EXAMPLE: Final = "expected MODULE:NAME, such as shop:app"
 #: The attribute names that are tried if the target names only a module.
-_USUAL_NAMES: Final = ("app", "application")
+_DEFAULT_NAMES: Final = ("app", "application")
 
 
 class App(NamedTuple):
@@ -34,12 +34,12 @@ def load(target: str) -> App:
     also be given as a file path. The current directory is searched first."""
     source, _, expression = target.strip().partition(":")
     name = _module_name(source, target)
-    module = _imported(name)
+    module = _import(name)
     if expression.strip():
-        found, shown = _evaluated(module, expression.strip(), target)
+        found, label = _evaluate(module, expression.strip(), target)
     else:
-        found, shown = _usual(module), name
-    return _judged(found, shown)
+        found, label = _default_app(module), name
+    return _classify(found, label)
 
 
 def _module_name(source: str, target: str) -> str:
@@ -48,15 +48,15 @@ def _module_name(source: str, target: str) -> str:
         path = os.path.relpath(name.removesuffix(".py"))
         if path.startswith(os.pardir):
             raise ConfigError(
-                f"{target}: {source} is not below the current directory: start it from where it is"
+                f"{target}: {source} is outside the current directory: run dws from the app's directory"
             )
         name = path.replace(os.sep, ".")
     if not all(part.isidentifier() for part in name.split(".")):
-        raise ConfigError(f"{target!r} names no app: {_EXAMPLE}")
+        raise ConfigError(f"invalid app {target!r}: {_EXAMPLE}")
     return name
 
 
-def _imported(name: str) -> ModuleType:
+def _import(name: str) -> ModuleType:
     here = os.getcwd()
     sys.path[:] = [here, *(path for path in sys.path if path not in ("", here))]
     # A module that was just written may be missing from the import system's caches.
@@ -68,16 +68,16 @@ def _imported(name: str) -> ModuleType:
     except BaseException as error:  # including SystemExit, e.g. from a script that parses arguments
         missing = error.name if isinstance(error, ModuleNotFoundError) else None
         if missing and (name == missing or name.startswith(missing + ".")):
-            raise ConfigError(f"there is no module {missing} (looked in {here} first)") from None
+            raise ConfigError(f"no module named {missing} (searched {here} first)") from None
         _log.error(
-            "%s cannot be imported", name, exc_info=(type(error), error, _own_part(error.__traceback__))
+            "%s cannot be imported", name, exc_info=(type(error), error, _app_traceback(error.__traceback__))
         )
         last_line = traceback.format_exception_only(error)[-1].strip()
         hint = f" (not installed for {sys.executable})" if missing else ""
         raise ConfigError(f"{name} cannot be imported: {last_line}{hint}") from None
 
 
-def _own_part(trace: TracebackType | None) -> TracebackType | None:
+def _app_traceback(trace: TracebackType | None) -> TracebackType | None:
     """Return the traceback without its leading frames from this module and the import system."""
     while trace is not None:
         file = trace.tb_frame.f_code.co_filename
@@ -87,7 +87,7 @@ def _own_part(trace: TracebackType | None) -> TracebackType | None:
     return trace
 
 
-def _evaluated(module: ModuleType, expression: str, target: str) -> tuple[Any, str]:
+def _evaluate(module: ModuleType, expression: str, target: str) -> tuple[Any, str]:
     """Evaluate a name or factory call in `module`. Return the result and a label for error messages."""
     try:
         tree = ast.parse(expression, mode="eval").body
@@ -99,23 +99,23 @@ def _evaluated(module: ModuleType, expression: str, target: str) -> tuple[Any, s
             raise ValueError("** in a call")
     except (SyntaxError, ValueError):
         raise ConfigError(
-            f"{target!r} names no app: {_EXAMPLE}, or shop:create_app() with plain values as arguments"
+            f"invalid app {target!r}: {_EXAMPLE}, or shop:create_app() with only literal arguments"
         ) from None
     found: Any = module
     for part in path:
         found = _attribute(found, part, module)
-    shown = f"{module.__name__}:{expression}"
+    label = f"{module.__name__}:{expression}"
     if call is None:
-        return found, shown
+        return found, label
     if not callable(found):
-        raise ConfigError(f"{shown}: {'.'.join(path)} is {_described(found)}, which cannot be called")
+        raise ConfigError(f"{label}: {'.'.join(path)} is {_describe(found)}, which cannot be called")
     try:
-        return found(*arguments, **named), shown
+        return found(*arguments, **named), label
     except KeyboardInterrupt:
         raise
     except BaseException as error:
-        _log.error("%s failed", shown, exc_info=(type(error), error, _own_part(error.__traceback__)))
-        raise ConfigError(f"{shown} failed: {traceback.format_exception_only(error)[-1].strip()}") from None
+        _log.error("%s failed", label, exc_info=(type(error), error, _app_traceback(error.__traceback__)))
+        raise ConfigError(f"{label} failed: {traceback.format_exception_only(error)[-1].strip()}") from None
 
 
 def _dotted(node: ast.expr) -> list[str]:
@@ -130,16 +130,16 @@ def _attribute(owner: Any, name: str, module: ModuleType) -> Any:
     try:
         return getattr(owner, name)
     except AttributeError:
-        raise ConfigError(f"{_module_text(module)} has no {name}{_meant(owner, name)}") from None
+        raise ConfigError(f"{_module_text(module)} has no attribute {name}{_suggestion(owner, name)}") from None
 
 
-def _usual(module: ModuleType) -> Any:
-    for name in _USUAL_NAMES:
+def _default_app(module: ModuleType) -> Any:
+    for name in _DEFAULT_NAMES:
         if hasattr(module, name):
             return getattr(module, name)
     raise ConfigError(
-        f"{_module_text(module)} has no {' and no '.join(_USUAL_NAMES)}: say which one is the app, "
-        f"as in {module.__name__}:NAME"
+        f"{_module_text(module)} defines neither {' nor '.join(_DEFAULT_NAMES)}: specify the app "
+        f"as {module.__name__}:NAME"
     )
 
 
@@ -149,7 +149,7 @@ def _module_text(module: ModuleType) -> str:
     return f"module {module.__name__} ({file})" if file else f"module {module.__name__}"
 
 
-def _meant(owner: Any, name: str) -> str:
+def _suggestion(owner: Any, name: str) -> str:
     import difflib
 
     names = [each for each in dir(owner) if not each.startswith("_") and callable(getattr(owner, each, None))]
@@ -157,14 +157,14 @@ def _meant(owner: Any, name: str) -> str:
     return f": did you mean {close[0]}?" if close else ""
 
 
-def _judged(found: Any, shown: str) -> App:
+def _classify(found: Any, label: str) -> App:
     if not callable(found):
-        raise ConfigError(f"{shown} is {_described(found)}, not an app: that is a callable (WSGI or ASGI)")
+        raise ConfigError(f"{label} is {_describe(found)}, not an app: expected a WSGI or ASGI callable")
     if inspect.isclass(found):
         if inspect.iscoroutinefunction(found.__call__):
             if _takes(found.__call__, 4):  # including self
-                raise ConfigError(f"{shown} is a class: name an object of it, app = {found.__name__}(), say")
-            raise ConfigError(_asgi_2(shown))
+                raise ConfigError(f"{label} is a class: use an instance, such as app = {found.__name__}()")
+            raise ConfigError(_asgi_2(label))
         # Its instances are either awaitable (ASGI) or iterate over the response body (PEP 3333).
         return App(found, hasattr(found, "__await__"))
     is_coroutine = inspect.iscoroutinefunction(found) or inspect.iscoroutinefunction(
@@ -172,19 +172,19 @@ def _judged(found: Any, shown: str) -> App:
     )
     if is_coroutine or (not _takes(found, 2) and _takes(found, 3)):
         if not _takes(found, 3):
-            raise ConfigError(f"{shown} is no ASGI app: it cannot be called with scope, receive and send")
+            raise ConfigError(f"{label} is not an ASGI app: it cannot be called with scope, receive and send")
         return App(found, True)
     if _takes(found, 2):
         return App(found, False)
     if _takes(found, 0):
-        raise ConfigError(f"{shown} takes no arguments: if it makes the app, say {shown}()")
+        raise ConfigError(f"{label} takes no arguments: if it is an app factory, use {label}()")
     if _takes(found, 1):
-        raise ConfigError(_asgi_2(shown))
-    raise ConfigError(f"{shown} is no app: it cannot be called with environ and start_response")
+        raise ConfigError(_asgi_2(label))
+    raise ConfigError(f"{label} is not a WSGI app: it cannot be called with environ and start_response")
 
 
-def _asgi_2(shown: str) -> str:
-    return f"{shown} is an app of ASGI 2, or none: ASGI 3 is wanted, async def app(scope, receive, send)"
+def _asgi_2(label: str) -> str:
+    return f"{label} looks like an ASGI 2 app, but ASGI 3 is required: async def app(scope, receive, send)"
 
 
 def _takes(call: Any, count: int) -> bool:
@@ -200,7 +200,7 @@ def _takes(call: Any, count: int) -> bool:
     return True
 
 
-def _described(value: Any) -> str:
+def _describe(value: Any) -> str:
     if isinstance(value, ModuleType):
         return f"the module {value.__name__}"
     return "None" if value is None else f"of type {type(value).__name__}"

@@ -26,14 +26,14 @@ def run_master(node: AppNodeSettings, workers: int, reload: Path | None) -> int:
     ports = [node.port and node.port + number for number in range(workers)]
     # The app may be in the working directory.
     commands = [child_command("app-worker", replace(node, port=port), safe_path=False) for port in ports]
-    slots = [WorkerSlot(command, "a process of the app", _log) for command in commands]
-    with kept(slots) as look:
+    slots = [WorkerSlot(command, "an app worker", _log) for command in commands]
+    with kept(slots) as poll:
         while not interrupts.is_noted():
             if has_changed():
-                _log.info("the app has changed: its processes are replaced")
+                _log.info("the app's source files changed: restarting its workers")
                 for slot in slots:
                     slot.replace()
-            if (code := look()) and reload is None:
+            if (code := poll()) and reload is None:
                 return code
     return 0
 

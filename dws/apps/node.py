@@ -28,7 +28,7 @@ from msgspec import Struct
 
 from dws import messages
 from dws.apps.exchange import Exchange
-from dws.apps.running import Running
+from dws.apps.executor import Running
 from dws.errors import BadRequest
 from dws.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
 from dws.messages import (
@@ -68,9 +68,9 @@ _log = logging.getLogger("dws.app")
 #: The maximum response data in one message.
 PART_BYTES: Final = 256 * KIB
 #: Requests that an HTTP process may send per execution slot, so that the next one is already queued.
-_AHEAD: Final = 2
+_PIPELINE_FACTOR: Final = 2
 #: Requests accepted per execution slot. It is higher because several HTTP processes may send at once.
-_TAKEN: Final = 4
+_ACCEPT_FACTOR: Final = 4
 #: Open WebSockets per process. Further WebSocket requests get a 503 response.
 _WEBSOCKETS_MAX: Final = 4096
 _TICK_S: Final = 1.0
@@ -78,17 +78,17 @@ _HELLO_S: Final = 0.9
 #: A held request is dropped if its AppGo does not arrive within this time.
 _HELD_S: Final = 10.0
 #: An HTTP process with open requests polls constantly, so it is considered dead after this much silence.
-_ASKER_GONE_S: Final = 10.0
+_PROXY_TIMEOUT_S: Final = 10.0
 #: HTTP processes learn within this time that a worker has stopped accepting requests.
-_HEARD_OF_S: Final = 1.5
+_STOP_NOTICE_S: Final = 1.5
 _ROUND: Final = 64
 #: A poll (AppTalk) gets a reply within this time, even an empty one, to show that the worker is alive.
-_TALK_S: Final = 0.2
+_POLL_TIMEOUT_S: Final = 0.2
 #: Polls of one HTTP process that may wait for results. Beyond this, the oldest gets a reply immediately.
-_TALKS: Final = 2
+_POLLS_MAX: Final = 2
 #: Limits for one reply, which keep it far below the frame size limit even with headers.
-_TOLD_BYTES: Final = 2 * MIB
-_TOLD_ITEMS: Final = 64
+_REPLY_MAX_BYTES: Final = 2 * MIB
+_REPLY_MAX_ITEMS: Final = 64
 _NOTHING, _HEAD, _MORE = range(3)
 _TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("cache-control", "no-store")]
 #: The exit code of a worker whose app has blocked all threads.
@@ -117,33 +117,33 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     place: str = ""
 
 
-class _Asker:
+class _Proxy:
     """An HTTP process that forwards requests to this worker. `polls` holds its waiting polls with their
     deadlines, `ready` the items to send to it, and `active` the number of its open requests."""
 
-    __slots__ = ("has", "heard_at", "name", "ready", "ready_bytes", "talks")
+    __slots__ = ("active", "heard_at", "name", "polls", "ready", "ready_bytes")
 
     def __init__(self, name: bytes) -> None:
         self.name = name
-        self.talks: deque[tuple[bytes, float]] = deque()
+        self.polls: deque[tuple[bytes, float]] = deque()
         self.ready: deque[Any] = deque()
         self.ready_bytes = 0
-        self.has = 0
+        self.active = 0
         self.heard_at = 0.0
 
 
-class _Visit(Exchange):
+class _AppCall(Exchange):
     """A request in progress. `awaited` is what the HTTP process waits for: the response head or more data.
     `unacked` counts the body parts that are not acknowledged yet because the buffer was full."""
 
-    __slots__ = ("asked", "asker", "is_held", "since", "untaken")
+    __slots__ = ("awaited", "is_held", "proxy", "since", "unacked")
 
-    def __init__(self, request: AppRequest, changed: Any, asker: _Asker, now: float) -> None:
+    def __init__(self, request: AppRequest, changed: Any, proxy: _Proxy, now: float) -> None:
         super().__init__(request, request.data, changed)
-        self.asker = asker
+        self.proxy = proxy
         self.is_held = request.hold
-        self.asked = _NOTHING if request.hold else _HEAD
-        self.untaken = 0
+        self.awaited = _NOTHING if request.hold else _HEAD
+        self.unacked = 0
         self.since = now
 
 
@@ -168,7 +168,7 @@ class AppNode:
         self._reactor = Reactor(self._wake_at, self._on_round)
         guard.attend(self._reactor)
         used = self._reactor.used
-        self._service = Service(socket, Replier(NO_REALM), self._asked, self._refuse, used, to_req=b"")
+        self._service = Service(socket, Replier(NO_REALM), self._on_poll, self._refuse, used, to_req=b"")
         peer = secrets.token_bytes(16)
         self._beater = Beater(NO_REALM, peer, 1)
         requester: Requester[int] = Requester(random.getrandbits(63), learn_realm=True)
@@ -187,23 +187,23 @@ class AppNode:
             settings.name,
             settings.prefix,
             self.endpoint,
-            _AHEAD * settings.room,
+            _PIPELINE_FACTOR * settings.room,
             settings.since,
         )
-        self._told = ""
-        self._askers: dict[bytes, _Asker] = {}
-        self._moved: set[_Asker] = set()
+        self._last_notice = ""
+        self._proxies: dict[bytes, _Proxy] = {}
+        self._dirty: set[_Proxy] = set()
         """The HTTP processes that may have items waiting to be sent."""
-        self._talk_at = inf
+        self._poll_due_at = inf
         """The earliest time at which a waiting poll needs a reply, even an empty one."""
-        self._visits: dict[tuple[_Asker, int], _Visit] = {}
-        self._websockets: set[_Visit] = set()
+        self._open: dict[tuple[_Proxy, int], _AppCall] = {}
+        self._websockets: set[_AppCall] = set()
         """Requests that were upgraded with status 101. They do not count against any request limit."""
-        self._lost = 0
+        self._abandoned = 0
         """The number of app threads that are still busy with abandoned requests."""
-        self._figures = AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
+        self._stats = AppBeat(0, 0, 0, 0, 0.0, [0] * (len(RESPONSE_BOUNDS_S) + 1), 0.0)
         self._cpu = time.process_time(), time.monotonic()
-        self._changes: deque[_Visit] = deque()
+        self._changes: deque[_AppCall] = deque()
         self._is_woken = False
         self._event = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._tick_at = 0.0
@@ -212,7 +212,7 @@ class AppNode:
         self._exit_code = 0
         self._reactor.add(socket, self._service.drain, _ROUND, is_told=True)
         self._reactor.add(self._event, self._drain_changes, 1)
-        self._by_type: dict[type[Any], Callable[[_Asker, Any], None]] = {
+        self._by_type: dict[type[Any], Callable[[_Proxy, Any], None]] = {
             AppRequest: self._begin,
             AppGo: self._go,
             AppNext: self._next,
@@ -220,9 +220,9 @@ class AppNode:
             AppLeave: self._leave,
         }
 
-    def run(self, running: Running) -> int:
+    def run(self, executor: Running) -> int:
         """Serve requests with `executor` until the worker stops, and return the process's exit code."""
-        self._running = running
+        self._executor = executor
         interrupts.take(lambda *_: self.stop())
         settings = self._settings
         _log.info("%s serves %s at %s from %s", settings.name, settings.app, settings.prefix, self.endpoint)
@@ -235,7 +235,7 @@ class AppNode:
         if self._ends_at is None:
             now = time.monotonic()
             self._ends_at = now + self._settings.stop_s
-            self._idle_at = now + _HEARD_OF_S
+            self._idle_at = now + _STOP_NOTICE_S
             self._hello = msgspec.structs.replace(self._hello, ending=True)
             self._tick_at = 0.0
             self._wake()
@@ -254,77 +254,77 @@ class AppNode:
 
     @property
     def _requests(self) -> int:
-        return len(self._visits) - len(self._websockets)
+        return len(self._open) - len(self._websockets)
 
-    def _asked(self, peer: bytes, frame: bytes, body: memoryview, data: "zmq.Frame | None") -> None:
+    def _on_poll(self, peer: bytes, frame: bytes, body: memoryview, data: "zmq.Frame | None") -> None:
         try:
-            talk = messages.decode_talk(body)
+            poll = messages.decode_talk(body)
         except messages.MalformedMessage as error:
-            text = f"no message that an app takes: {error}"
+            text = f"invalid message for an app worker: {error}"
             self._service.reply(peer, frame, encode(Error(BadRequest.code, text[:500])))
             return
-        asker = self._askers.get(peer)
-        if asker is None:
-            asker = self._askers[peer] = _Asker(peer)
-        asker.heard_at = time.monotonic()
-        due_at = asker.heard_at + _TALK_S
-        asker.talks.append((frame, due_at))
-        self._talk_at = min(self._talk_at, due_at)
-        self._moved.add(asker)
+        proxy = self._proxies.get(peer)
+        if proxy is None:
+            proxy = self._proxies[peer] = _Proxy(peer)
+        proxy.heard_at = time.monotonic()
+        due_at = proxy.heard_at + _POLL_TIMEOUT_S
+        proxy.polls.append((frame, due_at))
+        self._poll_due_at = min(self._poll_due_at, due_at)
+        self._dirty.add(proxy)
         by_type = self._by_type
-        for item in talk.items:
-            by_type[type(item)](asker, item)
+        for item in poll.items:
+            by_type[type(item)](proxy, item)
 
     def _refuse(self, peer: bytes, frame: bytes, reason: str) -> None:
         refuse(self._service, peer, frame, reason)
 
-    def _begin(self, asker: _Asker, request: AppRequest) -> None:
-        if self._ends_at is not None or self._requests >= self._settings.room * _TAKEN:
-            asker.ready.append(AppRefused(request.call))
+    def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
+        if self._ends_at is not None or self._requests >= self._settings.room * _ACCEPT_FACTOR:
+            proxy.ready.append(AppRefused(request.call))
             return
         if request.websocket and len(self._websockets) >= _WEBSOCKETS_MAX:
-            text = f"a process of the app has {_WEBSOCKETS_MAX:,} WebSockets, and takes no more\n"
-            asker.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
+            text = f"too many open WebSockets (limit: {_WEBSOCKETS_MAX:,} per app worker); retry later\n"
+            proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
-        visit = _Visit(request, self._changed, asker, time.monotonic())
-        self._visits[asker, request.call] = visit
-        asker.has += 1
+        visit = _AppCall(request, self._changed, proxy, time.monotonic())
+        self._open[proxy, request.call] = visit
+        proxy.active += 1
         if request.hold:
-            asker.ready.append(AppHeld(request.call))
+            proxy.ready.append(AppHeld(request.call))
         else:
-            self._running.begin(visit)
+            self._executor.begin(visit)
 
-    def _go(self, asker: _Asker, item: AppGo) -> None:
-        visit = self._visits.get((asker, item.call))
+    def _go(self, proxy: _Proxy, item: AppGo) -> None:
+        visit = self._open.get((proxy, item.call))
         if visit is None:
             # The held request has expired.
-            asker.ready.append(AppRefused(item.call))
+            proxy.ready.append(AppRefused(item.call))
         elif visit.is_held:
             visit.is_held = False
-            visit.asked = _HEAD
+            visit.awaited = _HEAD
             visit.since = time.monotonic()
-            self._running.begin(visit)
+            self._executor.begin(visit)
 
-    def _next(self, asker: _Asker, item: AppNext) -> None:
-        visit = self._visits.get((asker, item.call))
+    def _next(self, proxy: _Proxy, item: AppNext) -> None:
+        visit = self._open.get((proxy, item.call))
         if visit is None:
-            asker.ready.append(AppPart(item.call, b"", False, True))
-        elif visit.asked == _NOTHING:
-            visit.asked = _MORE
-            self._pass_on(visit)
+            proxy.ready.append(AppPart(item.call, b"", False, True))
+        elif visit.awaited == _NOTHING:
+            visit.awaited = _MORE
+            self._forward(visit)
 
-    def _body(self, asker: _Asker, item: AppBody) -> None:
-        visit = self._visits.get((asker, item.call))
+    def _body(self, proxy: _Proxy, item: AppBody) -> None:
+        visit = self._open.get((proxy, item.call))
         if visit is None:
             # The app responded without reading the rest of the body.
-            asker.ready.append(AppTaken(item.call))
+            proxy.ready.append(AppTaken(item.call))
             return
         visit.feed(item.data, item.more)
-        visit.untaken += 1
-        self._pass_on(visit)
+        visit.unacked += 1
+        self._forward(visit)
 
-    def _leave(self, asker: _Asker, item: AppLeave) -> None:
-        visit = self._visits.get((asker, item.call))
+    def _leave(self, proxy: _Proxy, item: AppLeave) -> None:
+        visit = self._open.get((proxy, item.call))
         if visit is not None:
             self._drop(visit)
 
@@ -347,88 +347,88 @@ class AppNode:
         changes = self._changes
         while changes:
             visit = changes.popleft()
-            if (visit.asker, visit.request.call) in self._visits:
-                self._pass_on(visit)
+            if (visit.proxy, visit.request.call) in self._open:
+                self._forward(visit)
         return 0
 
-    def _pass_on(self, visit: _Visit) -> None:
+    def _forward(self, visit: _AppCall) -> None:
         """Queue any available acknowledgements and response data for the request's HTTP process."""
-        asker, call = visit.asker, visit.request.call
-        if visit.untaken and (visit.wants_body or visit.ended):
-            self._take(visit)
+        proxy, call = visit.proxy, visit.request.call
+        if visit.unacked and (visit.wants_body or visit.ended):
+            self._ack_body(visit)
         item: Any
-        if visit.asked == _HEAD and visit.status:
+        if visit.awaited == _HEAD and visit.status:
             self._observe(visit)
             if visit.status == 101:
                 self._websockets.add(visit)
-                asker.has -= 1
+                proxy.active -= 1
             part, more = visit.take(PART_BYTES)
             item = AppHead(call, visit.status, list(visit.headers), part, more)
-        elif visit.asked == _MORE and (visit.has_parts or visit.ended or visit.broken):
+        elif visit.awaited == _MORE and (visit.has_parts or visit.ended or visit.broken):
             part, more = visit.take(PART_BYTES)
             is_broken = bool(visit.broken) and not visit.has_parts
             more = more and not is_broken
             item = AppPart(call, part, more, is_broken)
         else:
             return
-        visit.asked = _NOTHING
+        visit.awaited = _NOTHING
         if not more:
             self._forget(visit)
-        asker.ready.append(item)
-        asker.ready_bytes += len(part)
-        self._figures.bytes_sent += len(part)
-        self._moved.add(asker)
+        proxy.ready.append(item)
+        proxy.ready_bytes += len(part)
+        self._stats.bytes_sent += len(part)
+        self._dirty.add(proxy)
 
-    def _tell(self, asker: _Asker) -> None:
+    def _reply(self, proxy: _Proxy) -> None:
         """Reply to the oldest poll of an HTTP process with the items that are ready."""
-        ready, items = asker.ready, []
-        if asker.ready_bytes <= _TOLD_BYTES and len(ready) <= _TOLD_ITEMS:
+        ready, items = proxy.ready, []
+        if proxy.ready_bytes <= _REPLY_MAX_BYTES and len(ready) <= _REPLY_MAX_ITEMS:
             items = list(ready)
             ready.clear()
-            asker.ready_bytes = 0
+            proxy.ready_bytes = 0
         else:
-            told_bytes = 0
-            while ready and told_bytes < _TOLD_BYTES and len(items) < _TOLD_ITEMS:
+            reply_bytes = 0
+            while ready and reply_bytes < _REPLY_MAX_BYTES and len(items) < _REPLY_MAX_ITEMS:
                 items.append(ready.popleft())
-                told_bytes += len(getattr(items[-1], "data", b""))
-            asker.ready_bytes -= told_bytes
-        frame, _ = asker.talks.popleft()
-        told = AppTold(items, self._requests - asker.has + self._lost)
-        self._service.reply(asker.name, frame, encode(told))
+                reply_bytes += len(getattr(items[-1], "data", b""))
+            proxy.ready_bytes -= reply_bytes
+        frame, _ = proxy.polls.popleft()
+        reply = AppTold(items, self._requests - proxy.active + self._abandoned)
+        self._service.reply(proxy.name, frame, encode(reply))
 
-    def _answer_talks(self, now: float) -> None:
-        for asker in self._moved:
-            while asker.talks and (asker.ready or len(asker.talks) > _TALKS):
-                self._tell(asker)
-        self._moved.clear()
-        if now >= self._talk_at:
-            for asker in self._askers.values():
-                while asker.talks and now >= asker.talks[0][1]:
-                    self._tell(asker)
-            due = (asker.talks[0][1] for asker in self._askers.values() if asker.talks)
-            self._talk_at = min(due, default=inf)
+    def _reply_to_polls(self, now: float) -> None:
+        for proxy in self._dirty:
+            while proxy.polls and (proxy.ready or len(proxy.polls) > _POLLS_MAX):
+                self._reply(proxy)
+        self._dirty.clear()
+        if now >= self._poll_due_at:
+            for proxy in self._proxies.values():
+                while proxy.polls and now >= proxy.polls[0][1]:
+                    self._reply(proxy)
+            due = (proxy.polls[0][1] for proxy in self._proxies.values() if proxy.polls)
+            self._poll_due_at = min(due, default=inf)
 
-    def _observe(self, visit: _Visit) -> None:
-        figures, took_s = self._figures, time.monotonic() - visit.since
-        figures.served += 1
-        figures.failed += visit.status >= 500
-        figures.response_s += took_s
-        figures.response[bisect_left(RESPONSE_BOUNDS_S, took_s)] += 1
+    def _observe(self, visit: _AppCall) -> None:
+        stats, took_s = self._stats, time.monotonic() - visit.since
+        stats.served += 1
+        stats.failed += visit.status >= 500
+        stats.response_s += took_s
+        stats.response[bisect_left(RESPONSE_BOUNDS_S, took_s)] += 1
 
-    def _take(self, visit: _Visit) -> None:
-        visit.asker.ready += [AppTaken(visit.request.call)] * visit.untaken
-        visit.untaken = 0
-        self._moved.add(visit.asker)
+    def _ack_body(self, visit: _AppCall) -> None:
+        visit.proxy.ready += [AppTaken(visit.request.call)] * visit.unacked
+        visit.unacked = 0
+        self._dirty.add(visit.proxy)
 
-    def _forget(self, visit: _Visit) -> None:
-        del self._visits[visit.asker, visit.request.call]
+    def _forget(self, visit: _AppCall) -> None:
+        del self._open[visit.proxy, visit.request.call]
         if visit in self._websockets:
             self._websockets.remove(visit)
         else:
-            visit.asker.has -= 1
-        self._take(visit)
+            visit.proxy.active -= 1
+        self._ack_body(visit)
 
-    def _drop(self, visit: _Visit) -> None:
+    def _drop(self, visit: _AppCall) -> None:
         """Remove an abandoned request, and signal the disconnect to the app."""
         self._forget(visit)
         visit.leave()
@@ -437,12 +437,12 @@ class AppNode:
 
     def _wake_at(self) -> float:
         expiry = self._calls.requester.wake_at()
-        wake_at = min(self._tick_at, self._talk_at)
+        wake_at = min(self._tick_at, self._poll_due_at)
         return wake_at if expiry is None else min(wake_at, expiry)
 
     def _on_round(self, now: float) -> None:
-        if self._moved or now >= self._talk_at:
-            self._answer_talks(now)
+        if self._dirty or now >= self._poll_due_at:
+            self._reply_to_polls(now)
         for _, number in self._calls.requester.expire(now):
             self._links.silent(number)
         if now < self._tick_at:
@@ -450,56 +450,56 @@ class AppNode:
         self._tick_at = now + (_TICK_S if self._ends_at is None else 0.1)
         self._guard.refresh()
         self._links.look_up(now)
-        self._look_at_askers(now)
-        self._look_at_visits(now)
+        self._expire_proxies(now)
+        self._check_calls(now)
         self._report(now)
-        has_to_tell = any(asker.ready for asker in self._askers.values())
-        is_idle = not self._visits and not has_to_tell and now >= self._idle_at
+        has_unsent = any(proxy.ready for proxy in self._proxies.values())
+        is_idle = not self._open and not has_unsent and now >= self._idle_at
         if self._ends_at is not None and (is_idle or now >= self._ends_at):
-            if self._visits:
-                _log.warning("%s ends with %d requests unanswered", self._settings.name, len(self._visits))
+            if self._open:
+                _log.warning("%s exits with %d unfinished requests", self._settings.name, len(self._open))
             self._reactor.stop()
 
-    def _look_at_askers(self, now: float) -> None:
-        gone = [each for each in self._askers.values() if now - each.heard_at >= _ASKER_GONE_S]
-        for asker in gone:
-            for visit in [each for each in self._visits.values() if each.asker is asker]:
+    def _expire_proxies(self, now: float) -> None:
+        gone = [each for each in self._proxies.values() if now - each.heard_at >= _PROXY_TIMEOUT_S]
+        for proxy in gone:
+            for visit in [each for each in self._open.values() if each.proxy is proxy]:
                 self._drop(visit)
-            del self._askers[asker.name]
-            self._moved.discard(asker)
+            del self._proxies[proxy.name]
+            self._dirty.discard(proxy)
 
-    def _look_at_visits(self, now: float) -> None:
-        late_s = self._settings.timeout_s
-        for visit in list(self._visits.values()):
+    def _check_calls(self, now: float) -> None:
+        timeout_s = self._settings.timeout_s
+        for visit in list(self._open.values()):
             if visit.is_held:
                 if now - visit.since >= _HELD_S:
                     self._drop(visit)
-            elif visit.asked == _HEAD and now - max(visit.since, visit.moved_at) >= late_s:
-                self._give_up(visit)
+            elif visit.awaited == _HEAD and now - max(visit.since, visit.moved_at) >= timeout_s:
+                self._time_out(visit)
         if self._hello.draining or self._hello.ending:
             for visit in self._websockets:
                 visit.drain()
-        self._lost = self._running.lost()
-        if self._running.is_stuck(now, late_s) and self._ends_at is None:
-            _log.error("%s: nothing can begin, since the app lets go of nothing", self._settings.name)
+        self._abandoned = self._executor.lost()
+        if self._executor.is_stuck(now, timeout_s) and self._ends_at is None:
+            _log.error("%s: exiting: the app has blocked all threads or its event loop", self._settings.name)
             self._exit_code = STUCK
             self.stop()
             # Skip the grace period, because the open requests will never finish.
             self._ends_at = self._idle_at
 
-    def _give_up(self, visit: _Visit) -> None:
+    def _time_out(self, visit: _AppCall) -> None:
         """Respond with 504 to a request that timed out. Any later output from the app is discarded."""
         request, name = visit.request, self._settings.name
-        where = self._running.where(visit)
+        where = self._executor.where(visit)
         _log.error(
-            "%s: no answer to %s %s in %g s%s",
+            "%s: no response to %s %s within %g s%s",
             name, request.method, ascii(request.path[:200]), self._settings.timeout_s, where,
         )  # fmt: skip
         visit.status = 504
         self._observe(visit)
-        text = b"the app has not answered in time\n"
-        visit.asker.ready.append(AppHead(request.call, 504, _TEXT_HEADERS, text))
-        self._moved.add(visit.asker)
+        text = b"the app did not respond in time\n"
+        visit.proxy.ready.append(AppHead(request.call, 504, _TEXT_HEADERS, text))
+        self._dirty.add(visit.proxy)
         self._drop(visit)
 
     def _report(self, now: float) -> None:
@@ -512,10 +512,10 @@ class AppNode:
             used_s, measured_at = time.process_time(), now
             before_s, before = self._cpu
             if measured_at > before:
-                self._figures.cpu_share = (used_s - before_s) / (measured_at - before)
+                self._stats.cpu_share = (used_s - before_s) / (measured_at - before)
                 self._cpu = used_s, measured_at
-            self._figures.busy = len(self._visits)
-            self._beats.send(self._beater.beat(encode(self._figures)), zmq.NOBLOCK)
+            self._stats.busy = len(self._open)
+            self._beats.send(self._beater.beat(encode(self._stats)), zmq.NOBLOCK)
 
     # -- balancers -----------------------------------------------------------------------------------
 
@@ -538,19 +538,19 @@ class AppNode:
             except messages.MalformedMessage as error:
                 _log.warning("dropped a malformed reply: %s", error)
                 continue
-            self._welcomed(welcome)
+            self._on_welcome(welcome)
 
-    def _welcomed(self, welcome: Any) -> None:
+    def _on_welcome(self, welcome: Any) -> None:
         if isinstance(welcome, AppWelcome):
-            text = "it is drained: it gets no new requests" if welcome.draining else welcome.text
+            text = "draining: this worker receives no new requests" if welcome.draining else welcome.text
             self._hello.draining = welcome.draining
         elif isinstance(welcome, Error):
-            text = f"a balancer refuses it: {welcome.text}"
+            text = f"a balancer rejected this worker: {welcome.text}"
         else:
             return
-        if text != self._told and self._ends_at is None:
-            self._told = text
-            _log.warning("%s: %s", self._settings.name, text or "it gets requests again")
+        if text != self._last_notice and self._ends_at is None:
+            self._last_notice = text
+            _log.warning("%s: %s", self._settings.name, text or "this worker receives requests again")
 
     def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
         if added:

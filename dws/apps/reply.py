@@ -26,7 +26,7 @@ _HOP_BY_HOP: Final = frozenset(
      "transfer-encoding", "upgrade")
 )  # fmt: skip
 _TOKEN: Final = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]+")
-_IMPOSSIBLE: Final = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
+_INVALID_CHARACTER: Final = re.compile(r"[^\t\x20-\x7e\x80-\xff]")
 _PLAIN, _LENGTH, _HOP = range(3)
 #: A cache of validated header names. Its size is limited, because an app may generate names.
 _kinds: dict[str, int] = {}
@@ -49,9 +49,9 @@ _PAGE_HEADERS: Final = (
     ("cache-control", "no-store"),
     ("x-content-type-options", "nosniff"),
 )
-_FAILED: Final = _PAGE.format(title="This app failed", text="Its log says more.").encode()
+_FAILED: Final = _PAGE.format(title="This app failed", text="See the app's log for details.").encode()
 _BAD: Final = _PAGE.format(
-    title="This app gave no proper answer", text="Its log says what was wrong with it."
+    title="This app sent an invalid response", text="See the app's log for details."
 ).encode()
 
 
@@ -79,21 +79,21 @@ def checked_headers(headers: Iterable[tuple[str, str]]) -> tuple[list[tuple[str,
                 if kind == _HOP:
                     continue
                 if not value.isdecimal() or (length >= 0 and length != int(value)):
-                    raise BadAnswer(f"its Content-Length {value!r} is no length, or one of several")
+                    raise BadAnswer(f"Content-Length {value!r} is invalid or conflicts with another one")
                 if length >= 0:
                     continue
                 length = int(value)
             checked.append((name, value))
     except (TypeError, ValueError):
-        raise BadAnswer("its headers are no list of pairs, (name, value)") from None
+        raise BadAnswer("the response headers must be a list of (name, value) pairs") from None
     return checked, length
 
 
 def _checked_name(name: Any) -> tuple[str, int]:
     if not isinstance(name, str):
-        raise BadAnswer(f"the name of a header is {name!r}: wanted a str")
+        raise BadAnswer(f"a header name must be a str, got {name!r}")
     if not _TOKEN.fullmatch(name):
-        raise BadAnswer(f"the name of a header is {name!r}: wanted letters, digits and hyphens")
+        raise BadAnswer(f"invalid header name {name!r}: use letters, digits and hyphens")
     name = str.__str__(name)
     low = name.lower()
     kind = _LENGTH if low == "content-length" else _HOP if low in _HOP_BY_HOP else _PLAIN
@@ -104,13 +104,11 @@ def _checked_name(name: Any) -> tuple[str, int]:
 
 def _checked_value(name: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise BadAnswer(f"the header {name} is {value!r}: wanted a str")
-    if found := _IMPOSSIBLE.search(value):
+        raise BadAnswer(f"the value of the header {name} must be a str, got {value!r}")
+    if found := _INVALID_CHARACTER.search(value):
         char = found[0]
-        what = "is beyond latin-1" if char > "\xff" else "is a control character"
-        raise BadAnswer(
-            f"the header {name} has {char!r} in it, which {what}: encode the value, or leave it out"
-        )
+        problem = "is not latin-1" if char > "\xff" else "is a control character"
+        raise BadAnswer(f"the header {name} contains {char!r}, which {problem}: encode or omit the value")
     return str.__str__(value)
 
 
@@ -121,7 +119,7 @@ def as_bytes(part: Any) -> bytes:
     if isinstance(part, (bytearray, memoryview)):
         return bytes(part)
     hint = ": encode it" if isinstance(part, str) else ""
-    raise BadAnswer(f"a part of its body is of type {type(part).__name__}, and not bytes{hint}")
+    raise BadAnswer(f"the response body must consist of bytes, got {type(part).__name__}{hint}")
 
 
 def cut(part: bytes) -> Iterable[bytes]:
@@ -203,21 +201,19 @@ class Reply:
         exchange = self.exchange
         if exchange.ended:
             if not self.is_over:
-                self._drop(
-                    f"its body is longer than its Content-Length of {self._length:,}: the rest is cut off"
-                )
+                self._drop(f"the body exceeds its Content-Length of {self._length:,} and was truncated")
             return True
         if self._is_bare:
             exchange.answer(self.status, self._headers, b"")
             if exchange.request.method != "HEAD":
-                self._drop(f"an answer {self.status} has no body: it is left out")
+                self._drop(f"a {self.status} response must not have a body: the body was discarded")
             self.is_over = True
             return True
         self._sent_bytes += len(part)
         over_bytes = self._sent_bytes - self._length if self._length >= 0 else -1
         if over_bytes > 0:
             part = part[:-over_bytes]
-            self._drop(f"its body is longer than its Content-Length of {self._length:,}: the rest is cut off")
+            self._drop(f"the body exceeds its Content-Length of {self._length:,} and was truncated")
         if over_bytes >= 0 and not exchange.status:
             exchange.answer(self.status, self._headers, part)
             return True
@@ -253,7 +249,7 @@ class Reply:
             exchange.answer(self.status, self._headers, b"")
 
     def _too_short(self, size: int) -> BadAnswer:
-        return BadAnswer(f"its Content-Length is {self._length:,}, and its body has {size:,} bytes")
+        return BadAnswer(f"Content-Length is {self._length:,}, but the body has {size:,} bytes")
 
     def _drop(self, reason: str) -> None:
         self.is_over = True
@@ -262,21 +258,21 @@ class Reply:
     def fail(self, error: BaseException) -> None:
         """Log an exception from the app, then send an error page or abort the response. Never raises."""
         exchange = self.exchange
-        if (exchange.is_gone or exchange.ended) and _is_of_leaving(error):
-            _log.debug("%s: the visitor left before the end", self.where)
+        if (exchange.is_gone or exchange.ended) and _is_disconnect(error):
+            _log.debug("%s: the client disconnected before the response ended", self.where)
             return
         if exchange.ended:
-            ending = "after its answer"
+            ending = "the response was already complete"
         elif exchange.status:
-            ending = "and its answer breaks off"
+            ending = "aborting the response"
         else:
-            ending = "and the visitor is told so"
+            ending = "sending an error page"
         if isinstance(error, BadAnswer):
             status, page = 502, _BAD
-            _log.error("%s: not a proper answer, %s: %s", self.where, ending, error)
+            _log.error("%s: invalid response (%s): %s", self.where, ending, error)
         else:
             status, page = 500, _FAILED
-            _log.error("%s: the app failed, %s", self.where, ending, exc_info=error)
+            _log.error("%s: the app failed (%s)", self.where, ending, exc_info=error)
         if exchange.ended:
             return
         if exchange.status:
@@ -294,7 +290,7 @@ class Reply:
         return f"app {self._app_name}: {request.method} {quote(request.root + request.path)}"
 
 
-def _is_of_leaving(error: BaseException | None) -> bool:
+def _is_disconnect(error: BaseException | None) -> bool:
     """Return True if `error` was caused by a client disconnect, even if a framework has wrapped it."""
     for _ in range(_CHAIN_MAX):
         if error is None or isinstance(error, Gone):

@@ -54,7 +54,7 @@ class WebSocket:
                 if isinstance(frame, Frame) and frame.opcode in DATA_OPCODES:
                     self._add(frame)
         except UnicodeDecodeError:
-            self.close(CloseCode.INVALID_DATA, "a text message is no UTF-8")
+            self.close(CloseCode.INVALID_DATA, "a text message is not valid UTF-8")
         self.closed = self.closed or protocol.close_sent
 
     def _add(self, frame: Frame) -> None:
@@ -99,7 +99,7 @@ class WebSocket:
         if self.closed is not None or now < self.wake_at:
             return
         if self._is_pinged and self.wants_bytes:
-            self.close(CloseCode.INTERNAL_ERROR, f"no answer to a ping in {PING_S:g} s")
+            self.close(CloseCode.INTERNAL_ERROR, f"no reply to a ping within {PING_S:g} s")
         else:
             self._protocol.send_ping(b"")
             self.wake_at, self._is_pinged = now + PING_S, True

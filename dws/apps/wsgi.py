@@ -64,7 +64,7 @@ class Wsgi:
             "wsgi.input_terminated": True,
         }
 
-    def answer(self, exchange: Exchange) -> None:
+    def handle(self, exchange: Exchange) -> None:
         call = _Call(exchange, self._name)
         parts: Any = None
         try:
@@ -80,7 +80,7 @@ class Wsgi:
             try:
                 close()
             except BaseException:
-                _log.exception("%s: close() of its answer failed", call.where)
+                _log.exception("%s: the response's close() method failed", call.where)
 
     def _environ_of(self, call: "_Call") -> dict[str, Any]:
         exchange = call.exchange
@@ -172,8 +172,8 @@ def _native(text: str) -> str:
 
 def _path_info(request: AppRequest) -> str:
     """Return PATH_INFO for a non-ASCII path, preserving invalid UTF-8 bytes from the raw path."""
-    came = unquote_to_bytes(request.raw_path).removeprefix(request.root.encode())
-    return came.decode("latin-1") if came.decode(errors="replace") == request.path else _native(request.path)
+    raw = unquote_to_bytes(request.raw_path).removeprefix(request.root.encode())
+    return raw.decode("latin-1") if raw.decode(errors="replace") == request.path else _native(request.path)
 
 
 def _status_number(status: Any) -> int:
@@ -181,7 +181,7 @@ def _status_number(status: Any) -> int:
     digits = status.partition(" ")[0] if isinstance(status, str) else ""
     # 1xx statuses are informational, and cannot be the final response.
     if not (len(digits) == 3 and digits.isascii() and digits.isdecimal() and digits >= "200"):
-        raise BadAnswer(f"its status is {status!r}: wanted one like '200 OK'")
+        raise BadAnswer(f"the status must be a string such as '200 OK', got {status!r}")
     if len(_statuses) < _STATUSES_MAX:
         _statuses[status] = int(digits)
     return int(digits)
@@ -198,7 +198,7 @@ class _Call(Reply):
     ) -> Callable[[bytes], None]:
         if self.status:
             if exc_info is None:
-                raise BadAnswer("it called start_response again, without exc_info")
+                raise BadAnswer("the app called start_response twice without exc_info")
             if self.exchange.status:
                 try:
                     raise exc_info[1].with_traceback(exc_info[2])
@@ -214,7 +214,7 @@ class _Call(Reply):
             if part:
                 self._check_begun()
                 if not self.send(part):
-                    self.wait(self._room)
+                    self.wait(self._has_space)
 
     def send_list(self, parts: "list[bytes] | tuple[bytes, ...]") -> None:
         if not self.status:
@@ -236,12 +236,12 @@ class _Call(Reply):
     def send_parts(self, parts: Any) -> None:
         if isinstance(parts, (str, bytes)):
             raise BadAnswer(
-                f"the app returned {type(parts).__name__}: wanted a list of bytes, as in [b'Hello']"
+                f"the app returned {type(parts).__name__}: expected a list of bytes, such as [b'Hello']"
             )
         try:
             parts = iter(parts)
         except TypeError:
-            raise BadAnswer(f"the app returned {type(parts).__name__}: wanted an iterable of bytes") from None
+            raise BadAnswer(f"the app returned {type(parts).__name__}, not an iterable of bytes") from None
         for part in parts:
             self.write(part)
             if self.is_over:
@@ -251,9 +251,9 @@ class _Call(Reply):
 
     def _check_begun(self) -> None:
         if not self.status:
-            raise BadAnswer("the app did not call start_response before its answer")
+            raise BadAnswer("the app did not call start_response before returning its body")
 
-    def _room(self) -> bool | None:
+    def _has_space(self) -> bool | None:
         return self.exchange.has_room() or None
 
     def watch(self) -> Condition:
@@ -268,17 +268,17 @@ class _Call(Reply):
         self.exchange.watch(wake)
         return moved
 
-    def wait(self, look: Callable[[], _T | None]) -> _T:
+    def wait(self, poll: Callable[[], _T | None]) -> _T:
         """Block until `poll` returns a value other than None, and return it. Raises ClientDisconnected."""
         moved = self._moved or self.watch()
         while True:
             moves = self._moves
             # Poll without the lock: polling may call into the loop, which may be about to wake this thread.
-            if (found := look()) is not None:
+            if (found := poll()) is not None:
                 return found
             with moved:
                 if self._moves == moves and not moved.wait(WAIT_MOST_S):
-                    raise Gone(f"nothing was heard of the visitor for {WAIT_MOST_S:g} s")
+                    raise Gone(f"the client was inactive for {WAIT_MOST_S:g} s")
 
 
 class _Body(io.RawIOBase):
