@@ -1,12 +1,12 @@
-"""Each pattern as a class that owns its sockets and its loop, for whoever wants to begin at once.
+"""Ready-to-use classes for each messaging pattern. Each class owns its sockets and its event loop.
 
     from patterns.easy import Client, Service
 
-`docs/cookbook.md` has whole programs. Each class that is waited for has a twin for asyncio, named Async…;
-servers run in a thread of their own, within a `with` or `async with` block. What each guarantees, and what it
-cannot, opens its module. Its imports lead to the machine below it. All take `key`: see `keys.py`.
+See `docs/cookbook.md` for complete programs, and each module's docstring for guarantees and limitations. Each
+blocking class has an asyncio variant with the prefix Async. Servers run in a background thread inside a
+`with` or `async with` block. All classes accept `key` for encryption; see `keys.py`.
 
-Exports are lazy, so that importing a pure machine loads no sockets.
+Exports are lazy, so that importing an I/O-free state machine does not load the socket code.
 """
 
 from importlib import import_module

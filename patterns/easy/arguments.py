@@ -1,4 +1,4 @@
-"""Arguments are looked at where they are given, and refused with a text that says what was wanted."""
+"""Argument validation for the public classes. An invalid value raises ValueError immediately."""
 
 import re
 from math import inf
@@ -21,7 +21,7 @@ def seconds(name: str, number: object) -> float:
 
 
 def to_bind(endpoint: object) -> str:
-    """Where a socket can listen."""
+    """Validate and return an endpoint that a socket can bind to."""
     match = _ENDPOINT.fullmatch(endpoint) if isinstance(endpoint, str) else None
     if match is None or _is_no_port(match["port"]):
         raise ValueError(f"wanted an endpoint such as tcp://*:5555 or ipc:///tmp/name, not {endpoint!r}")
@@ -29,7 +29,7 @@ def to_bind(endpoint: object) -> str:
 
 
 def to_connect(endpoint: object) -> str:
-    """Where a socket can connect to: one host and port, or a path."""
+    """Validate and return an endpoint that a socket can connect to. Wildcards are not allowed."""
     match = _ENDPOINT.fullmatch(endpoint) if isinstance(endpoint, str) else None
     if match is None or "*" in (match["host"], match["port"]) or _is_no_port(match["port"]):
         raise ValueError(
@@ -39,5 +39,5 @@ def to_connect(endpoint: object) -> str:
 
 
 def _is_no_port(port: str | None) -> bool:
-    """ZeroMQ takes any number, and listens at another one."""
+    """Return True if the port is out of range. ZeroMQ would accept it and silently use another port."""
     return port is not None and port.isdecimal() and not 0 < int(port) <= _PORT_MAX

@@ -1,22 +1,17 @@
-"""Jobs that several workers share: each is given out again until its outcome is reported.
-
-What lives here: where each job goes, which is tried again, and when. What must not: sockets, clocks,
-disks, what a job does.
+"""The job queue's state machine: assigns jobs to workers and retries them until an outcome is reported.
 
 Guarantees
-  - A job that was added ends once: with the value that a worker reports, or with an error, when its task gave
-    up or has raised `tries` times, or tries_max workers were lost with it in a row.
-  - A job is at one worker at a time, as far as is known: one that is silent for lost_after_s is given up, and
-    its jobs are given to others, before all that wait.
-  - One that raised is tried again after retry_after_s, then after twice that, and so on.
-  - A worker gets a job when it asks, the least loaded one first, and only of tasks that it knows.
-  - While there are workers and none knows a task, its jobs are refused: after UNKNOWN_S if a producer is
-    there to be told and no worker ever knew it, else after ABSENT_S. They can be added again.
-  - At most jobs_max jobs have not ended; the last results_max outcomes are kept.
-What it cannot promise: that a job runs once. A silent worker may be alive, and one that dies may have done
-all but the report. So jobs must be safe to repeat; of several reports the first counts.
-
-Workers are watched by `patterns/heartbeat.py`.
+  - A job finishes once, with a worker's result or with an error. It fails if its task raises GiveUp or has
+    raised `tries` times, or if `tries_max` workers in a row were lost while running it.
+  - A job is assigned to one worker at a time. A worker that is silent for `lost_after_s` is considered dead,
+    and its jobs move to the front of the queue.
+  - A job that raised an exception is retried after `retry_after_s`, and the delay doubles each time.
+  - Workers request jobs, and get only tasks that they support. The least loaded worker is served first.
+  - If there are workers but none supports a task, its jobs are rejected and may be added again. This happens
+    after UNKNOWN_S if the producer is waiting and no worker ever had the task, else after ABSENT_S.
+  - At most `jobs_max` jobs are unfinished, and the last `results_max` outcomes are kept.
+A job may run more than once: a silent worker may be alive, or a worker may die just before reporting. Jobs
+must therefore be idempotent. The first report wins.
 """
 
 import heapq
@@ -30,20 +25,20 @@ from patterns import heartbeat
 from patterns.easy.values import is_error, is_given_up, method_of, pack_error
 from patterns.errors import LocalError
 
-#: Workers that were started together, or that connect to a queue anew, are there within this of each other.
+#: Workers that start together, or reconnect to a restarted queue, arrive within this time of each other.
 UNKNOWN_S: Final = 1.0
-#: Time to start a worker again which was the only one to know a task.
+#: The time allowed for restarting the only worker that supports a task.
 ABSENT_S: Final = 600.0
-#: How often it is looked whether workers know the tasks that wait.
+#: The interval between checks that some worker supports each queued task.
 LOOK_S: Final = 0.25
-#: Names that are remembered of tasks which workers have known.
+#: How many task names are remembered as having been supported by a worker.
 _TASKS_MAX: Final = 10_000
-#: The longest pause before a job is tried again.
+#: The maximum retry delay.
 _RETRY_MAX_S: Final = 300.0
 
 
 class Give(NamedTuple):
-    """Answer one of this worker's questions with this job."""
+    """Effect: reply to one of the worker's pending job requests with this job."""
 
     worker: bytes
     job: bytes
@@ -51,13 +46,13 @@ class Give(NamedTuple):
 
 
 class Dismiss(NamedTuple):
-    """It was silent for too long: whatever it asked is void. If it lives after all, it asks again."""
+    """Effect: cancel a lost worker's pending job requests. If it is still alive, it sends new ones."""
 
     worker: bytes
 
 
 class Retry(NamedTuple):
-    """A worker raised: the job is tried again later."""
+    """Effect: report that an attempt raised an exception and that the job will be retried."""
 
     job: bytes
     outcome: bytes
@@ -69,13 +64,13 @@ class End(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """The job's outcome is kept no longer."""
+    """Effect: delete the job's stored outcome."""
 
     job: bytes
 
 
 class Refuse(NamedTuple):
-    """No worker knows the task: the job has ended, and is forgotten."""
+    """Effect: fail and forget a job, because no worker supports its task."""
 
     job: bytes
     task: str
@@ -86,7 +81,7 @@ Effect = Give | Dismiss | Retry | End | Forget | Refuse
 
 
 def _watched_as(worker: bytes) -> bytes:
-    """The id that the watcher wants, whatever the worker's name is."""
+    """Hash a worker name of any length to the 16-byte id that the heartbeat watcher requires."""
     return blake2b(worker, digest_size=16).digest()
 
 
@@ -101,7 +96,7 @@ class _Job:
         self.pause_s = min(pause_s, _RETRY_MAX_S)
         self.workers_lost = 0
         self.worker: bytes | None = None
-        # Of those that wait, the lowest is next.
+        # Position in the queue. The lowest value runs next.
         self.turn = 0
 
 
@@ -113,7 +108,7 @@ class _Worker:
         self.room = 1
         self.questions = 0
         self.jobs: list[bytes] = []
-        # Of equally loaded ones, the lowest is next.
+        # Tie-breaker between equally loaded workers. The lowest value gets the next job.
         self.turn = 0
 
     def known_of(self, tasks: Iterable[str]) -> Iterable[str]:
@@ -121,8 +116,8 @@ class _Worker:
 
 
 class Backlog:
-    """asks, heard: a worker is any name of its connection; one that was dismissed is a new one. tasks: those
-    that it knows; None if it does not say, and is given any."""
+    """Tracks jobs and workers without doing I/O. A worker is identified by its connection, and counts as new
+    after a `Dismiss`. `tasks` are the task names that it supports; None means any task."""
 
     def __init__(
         self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float
@@ -133,26 +128,26 @@ class Backlog:
         self._retry_after_s = retry_after_s
         self._jobs: dict[bytes, _Job] = {}
         self._outcomes: dict[bytes, bytes] = {}
-        # Those that raised: when each is tried again; and the order of these times, with some that ended.
+        # The retry time of each failed job, and a heap of these times, which may contain finished jobs.
         self._again_at: dict[bytes, float] = {}
         self._resting: list[tuple[float, bytes]] = []
-        # Those that wait for a worker, by task, in turn.
+        # Jobs waiting for a worker, by task name, in queue order.
         self._waiting: dict[str, OrderedDict[bytes, _Job]] = {}
         self._turns = count(1)
         self._workers: dict[bytes, _Worker] = {}
         self._watcher = heartbeat.Watcher(lost_after_s / 2, lost_after_s, lost_after_s, lost_after_s / 5)
-        # The workers that its ids stand for.
+        # Heartbeat id → worker name.
         self._watched: dict[bytes, bytes] = {}
         self._once_known: set[str] = set()
         self._unknown_since: dict[str, float] = {}
         self._look_at: float | None = None
 
     def __len__(self) -> int:
-        """Jobs that have not ended."""
+        """Return the number of unfinished jobs."""
         return len(self._jobs)
 
     def __contains__(self, job: bytes) -> bool:
-        """Whether it is known, ended or not."""
+        """Return True if the job is unfinished or its outcome is still stored."""
         return job in self._jobs or job in self._outcomes
 
     def has_room(self) -> bool:
@@ -166,9 +161,9 @@ class Backlog:
         return self._jobs[job].tries if job in self._jobs else None
 
     def add(self, job: bytes, call: bytes, now: float, tries: int | None = None) -> list[Effect]:
-        """Take a job in; one that is known is the same job. tries: how often it may raise, if not tries_max.
+        """Add a job, unless its id is already known. `tries` overrides `tries_max` for this job.
 
-        LocalError if there is no room, RemoteError if it is no call.
+        Raises LocalError if the queue is full, and RemoteError if `call` is malformed.
         """
         if job in self:
             return []
@@ -181,7 +176,7 @@ class Backlog:
     def restore(
         self, job: bytes, call: bytes, outcome: bytes | None, now: float, tries: int | None = None
     ) -> None:
-        """A job that an earlier life had, before there are workers; LocalError if there is no room."""
+        """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full."""
         if outcome is None:
             self.add(job, call, now, tries)
             # Its worker may have died together with the queue.
@@ -190,14 +185,14 @@ class Backlog:
             self._outcomes[job] = outcome
 
     def asks(self, worker: bytes, room: int, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
-        """It has a hand free, of `room`: one `Give` or `Dismiss` will answer."""
+        """Record a job request from a worker with `room` slots. One `Give` or `Dismiss` will follow."""
         each = self._workers.setdefault(worker, _Worker())
         each.room = room
         each.questions += 1
         return self.heard(worker, now, tasks)
 
     def heard(self, worker: bytes, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
-        """Any sign of life; also of one that has not asked, since it is busy for an earlier life."""
+        """Record a worker's heartbeat. A worker still busy from before a queue restart may be new here."""
         self._workers.setdefault(worker, _Worker()).tasks = tasks
         if tasks and len(self._once_known) < _TASKS_MAX:
             self._once_known |= tasks
@@ -207,14 +202,14 @@ class Backlog:
         return self._serve(now)
 
     def reported(self, worker: bytes, job: bytes, outcome: bytes, now: float) -> list[Effect]:
-        """A worker has done it, or tried to."""
+        """Record the result or error that a worker reports for a job."""
         each = self._jobs.get(job)
         if each is None:
             return []
         if not is_error(outcome) or is_given_up(outcome):
             return self._end(job, outcome)
         if each.worker != worker:
-            return []  # somebody else tries it by now
+            return []  # the job has been reassigned
         each.tries_left -= 1
         if not each.tries_left:
             return self._end(job, outcome)
@@ -226,12 +221,12 @@ class Backlog:
         return [Retry(job, outcome)]
 
     def gone(self, worker: bytes, now: float) -> list[Effect]:
-        """Its connection broke."""
+        """Remove a lost worker and requeue its jobs."""
         watched = _watched_as(worker)
         self._watched.pop(watched, None)
         self._watcher.forget(watched)
         effects: list[Effect] = [Dismiss(worker)]
-        # The last one first, since each goes to the front.
+        # Reverse the order, because each job is inserted at the front.
         for job in reversed(self._workers.pop(worker, _Worker()).jobs):
             each = self._jobs[job]
             each.worker = None
@@ -244,7 +239,7 @@ class Backlog:
         return effects + self._serve(now)
 
     def tick(self, now: float, awaited: Container[bytes] = ()) -> list[Effect]:
-        """Call it only after every waiting message was handed in. awaited: jobs whose producer is there."""
+        """Run timers, after handling all pending messages. `awaited` are jobs with a waiting producer."""
         effects: list[Effect] = []
         for watched, state in self._watcher.poll(now):
             if state == heartbeat.DEAD:
@@ -271,7 +266,7 @@ class Backlog:
         waiting.move_to_end(job, last=not in_front)
 
     def _withdraw(self, job: bytes) -> None:
-        """From wherever it is: at a worker, waiting for one, or resting."""
+        """Remove a job from its worker, from the queue, or from the retry schedule."""
         each = self._jobs[job]
         if each.worker is not None:
             self._workers[each.worker].jobs.remove(job)
@@ -284,7 +279,7 @@ class Backlog:
             self._again_at.pop(job, None)
 
     def _next_match(self) -> tuple[bytes, bytes] | None:
-        """The first job that a worker which asks can do, and the least loaded such worker."""
+        """Return the first job that a waiting worker supports, and the least loaded such worker."""
         matches = []
         for name, worker in self._workers.items():
             if worker.questions:
@@ -345,7 +340,7 @@ class Backlog:
         return ended
 
     def check(self) -> None:
-        """A job is in one place; bounds hold; no worker waits while jobs wait for it."""
+        """Assert that each job is in one place, limits hold, and no assignable job is left waiting."""
         self._watcher.check()
         assert not self._jobs.keys() & self._outcomes.keys()
         assert len(self._jobs) <= self._jobs_max

@@ -1,21 +1,19 @@
-"""Send a large file: a directory that others may fetch files from, in parts, from one server or several.
+"""Large file transfer: serve a directory, and download its files in chunks from one or more servers.
 
     FileServer("tcp://*:5560", "videos").run()
 
     fetch("tcp://files:5560", "holiday.mp4", "here.mp4")
 
 Guarantees
-  - The file is there as a whole, or not at all. It has its name only once it is complete, and on the disk.
-  - What was interrupted goes on where it was, when the server is started again, or `fetch` is called again.
-  - Several servers that have the same file, with the same time of change, share the work, and the others go
-    on when one dies.
-  - It goes over slow lines, too. Neither end has more than CREDIT_BYTES of a file in memory. Nothing outside
-    the directory is sent.
-What it cannot promise: a file that is changed meanwhile. Then `fetch` raises HandlerError, and begins anew
-when it is called again. Nor other checks of the bytes than those of TCP.
+  - A download is atomic: the file gets its final name only when it is complete and synced to disk.
+  - An interrupted download resumes when the server restarts or `fetch` is called again.
+  - Servers that have the same file with the same mtime share the load, and take over if one dies.
+  - Slow links work. Neither side holds more than CREDIT_BYTES of a file in memory.
+  - Nothing outside the directory is served.
+If the file changes during a download, `fetch` raises HandlerError, and the next call starts from the
+beginning. The content has no checksum beyond TCP's.
 
-Underneath: `patterns/transfer.py` and `patterns/pieces.py`, which say what to ask for next,
-`patterns/line.py`, which says how much, and `patterns/easy/service.py`.
+Built on `patterns/transfer.py`, `patterns/pieces.py`, `patterns/line.py` and `patterns/easy/service.py`.
 """
 
 import asyncio
@@ -34,14 +32,14 @@ from patterns.transfer import Transfer
 
 CHUNK_BYTES: Final = 1 << 20
 CREDIT_BYTES: Final = 8 << 20
-#: How often a part is asked for where a server died or refused it.
+#: How many times a chunk request is retried after a server died or rejected it.
 _RETRIES: Final = 10
 
 
 class FileServer(Service):
-    """endpoint: where it listens; with port * at any free one, which `endpoint` tells once it runs.
+    """Serves all files under `directory` to anyone who can connect, reading `threads` chunks at once.
 
-    directory: whoever can connect may read all that is in it. threads: parts that are read at once.
+    With port `*`, the server binds a free port, and `endpoint` holds the address once it is running.
     """
 
     _KIND = Kind.FILES
@@ -56,12 +54,12 @@ class FileServer(Service):
         self.method(self.read)
 
     def look(self, name: str) -> list[int]:
-        """Size and time of change of a file; FileNotFoundError if there is none."""
+        """Return a file's size and its mtime in nanoseconds. Raises FileNotFoundError."""
         found = self._path(name).stat()
         return [found.st_size, found.st_mtime_ns]
 
     def read(self, name: str, changed_ns: int, offset: int, length: int) -> bytes:
-        """A part of it, unless it was changed meanwhile."""
+        """Return a byte range of a file. Raises ValueError if its mtime is no longer `changed_ns`."""
         with self._path(name).open("rb") as file:
             if os.fstat(file.fileno()).st_mtime_ns != changed_ns:
                 raise ValueError(f"{name!r} was changed meanwhile")
@@ -84,10 +82,10 @@ class _FileClient(AsyncClient):
 def fetch(
     servers: str | Sequence[str], name: str, to: str | Path, *, timeout_s: float = 60.0, key: Key = None
 ) -> Path:
-    """Have this file of the server, or of any of several, at this path.
+    """Download the file `name` from one or more servers to the path `to`, and return that path.
 
-    timeout_s: for each part; for a server that is started again, too. Raises HandlerError if there is no such
-        file, and TimeoutError or ConnectionError if the servers are gone.
+    `timeout_s` applies to each chunk, including any wait for a server to restart. Raises HandlerError if the
+    file does not exist, and TimeoutError or ConnectionError if no server is available.
     """
     return asyncio.run(fetch_async(servers, name, to, timeout_s=timeout_s, key=key))
 
@@ -95,12 +93,12 @@ def fetch(
 async def fetch_async(
     servers: str | Sequence[str], name: str, to: str | Path, *, timeout_s: float = 60.0, key: Key = None
 ) -> Path:
-    """The same in an asyncio loop."""
+    """Download a file in an asyncio program. See `fetch`."""
     endpoints = [servers] if isinstance(servers, str) else servers
     to = Path(to)
     async with _FileClient(*endpoints, timeout_s=timeout_s, retries=_RETRIES, key=key) as client:
         size, changed_ns = await client.call("look", name)
-        # Parts of another version have another name.
+        # The name includes mtime and size, so a partial download of another version is never resumed.
         part = to.with_name(f"{to.name}.{changed_ns:x}-{size:x}.part")
         with part.open("ab") as file:
             if not _is_ours(file, part):
@@ -115,7 +113,7 @@ async def fetch_async(
 
 
 def _is_ours(file: BinaryIO, path: Path) -> bool:
-    """Lock the file, unless another fetch writes it, or has just given it its name."""
+    """Lock the partial file. Return False if another download holds it or has just renamed it."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return os.path.samestat(path.stat(), os.fstat(file.fileno()))

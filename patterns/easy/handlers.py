@@ -1,8 +1,6 @@
-"""Functions that others call by name, and what executes them: threads, or tasks of an asyncio loop.
+"""A registry of remotely callable functions, and the thread and asyncio executors that run them.
 
-What lives here: the names, and what comes of a call. What must not: sockets, and callers.
-
-An exception in a handler is logged here, under "patterns.easy", and its class and text go to the caller.
+A handler's exception is logged under "patterns.easy", and its class name and message go to the caller.
 """
 
 import asyncio
@@ -23,7 +21,7 @@ from patterns.easy.values import Call, GiveUp, pack_error, pack_value, unpack_ca
 
 _log: Final = logging.getLogger("patterns.easy")
 
-#: Takes a call's outcome, in the loop.
+#: A callback that receives a call's encoded outcome in the socket loop.
 Done = Callable[[bytes], object]
 #: Keyword arguments that a handler receives only if it has parameters with these names.
 Keywords = Mapping[str, object]
@@ -32,14 +30,14 @@ _BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter
 
 
 class Handlers:
-    """By name. what: how they are called in texts, as "method"."""
+    """A registry of handlers by name. `what` is the word for a handler in messages, such as "method"."""
 
     def __init__(self, what: str) -> None:
         self._what = what
         self._by_name: dict[str, Callable[..., Any]] = {}
 
     def add(self, handler: Callable[..., Any]) -> None:
-        """Under the function's own name."""
+        """Register a handler under its function name."""
         name = getattr(handler, "__name__", "")
         if not name.isidentifier():
             raise TypeError(f"wanted a function that has a name, not {handler!r:.80}")
@@ -57,14 +55,14 @@ class Handlers:
         return self._by_name[call.method]
 
     def outcome(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
-        """Execute a call. Whatever a handler raises is an outcome, unless it is Ctrl-C."""
+        """Run a call and return its encoded result or exception. KeyboardInterrupt propagates."""
         try:
             return pack_value(self._invoke(frame, optional))
         except (Exception, SystemExit) as error:
             return self._failed(error)
 
     async def awaited(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
-        """The same of handlers that may be coroutine functions."""
+        """Run a call, awaiting it if necessary, and return its encoded result or exception."""
         try:
             value = self._invoke(frame, optional)
             return pack_value(await value if inspect.isawaitable(value) else value)
@@ -72,7 +70,7 @@ class Handlers:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            return self._failed(error)  # it was something that the handler waited for
+            return self._failed(error)  # an awaitable was cancelled, not this task
         except (Exception, SystemExit) as error:
             return self._failed(error)
 
@@ -84,7 +82,7 @@ class Handlers:
 
     def _failed(self, error: BaseException) -> bytes:
         if isinstance(error, GiveUp):
-            _log.info("a %s gave up: %r", self._what, error)  # on purpose, and its caller is told
+            _log.info("a %s gave up: %r", self._what, error)  # intentional, and reported to the caller
         else:
             _log.error("a %s raised %s", self._what, type(error).__name__, exc_info=error)
         return pack_error(error)
@@ -103,7 +101,7 @@ def _accepts(handler: Callable[..., object], call: Call, name: str) -> bool:
 
 
 class Crew(Protocol):
-    """Executes calls, `room` of them at once, and tells `done` of each in the loop."""
+    """An executor that runs up to `room` calls at once, and passes each outcome to `done` in the loop."""
 
     room: int
 
@@ -112,12 +110,12 @@ class Crew(Protocol):
 
 def _tell(loop: Loop | None, done: Done, outcome: bytes) -> None:
     assert loop is not None
-    with suppress(RuntimeError):  # closed meanwhile: the caller learns that the connection broke
+    with suppress(RuntimeError):  # the loop has closed, so the caller sees a disconnect
         loop.do(lambda: done(outcome))
 
 
 class _Threads:
-    """Daemon threads, and whichever calls `work`, which suits what is bound to a thread."""
+    """A pool of daemon threads. Another thread can join by calling `work`, for thread-bound handlers."""
 
     def __init__(self, handlers: Handlers, room: int) -> None:
         self.room = room
@@ -134,20 +132,20 @@ class _Threads:
             Thread(target=self.work, name=f"handler-{number}", daemon=True).start()
 
     def work(self) -> None:
-        """Until `stop`."""
+        """Run calls until `stop` is called."""
         while (todo := self._todo.get()) is not None and not self._stopped:
             frame, done, optional = todo
             _tell(self.loop, done, self._handlers.outcome(frame, optional))
 
     def stop(self) -> None:
-        """What a thread is executing goes on, and nobody will hear of it."""
+        """Stop the threads. Running calls continue, but their outcomes are discarded."""
         self._stopped = True
         for _ in range(self.room):
             self._todo.put(None)
 
 
 class _Tasks:
-    """Tasks of the asyncio loop."""
+    """An executor that runs each call as an asyncio task."""
 
     def __init__(self, handlers: Handlers, room: int) -> None:
         self.room = room
@@ -172,9 +170,9 @@ class _Tasks:
 
 
 class ThreadHost(Threaded):
-    """Executes handlers in threads: `run` in the caller's, a `with` block in others alone.
+    """A base class that runs handlers in threads. `run` also uses the caller's thread; `with` does not.
 
-    work: made anew each time it starts.
+    `work` creates the socket logic on each start.
     """
 
     def __init__(
@@ -187,19 +185,19 @@ class ThreadHost(Threaded):
         self._loop: ThreadLoop | None = None
 
     def run(self) -> None:
-        """Until Ctrl-C, or `close` in another thread. With one thread, handlers are executed in this one."""
+        """Serve until Ctrl-C or `close`. With `threads=1`, handlers run in the calling thread."""
         crew = self._start(self._threads - 1)
         try:
             crew.work()
             if (loop := self._loop) is not None:
                 loop.wait()
         except KeyboardInterrupt:
-            pass  # the usual way to end it
+            pass  # the normal way to stop
         finally:
             self.close()
 
     def close(self) -> None:
-        """What is being executed is given up; any number of times."""
+        """Stop serving and abandon running calls. Safe to call more than once."""
         loop, self._loop = self._loop, None
         if loop is not None:
             loop.close()
@@ -222,7 +220,7 @@ class ThreadHost(Threaded):
 
 
 class TaskHost:
-    """Executes handlers, which may be coroutine functions, as tasks of the asyncio loop."""
+    """A base class that runs handlers, which may be coroutine functions, as asyncio tasks."""
 
     def __init__(self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key = None) -> None:
         self._keys = keys_of(key)
@@ -233,13 +231,13 @@ class TaskHost:
         self._loop: AsyncioLoop | None = None
 
     async def run(self) -> None:
-        """Until it is cancelled, or closed by another task."""
+        """Serve until this task is cancelled or another task calls `close`."""
         async with self:
             assert self._loop is not None
             await self._loop.ended
 
     async def close(self) -> None:
-        """What is being executed is cancelled; any number of times."""
+        """Stop serving and cancel running calls. Safe to call more than once."""
         loop, self._loop = self._loop, None
         if loop is not None and self._crew is not None:
             self._crew.stop()

@@ -1,16 +1,11 @@
-"""What a publisher has said: the newest value of each topic, and the last updates by number.
+"""A publisher's state: the latest value of each topic, and a log of recent numbered updates.
 
-What lives here: which updates a subscriber lacks, and which parts of all topics differ from what it knows.
-What must not: sockets, clocks, disks, what a value is.
+Updates are numbered consecutively. If the log no longer has all the updates that a subscriber missed, the
+subscriber compares per-partition digests and reloads the partitions ("parts") that differ. The log holds at
+most `bytes_max`, but always the latest update. The latest value of every topic stays in memory.
 
-Guarantees
-  - Numbers rise by one from update to update. `since` gives all updates after a number, or says that it
-    cannot: then the subscriber compares digests of parts, and loads those that differ.
-  - The updates kept have bytes_max at most, and the newest is kept whatever it has.
-What it needs: memory for the newest value of each topic.
-
-An update's frame is `pack([topic, value])`; None as the value ends the topic. The subscriber's side is the
-`Follower` of `patterns/snapshot.py`.
+An update's frame is `pack([topic, value])`, and the value None deletes the topic. The subscriber's side is
+`Follower` in `patterns/snapshot.py`.
 """
 
 from collections import deque
@@ -27,8 +22,8 @@ NOTHING: Final = bytes(DIGEST_BYTES)
 
 
 class Update(NamedTuple, Generic[Value]):
-    """What is published. number: how many were before it, and one; of the newest values with which a
-    subscriber begins, that of the last update."""
+    """A published value. `number` is the update's sequence number, starting at 1. The initial values that a
+    subscriber receives all have the number of the publisher's latest update."""
 
     topic: str
     value: Value
@@ -40,14 +35,14 @@ def part_of(topic: str) -> int:
 
 
 class Digests:
-    """One for each part: equal ones stand for equal topics and values."""
+    """One digest for each partition of the topics. Equal digests mean equal topics and values."""
 
     def __init__(self) -> None:
         self.parts = [NOTHING] * PARTS
         self._topics: list[dict[str, bytes]] = [{} for _ in range(PARTS)]
 
     def put(self, topic: str, frame: bytes | None) -> bool:
-        """This is the topic's newest update, or it has ended; whether that is news."""
+        """Set a topic's latest update, or delete the topic if `frame` is None. Return True on a change."""
         part = part_of(topic)
         topics = self._topics[part]
         before = topics.pop(topic, NOTHING)
@@ -66,7 +61,7 @@ class Digests:
 
 
 class History:
-    """number: of the last update so far."""
+    """The latest value of each topic and a log of recent updates. `number` is that of the last update."""
 
     def __init__(self, bytes_max: int) -> None:
         self.number = 0
@@ -82,7 +77,7 @@ class History:
         return self.number - len(self._updates) + 1
 
     def restore(self, topics: Iterable[tuple[str, bytes]], updates: Iterable[tuple[int, bytes]]) -> None:
-        """What an earlier life had: the newest update of each topic; number and frame of the last updates."""
+        """Reload saved state: each topic's latest frame, and recent updates as (number, frame)."""
         for topic, frame in topics:
             self._newest[topic] = frame
             self.digests.put(topic, frame)
@@ -91,7 +86,7 @@ class History:
             self._keep(frame)
 
     def publish(self, topic: str, frame: bytes, *, is_end: bool) -> None:
-        """is_end: the topic has ended."""
+        """Record an update. If `is_end` is True, the update deletes the topic."""
         self._keep(frame)
         if is_end:
             self._newest.pop(topic, None)
@@ -100,8 +95,8 @@ class History:
         self.digests.put(topic, None if is_end else frame)
 
     def since(self, number: int, bytes_max: int) -> list[bytes] | None:
-        """Updates after this one, at least the first and at most so many bytes; None: not all are kept, or it
-        is none of ours."""
+        """Return the updates after `number`, up to `bytes_max` but at least one if there are any. Return None
+        if some are no longer in the log, or if `number` is in the future."""
         if not self.first - 1 <= number <= self.number:
             return None
         found: list[bytes] = []
@@ -114,9 +109,9 @@ class History:
         return found
 
     def page(self, part: int, after: str, bytes_max: int) -> tuple[list[bytes], bool]:
-        """The newest updates of a part's topics after this one, by name; and whether these are all.
+        """Return the latest frames of a partition's topics after `after`, sorted, and True if none remain.
 
-        RemoteError if there is no such part.
+        Raises RemoteError if the partition does not exist.
         """
         if not 0 <= part < PARTS:
             raise RemoteError(f"there is no part {part}")
@@ -131,7 +126,7 @@ class History:
         return found, True
 
     def _keep(self, frame: bytes) -> None:
-        """The next update, which may push old ones out."""
+        """Append an update to the log, and evict old ones beyond the size limit."""
         self.number += 1
         self._updates.append(frame)
         self._bytes += len(frame)
@@ -139,7 +134,7 @@ class History:
             self._bytes -= len(self._updates.popleft())
 
     def check(self) -> None:
-        """Digests are those of the newest values, bounds hold."""
+        """Assert that the digests match the latest values and that the size limit holds."""
         made = Digests()
         for topic, frame in self._newest.items():
             made.put(topic, frame)

@@ -1,8 +1,8 @@
-"""Spread work over machines: a queue, workers that may die, and producers that get the results.
+"""A distributed job queue: producers submit jobs, and workers, which may crash, run them.
 
     JobQueue("tcp://*:5556", "jobs.sqlite").run()
 
-    worker = Worker("tcp://queue:5556")          # any number, and more whenever there is too much to do
+    worker = Worker("tcp://queue:5556")          # start any number of workers, at any time
 
     @worker.task
     def square(number):
@@ -14,20 +14,18 @@
         print(producer.submit("square", 7).result())
 
 Guarantees
-  - Once `submit` returns, the job is done, whichever dies and is started again: a worker; the producer; the
-    queue, if it has a file, or if the producer lives.
-  - A job that raises is tried again, after growing pauses; producers log what it raised. After its last try,
-    or when it raises GiveUp, `result` raises HandlerError.
-  - A job goes to a worker which knows its task. If there are workers and none ever knew it, `result` raises
-    HandlerError within two seconds. A task whose workers are gone, while others stay, waits ten minutes.
-  - A job with a name (`submit_as`) is one job, however often, by whomever and with whatever arguments it is
-    submitted.
-  - What waits is bounded. At a full queue `submit` waits for room, and at last raises TimeoutError.
-What it cannot promise: that a job runs once. A worker may die when it has done all but report it, so jobs
-must be safe to repeat. Results are kept until results_max newer ones are there. A task that never ends keeps
-its worker's thread.
+  - Once `submit` returns, the job will run even if a worker or the producer crashes. It also survives a
+    restart of the queue, if the queue has a file or the producer is still running.
+  - A job that raises is retried with exponential backoff, and producers log the exception. After the last
+    attempt, or if the task raises GiveUp, `result` raises HandlerError.
+  - A job goes to a worker that has its task. If there are workers but none ever had the task, `result` raises
+    HandlerError within two seconds. If only that task's workers are gone, the job waits ten minutes.
+  - Jobs submitted under the same name (`submit_as`) are one job, whatever the producer and the arguments.
+  - When the queue is full, `submit` waits for space and eventually raises TimeoutError.
+A job may run more than once, because a worker may die just before reporting it, so jobs must be idempotent.
+Only the last `results_max` results are kept. A task that never returns occupies its thread forever.
 
-Underneath: `patterns/easy/backlog.py` and `patterns/heartbeat.py`.
+Built on `patterns/easy/backlog.py` and `patterns/heartbeat.py`.
 """
 
 import asyncio
@@ -65,27 +63,27 @@ if TYPE_CHECKING:
 
 _log: Final = logging.getLogger("patterns.easy")
 
-#: A request's first byte. What follows, and what is answered:
+#: Request types: the first byte of a request.
 _SUBMIT: Final = b"s"
-"""job, call: _YES when it is kept, _NO when there is no room"""
+"""Payload: job id, call. Reply: _YES if the job was stored, _NO if the queue is full."""
 _SUBMIT_TRIES: Final = b"S"
-"""job, u16 tries, call: _KEPT or _NO. A queue of an earlier release takes it for a beat, and says _YES."""
+"""Payload: job id, u16 tries, call. Reply: _KEPT or _NO. Older queues do not know it and reply _YES."""
 _RESULT: Final = b"r"
-"""job: its outcome, once there is one; _TRIED and that of a try that raised; _NO: the job is not known (any
-more)"""
+"""Payload: job id. Reply: the outcome once available, _TRIED plus the outcome of a failed attempt, or _NO if
+the job is unknown."""
 _ASK: Final = b"a"
-"""u16 how many jobs this worker does at once, its tasks, _WANTS_TRIES: job and call, once there is one; _NO:
-ask again. If the job was submitted with tries, _WITH_TRIES and u16 tries come between job and call. Workers
-of earlier releases leave out _WANTS_TRIES and get no tries."""
+"""Payload: u16 worker concurrency, task names, _WANTS_TRIES. Reply: job id and call once available, or _NO to
+request again. For a job submitted with `tries`, _WITH_TRIES and u16 tries precede the call. Older workers
+omit _WANTS_TRIES and do not receive `tries`."""
 _DONE: Final = b"d"
-"""job, outcome: _YES"""
+"""Payload: job id, outcome. Reply: _YES."""
 _BEAT: Final = b"b"
-"""its tasks, a packed list of names, which workers of earlier releases leave out: _YES"""
+"""Payload: a packed list of the worker's task names, which older workers omit. Reply: _YES."""
 
 _YES: Final = b"y"
 _KEPT: Final = b"Y"
 _NO: Final = b""
-#: No outcome begins so.
+#: No outcome starts with this byte.
 _TRIED: Final = b"t"
 _WANTS_TRIES: Final = "tries"
 #: No call begins with this byte.
@@ -95,11 +93,11 @@ _TRIES: Final = struct.Struct(">H")
 _TRIES_MAX: Final = 0xFFFF
 _JOB_BYTES: Final = 16
 
-#: Results that are awaited, and workers' questions.
+#: The limit on deferred replies: awaited results plus workers' job requests. Further requests get _NO.
 _OWED_MAX: Final = 1 << 20
-#: How often a worker says that it is there.
+#: The interval between a worker's heartbeats.
 _BEAT_S: Final = 0.5
-#: How soon a producer asks a full queue again.
+#: The delay before a producer retries a full queue.
 _AGAIN_S: Final = 0.2
 
 Task = TypeVar("Task", bound=Callable[..., Any])
@@ -117,7 +115,7 @@ def _tasks_in(frame: memoryview) -> frozenset[str] | None:
 
 
 class _Queueing:
-    """The queue's sockets and its file."""
+    """The I/O layer of a JobQueue: its socket and its journal file."""
 
     def __init__(self, endpoint: str, path: "str | Path | None", backlog: Backlog) -> None:
         self.endpoint = endpoint
@@ -126,11 +124,11 @@ class _Queueing:
         self._journal: JobsFile | None = None
         self._router: Router
         self._absences: Absences
-        # Tokens of what is owed: workers' questions; of each job, the producers that wait for its result.
+        # Tokens of deferred replies: each worker's job requests, and the producers waiting for each job.
         self._questions: dict[bytes, deque[int]] = {}
         self._waiting: dict[bytes, dict[bytes, int]] = {}
         self._workers_wanting_tries: set[bytes] = set()
-        # Nothing is said before what it says is on the disk.
+        # Replies are held back until the changes that they report are on disk.
         self._to_say: list[Callable[[], object]] = []
 
     def open(self, loop: Loop) -> None:
@@ -138,7 +136,7 @@ class _Queueing:
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
         self._absences = Absences(loop, self._router, self._peers, self._forget)
         if self._path is not None:
-            from patterns.easy.journal import JobsFile  # no other process loads SQLite
+            from patterns.easy.journal import JobsFile  # only processes with a journal load SQLite
 
             self._journal = JobsFile(self._path)
             for job, call, outcome, tries in self._journal.jobs():
@@ -195,11 +193,11 @@ class _Queueing:
             self._carry_out(self._backlog.reported(peer, job, bytes(rest[_JOB_BYTES:]), now))
         elif kind == _BEAT:
             self._carry_out(self._backlog.heard(peer, now, _tasks_in(rest)))
-            self._questions.setdefault(peer, deque())  # so that its end is noticed
+            self._questions.setdefault(peer, deque())  # so that its disconnect is detected
         self._to_say.append(partial(self._router.reply, peer, frame, answer))
 
     def _keep(self, job: bytes, call: bytes, tries: int | None, now: float) -> bool:
-        """False if there is no room."""
+        """Store a job unless it is already known. Return False if the queue is full."""
         if job not in self._backlog and self._backlog.has_room():
             self._carry_out(self._backlog.add(job, call, now, tries))
             if self._journal is not None:
@@ -248,7 +246,7 @@ class _Queueing:
         self._to_say.append(partial(self._absences.send, peer, frame))
 
     def _forget(self, peer: bytes) -> None:
-        """Its connection broke; a new one is a new peer."""
+        """Clean up after a disconnected peer. If it reconnects, it is a new peer."""
         for job, waiting in list(self._waiting.items()):
             if peer in waiting:
                 self._router.replier.resolve(waiting.pop(peer), _NO)
@@ -259,11 +257,15 @@ class _Queueing:
 
 
 class JobQueue(Server):
-    """path: a file that keeps the jobs, and that a queue which is started again goes on with.
+    """A server that queues jobs from producers and assigns them to workers.
 
-    jobs_max: jobs that have not ended. results_max: results that are kept.
-    tries_max, retry_after_s: how often a job is tried that raises, and the first pause, which doubles.
-    lost_after_s: silence after which a worker is given up. One that is killed is noticed at once.
+    Args:
+        path: An optional SQLite file that persists the jobs across restarts.
+        jobs_max: The maximum number of unfinished jobs.
+        results_max: How many results are kept.
+        tries_max: The maximum number of attempts per job.
+        retry_after_s: The first retry delay, which doubles after each failure.
+        lost_after_s: A worker is considered dead after this much silence. A killed one is noticed at once.
     """
 
     def __init__(
@@ -290,7 +292,7 @@ class JobQueue(Server):
 
 
 class _Working:
-    """A worker's sockets."""
+    """The I/O layer of a worker: requests jobs, sends heartbeats and reports outcomes."""
 
     def __init__(self, endpoint: str, tasks: Handlers, crew: Crew) -> None:
         self._endpoint = endpoint
@@ -317,7 +319,7 @@ class _Working:
         return earliest(self._links.wake_at(), self._beat_at)
 
     def end(self) -> None:
-        """What it had is given to others."""
+        """Do nothing: the queue reassigns this worker's jobs."""
 
     def _told(self, _endpoint: str, stands: bool) -> None:
         self._asked = 0
@@ -328,7 +330,7 @@ class _Working:
             self._ask_for_jobs()
 
     def _ask(self, body: bytes, reply: Callable[[memoryview | None], object]) -> None:
-        # Without a deadline: there is an answer in the end, or the connection breaks.
+        # No deadline is needed: either a reply arrives or the connection breaks.
         self._links.ask(self._endpoint, body, reply, inf)
 
     def _ask_for_jobs(self) -> None:
@@ -342,7 +344,7 @@ class _Working:
             return
         self._asked -= 1
         job = bytes(body[:_JOB_BYTES])
-        # One that was taken from us and given to us again is being done.
+        # The queue may reassign a job to this worker while it is still running here.
         if job and job not in self._at_work:
             self._at_work.add(job)
             call, optional = body[_JOB_BYTES:], {}
@@ -369,7 +371,7 @@ class _Working:
 
 
 class Worker(ThreadHost):
-    """Does jobs of the queue at this endpoint. threads: how many at once."""
+    """Runs jobs from the queue at `endpoint`, up to `threads` at once."""
 
     def __init__(self, endpoint: str, *, threads: int = 1, key: Key = None) -> None:
         self._tasks_by_name = Handlers("task")
@@ -378,13 +380,13 @@ class Worker(ThreadHost):
         )
 
     def task(self, handler: Task) -> Task:
-        """Do jobs of this function's name with it. Arguments and result: bytes, or what json takes."""
+        """Register a function as a task under its name. Arguments and result must be bytes or JSON values."""
         self._tasks_by_name.add(handler)
         return handler
 
 
 class AsyncWorker(TaskHost):
-    """The same in an asyncio loop, for coroutine functions as well. tasks: how many at once."""
+    """Runs jobs from the queue at `endpoint` with asyncio, up to `tasks` at once. Tasks may be async."""
 
     def __init__(self, endpoint: str, *, tasks: int = 100, key: Key = None) -> None:
         self._tasks_by_name = Handlers("task")
@@ -393,19 +395,19 @@ class AsyncWorker(TaskHost):
         )
 
     def task(self, handler: Task) -> Task:
-        """Do jobs of this function's name with it. Arguments and result: bytes, or what json takes."""
+        """Register a function as a task under its name. Arguments and result must be bytes or JSON values."""
         self._tasks_by_name.add(handler)
         return handler
 
 
 class _Submitted:
-    """A producer's job, until its result is there."""
+    """A job that a producer has submitted and whose result has not arrived yet."""
 
     def __init__(self, job: bytes, call: bytes, tries: int | None) -> None:
         self.job = job
         self.call = call
         self.tries = tries
-        # More than one where the same job was submitted again meanwhile.
+        # These lists have several futures if the same job was submitted more than once.
         self.accepted: list[Promise] = []
         self.outcomes: list[Promise] = []
 
@@ -416,13 +418,13 @@ class _Submitted:
 
 
 class _Producing:
-    """A producer's sockets, and its jobs, since the queue may forget them."""
+    """The I/O layer of a producer. It keeps unfinished jobs and resubmits them if the queue loses them."""
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
         self._jobs: dict[bytes, _Submitted] = {}
         self._again: deque[tuple[float, _Submitted]] = deque()
-        # The last warning that was logged: many jobs may have it.
+        # The last logged warning, used to suppress repeats from many jobs.
         self._logged = ""
         self._links: Links
 
@@ -431,7 +433,7 @@ class _Producing:
         self._links.connect(self._endpoint)
 
     def submit(self, job: bytes, call: bytes, tries: int | None, accepted: Promise, outcome: Promise) -> None:
-        """accepted: the queue has it. outcome: that of its worker."""
+        """Submit a job. `accepted` resolves when the queue has stored it, `outcome` when it has finished."""
         each = self._jobs.get(job) or _Submitted(job, call, tries)
         each.accepted.append(accepted)
         each.outcomes.append(outcome)
@@ -440,7 +442,7 @@ class _Producing:
             self._offer(each)
 
     def forget(self, job: bytes) -> None:
-        """Nobody waits for it, and the queue need not have it."""
+        """Stop tracking and resubmitting a job that nobody waits for."""
         self._jobs.pop(job, None)
 
     def tick(self, now: float) -> None:
@@ -456,7 +458,7 @@ class _Producing:
             for promise in (*each.accepted, *each.outcomes):
                 if not promise.done():
                     promise.set_exception(self._links.failure or ConnectionError("the producer was closed"))
-                    # So that asyncio does not complain of futures that nobody awaits.
+                    # Retrieve the exception, so that asyncio does not warn about an unawaited future.
                     promise.exception()
 
     def _told(self, _endpoint: str, stands: bool) -> None:
@@ -524,9 +526,9 @@ def _settle(promises: list[Promise], result: object) -> None:
 
 
 class Producer:
-    """Gives jobs to the queue at this endpoint. For any number of threads.
+    """Submits jobs to the queue at `endpoint`. Thread-safe.
 
-    timeout_s: how long `submit` waits for a queue that is not there, or full.
+    `timeout_s` is how long `submit` waits while the queue is unreachable or full.
     """
 
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
@@ -546,11 +548,11 @@ class Producer:
     def submit(
         self, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> Job:
-        """Have a worker call this task. Returns when the queue has the job; TimeoutError if it never does.
+        """Submit a job and return once the queue has it. Raises TimeoutError if that takes too long.
 
-        task: a name, or the function, by which a checker knows the result's type.
-        tries: how often it is tried if it raises, in place of the queue's tries_max. A task that has a
-            parameter named `tries` receives the value too, unless `arguments` fill that parameter.
+        `task` is a task name, or the function itself, which lets type checkers infer the result type. `tries`
+        overrides the queue's `tries_max`. A task with a parameter named `tries` also receives the value,
+        unless `arguments` fill that parameter.
         """
         return self._submit(
             secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords), _checked(tries)
@@ -579,15 +581,15 @@ class Producer:
     def submit_as(
         self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> Job:
-        """The same for a job with a name: submitted again, by whomever, it is not done again."""
+        """Submit a named job. Submitting the same name again, from any producer, does not rerun it."""
         return self._submit(_named(name), pack_call(task, arguments, keywords), _checked(tries))
 
     def finished(self, jobs: Iterable[Job[Value]], timeout_s: float = RESULT_S) -> Iterator[Job[Value]]:
-        """Each of these as soon as it has ended, well or not; TimeoutError if none does for timeout_s."""
+        """Yield each job as it succeeds or fails. Raises TimeoutError if none finishes for `timeout_s`."""
         return finished(jobs, seconds("timeout_s", timeout_s))
 
     def close(self) -> None:
-        """The queue goes on with what it has."""
+        """Disconnect from the queue. Jobs that the queue has accepted still run."""
         self._loop.close()
 
     def __enter__(self) -> Self:
@@ -609,7 +611,7 @@ class Producer:
 
 
 class AsyncProducer:
-    """The same in the asyncio loop that submits the first job."""
+    """The asyncio variant of Producer. It belongs to the event loop that submits the first job."""
 
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
@@ -629,7 +631,7 @@ class AsyncProducer:
     async def submit(
         self, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> AsyncJob:
-        """The same as `Producer.submit`."""
+        """Submit a job and return once the queue has it. See `Producer.submit`."""
         return await self._submit(
             secrets.token_bytes(_JOB_BYTES), pack_call(task, arguments, keywords), _checked(tries)
         )
@@ -657,17 +659,17 @@ class AsyncProducer:
     async def submit_as(
         self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> AsyncJob:
-        """The same for a job with a name: submitted again, by whomever, it is not done again."""
+        """Submit a named job. Submitting the same name again, from any producer, does not rerun it."""
         return await self._submit(_named(name), pack_call(task, arguments, keywords), _checked(tries))
 
     def finished(
         self, jobs: Iterable[AsyncJob[Value]], timeout_s: float = RESULT_S
     ) -> AsyncIterator[AsyncJob[Value]]:
-        """Each of these as soon as it has ended, well or not; TimeoutError if none does for timeout_s."""
+        """Yield each job as it succeeds or fails. Raises TimeoutError if none finishes for `timeout_s`."""
         return finished_async(jobs, seconds("timeout_s", timeout_s))
 
     async def close(self) -> None:
-        """The queue goes on with what it has."""
+        """Disconnect from the queue. Jobs that the queue has accepted still run."""
         if self._loop is not None:
             self._loop.close()
 

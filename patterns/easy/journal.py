@@ -1,8 +1,6 @@
-"""What has to outlive a process, on disk: the jobs of a queue, the updates of a publisher.
+"""SQLite files that persist a queue's jobs and a publisher's updates across restarts.
 
-What lives here: one SQLite file for each. What must not: when something is written, and what it means.
-
-`commit` returns when all before it is on the disk. One process at a time has the file.
+`commit` returns when all earlier changes are on disk. Only one process at a time can open a file.
 """
 
 import secrets
@@ -15,9 +13,9 @@ FEED_BYTES: Final = 8
 
 
 class _File:
-    """Calls of one thread at a time. `whose` tells one kind of file from the other.
+    """A SQLite journal, used by one thread at a time. `whose` names its owner in error messages.
 
-    Raises OSError if the file cannot be had, and ValueError if it is something else.
+    Raises OSError if the file cannot be opened, and ValueError if it is another kind of file.
     """
 
     whose: str
@@ -55,7 +53,7 @@ class _File:
             self._database.execute("COMMIT")
 
     def close(self) -> None:
-        """What was not committed is lost."""
+        """Close the file, discarding uncommitted changes."""
         self._database.close()
 
     def _execute(self, statement: str, *values: bytes | str | int | None) -> None:
@@ -71,19 +69,19 @@ class JobsFile(_File):
 
     def _open(self, path: str | Path) -> None:
         super()._open(path)
-        # Files of earlier releases lack the column; those releases do not mind it.
+        # Files from older releases lack this column. Those releases ignore it once it is added.
         if ("tries",) not in self._database.execute("SELECT name FROM pragma_table_info('jobs')").fetchall():
             self._database.execute("ALTER TABLE jobs ADD COLUMN tries INTEGER")
 
     def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None, int | None]]:
-        """(job, call, outcome, tries) of all, in the order in which they were added."""
+        """Yield (job, call, outcome, tries) for all jobs, in the order in which they were added."""
         yield from self._database.execute("SELECT id, call, outcome, tries FROM jobs ORDER BY rowid")
 
     def add(self, job: bytes, call: bytes, tries: int | None = None) -> None:
         self._execute("INSERT OR IGNORE INTO jobs (id, call, tries) VALUES (?, ?, ?)", job, call, tries)
 
     def end(self, job: bytes, outcome: bytes) -> None:
-        # The call is needed no longer.
+        # A finished job no longer needs its call.
         self._execute("UPDATE jobs SET call = x'', outcome = ?2 WHERE id = ?1", job, outcome)
 
     def forget(self, job: bytes) -> None:
@@ -91,7 +89,7 @@ class JobsFile(_File):
 
 
 class UpdatesFile(_File):
-    """feed: a name that the numbers belong to, made with the file."""
+    """A publisher's journal. `feed` is a random id, created with the file, that scopes update numbers."""
 
     whose = "a publisher"
     schema = """
@@ -109,15 +107,15 @@ class UpdatesFile(_File):
         (self.feed,) = self._database.execute("SELECT id FROM feeds").fetchone()
 
     def updates(self) -> Iterator[tuple[int, bytes]]:
-        """(number, frame) of those that are kept."""
+        """Yield (number, frame) for each stored update, in order."""
         yield from self._database.execute("SELECT number, frame FROM updates ORDER BY number")
 
     def topics(self) -> Iterator[tuple[str, bytes]]:
-        """(topic, frame) of the newest values."""
+        """Yield (topic, frame) for the latest value of each topic."""
         yield from self._database.execute("SELECT topic, frame FROM topics")
 
     def add(self, number: int, topic: str, frame: bytes, first: int, *, is_end: bool) -> None:
-        """first: the oldest update that is to be kept."""
+        """Store an update, and delete all updates numbered below `first`."""
         self._execute("INSERT INTO updates VALUES (?, ?)", number, frame)
         self._execute("DELETE FROM updates WHERE number < ?", first)
         if is_end:

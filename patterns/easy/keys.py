@@ -1,9 +1,9 @@
-"""One secret, shared by a server and its clients, from which both derive their CURVE key pairs.
+"""CURVE key pairs derived from one secret that a server shares with its clients.
 
 Guarantees
-  - All that is sent is encrypted. A server admits only clients with its secret, and the other way round.
-  - No message of an error shows the secret.
-What it cannot promise: to tell those apart that have it. Each of them may ask anything, or be the server.
+  - All traffic is encrypted. Server and client each accept only a peer that has the same secret.
+  - Error messages never contain the secret.
+Holders of the secret cannot be distinguished: each can send any request or impersonate the server.
 """
 
 import hmac
@@ -16,10 +16,10 @@ import zmq
 
 from patterns.zeromq import curve
 
-#: The secret, or a file that has it. White space around it does not count. None: in the clear, for everybody.
+#: A secret, or the Path of a file with it. Surrounding whitespace is ignored. None: no encryption or auth.
 Key = str | bytes | Path | None
 
-#: A recorded handshake lets anybody try secrets at leisure, so a password will not do.
+#: A recorded handshake allows offline guessing, so a short password is not enough.
 _SECRET_MIN_BYTES: Final = 32
 _DOMAIN: Final = "patterns.easy"
 
@@ -35,16 +35,16 @@ class Keys(NamedTuple):
         curve.dial(socket, self.server.public, self.client)
 
     def admit(self, _domain: str, public: bytes, _address: str) -> str:
-        """For a ZapHandler."""
+        """Authenticate a client's public key for a ZapHandler. Return its user id, or "" to reject it."""
         return "client" if hmac.compare_digest(public, self.client.public) else ""
 
 
 def keys_of(key: Key) -> Keys | None:
-    """ValueError if it is no secret; OSError if its file cannot be read."""
+    """Derive the key pairs. Raises ValueError for an invalid secret, OSError for an unreadable file."""
     if key is None:
         return None
     secret = _content(key)
-    with suppress(UnicodeDecodeError):  # random bytes are taken as they are
+    with suppress(UnicodeDecodeError):  # binary secrets are used unchanged
         secret = secret.decode("utf-8-sig").strip().encode()
     if len(secret) < _SECRET_MIN_BYTES:
         raise ValueError(

@@ -1,9 +1,6 @@
-"""What is at an endpoint, if it is not the server that a client wants.
+"""Identifies the kind of server at an endpoint, so that clients can report a wrong address or key.
 
-What lives here: the question that opens each connection, and what follows from a peer's bytes. What must
-not: sockets and times.
-
-A peer is judged by what it says, never by its silence: the right server may be slow, or paused.
+A peer is judged only by the bytes it sends, never by silence: the right server may be slow or paused.
 """
 
 from enum import StrEnum
@@ -11,7 +8,7 @@ from typing import Final
 
 
 class WrongServer(ConnectionError):
-    """Another kind of server is at the endpoint, or its key is not the client's. Nothing was asked of it."""
+    """The endpoint has a different kind of server, or one with a different key. No request was sent."""
 
 
 class Kind(StrEnum):
@@ -23,28 +20,29 @@ class Kind(StrEnum):
     PRESENCE = "PresenceServer"
 
 
-#: Servers that are older than this question answer it, too, and change nothing. To a publisher it asks for
-#: the topics of part 0 after the highest character.
+#: The identification request that opens each connection. Older servers also reply to it, without side
+#: effects: an older publisher reads it as a request for the topics of partition 0 after the highest
+#: character.
 QUESTION: Final = "?\0\U0010ffff".encode()
-#: Their answers differ in length, or else in their one byte.
+#: The replies of older servers, distinguished by their length or by their single byte.
 _EARLIER: Final[dict[bytes | int, tuple[Kind, ...]]] = {
     7: (Kind.SERVICE, Kind.FILES),
     b"y": (Kind.QUEUE,),
     b"\1": (Kind.PUBLISHER, Kind.PRESENCE),
     b"": (Kind.LOCKS,),
 }
-#: Handshakes in a row that a living peer broke off, until that is taken for a refusal. One may be a restart.
+#: Consecutive handshakes aborted by a live peer that count as a rejection. A single one may be a restart.
 HANG_UPS_MAX: Final = 3
 _QUOTED_BYTES: Final = 40
 
 
 def introduction(kind: Kind) -> bytes:
-    """A server's answer to QUESTION."""
+    """Return the reply with which a server of this kind identifies itself."""
     return f"patterns.easy.{kind}".encode()
 
 
 def judge_answer(answer: bytes, wanted: Kind) -> str | None:
-    """What answers QUESTION so; None if it is what is wanted."""
+    """Describe the server that sent this identification reply, or return None if it is the wanted kind."""
     named = tuple(kind for kind in Kind if answer == introduction(kind))
     kinds = named or _EARLIER.get(answer) or _EARLIER.get(len(answer), ())
     # A FileServer is a Service, and can be given further methods.
@@ -58,9 +56,9 @@ def judge_answer(answer: bytes, wanted: Kind) -> str | None:
 
 
 def judge_greeting(said: bytes, mechanism: str, hang_ups: int, *, has_key: bool) -> str | None:
-    """What begins a connection so, and does not finish a handshake; None if it may be what is wanted.
+    """Describe a peer whose handshake failed from its first bytes, or return None if it may be the right one.
 
-    mechanism: the one that it named, if any. has_key: the client has.
+    `mechanism` is the security mechanism that the peer named, if any. `has_key` refers to the client.
     """
     if said.startswith(b"HTTP/"):
         return "an HTTP server"

@@ -1,13 +1,10 @@
-"""Both ends of the connections that everything here has: a DEALER to each endpoint, a ROUTER for all.
+"""Connection management: a client has one DEALER socket per endpoint, and a server has one ROUTER socket.
 
-What lives here: connecting, binding, and whether a connection stands. What must not:
-what is said on it.
+When a connection breaks, its socket is closed along with all unsent messages. An abandoned request therefore
+never reaches the next server at that endpoint, and pending requests are known to get no reply.
 
-Each connection has a socket of its own. When it breaks, the socket goes, with all that it had not sent: so
-nothing that was given up reaches the next server there, and what was asked is known to be unanswered.
-
-A connection stands once its server has said that it is of the wanted kind. One whose handshake fails or
-stalls is probed, and then made again.
+A connection is up once the server has identified itself as the expected kind. If the handshake fails or
+stalls, the peer is probed and the connection is retried.
 """
 
 import logging
@@ -37,33 +34,33 @@ from patterns.zeromq.zap import ZapHandler
 _log: Final = logging.getLogger("patterns.easy")
 
 _FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
-#: Requests that await a reply, of all connections of one object: for more, first look at `has_room`.
-#: Sockets queue more than these, since a message that one has no room for would be lost.
+#: The limit on pending requests across one client's connections; callers check `has_room` first. The sockets'
+#: high-water mark is larger, because a socket with a full queue would lose messages.
 _ASKED_MAX: Final = 50_000
 _HWM: Final = 2 * _ASKED_MAX
 
-#: Until it is logged that nobody listens at an endpoint.
+#: The delay before logging that nothing listens at an endpoint.
 _AWAITED_S: Final = 3.0
-#: Until it is logged that what has taken a connection says nothing.
+#: The delay before logging that a peer accepted the connection but is silent.
 _UNANSWERED_S: Final = 1.8
-#: Until a client's first handshake is given up for a probe, and until later ones are.
+#: Timeouts for a client's first handshake and for later ones. After a timeout, the peer is probed.
 _STALLED_S: Final = 0.5
 _HANDSHAKE_S: Final = HANDSHAKE_MS / 1000
-#: Until an endpoint with a wrong server is tried again.
+#: The delay before reconnecting to an endpoint that had the wrong server.
 _REFUSED_S: Final = 1.0
-#: After a connection broke, until it is looked whose it was: its socket learns that last.
+#: The delay after a disconnect before checking which peer left. The ROUTER learns it after its monitor.
 _LOOK_S: Final = 0.05
-#: A reply that nobody awaits, which every requester drops.
+#: A reply that matches no request, so every client drops it. It tests whether a peer is connected.
 _TO_NOTHING: Final = Replier().reply(bytes(HEADER_BYTES), b"")
 
-#: Takes the reply's body; None: there will be none, since it is too late or the connection broke.
+#: A callback for a reply's body. It gets None if the request timed out or the connection broke.
 Reply = Callable[[memoryview | None], object]
 
 
 def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) -> Service:
-    """A ROUTER there, whose requests `answer` gets; OSError if it cannot be.
+    """Bind a ROUTER socket that passes requests to `answer`. Raises OSError if binding fails.
 
-    owed_max: requests that await an answer, in all; over it `defer` refuses.
+    `owed_max` limits the total number of deferred replies. Beyond it, `defer` raises RemoteError.
     """
     socket = make_socket(loop.context, zmq.ROUTER, frame_max_bytes=_FRAME_MAX_BYTES, hwm=_HWM)
     if loop.keys is not None:
@@ -90,13 +87,13 @@ def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) 
 
 
 def _ignore(_peer: bytes, _frame: bytes, _reason: str) -> None:
-    """What is no request of ours gets no answer: its sender's deadline tells it."""
+    """Drop a malformed request without a reply. Its sender times out."""
 
 
 class Absences:
-    """Notices which peers of a ROUTER are gone: what is sent to them has no way.
+    """Detects disconnected peers of a ROUTER socket by noticing that messages to them are unroutable.
 
-    peers: those that are to be looked after. gone: told of each, and may be told again.
+    `peers` returns the peers to check. `gone` is called for each lost peer, possibly more than once.
     """
 
     def __init__(
@@ -114,7 +111,7 @@ class Absences:
         loop.add(self._monitor.socket, self._watch)
 
     def send(self, peer: bytes, frame: bytes) -> None:
-        """A reply."""
+        """Send a reply, and call `gone` if the peer has disconnected."""
         before = self._router.counters["reply-dropped-gone"]
         self._router.send(peer, frame)
         if self._router.counters["reply-dropped-gone"] > before:
@@ -136,7 +133,7 @@ class Absences:
 
 
 class Promise(Protocol):
-    """A future, of threads or of asyncio."""
+    """The interface shared by `concurrent.futures.Future` and `asyncio.Future`."""
 
     def done(self) -> bool: ...
     def set_result(self, result: Any, /) -> None: ...
@@ -155,32 +152,32 @@ class _Asked(NamedTuple):
 
 @dataclass
 class _Link:
-    """What is known of an endpoint since its connection last stood."""
+    """The connection state of one endpoint. It is reset when an established connection breaks."""
 
     endpoint: str
     log_at: float
-    """When it is logged that there is no connection."""
+    """The time at which to log that the connection is still down."""
     patience_s: float
-    """How long the next handshake may take before its peer is probed."""
+    """The timeout for the next handshake, after which the peer is probed."""
     stands: bool = False
     is_reached: bool = False
-    """Something has taken a connection."""
+    """True if some peer has accepted a connection at this endpoint."""
     found: str | None = None
-    """What is there in place of the server."""
+    """A description of the wrong server at this endpoint, if one was found."""
     hang_ups: int = 0
     hang_up_until: float = 0.0
-    """A connection that ends before this was broken off by the peer, in the handshake."""
+    """A disconnect before this time counts as the peer aborting the handshake."""
     probe: Probe | None = None
     probe_at: float = inf
     dial_at: float = inf
 
 
 class Links:
-    """told(endpoint, stands): a connection to a server of the wanted kind came up, or went down. Then all
-    that was asked on it has had its None.
+    """A client's connections to its servers, with automatic reconnection.
 
-    If something else is at every endpoint, and the right server never was at any, the loop ends with
-    WrongServer, which `failure` has then. Otherwise it is logged, and the right one is waited for.
+    `told(endpoint, is_up)` is called when a connection comes up or goes down. By then, the pending requests
+    of a lost connection have received None. If every endpoint has the wrong server and no connection was ever
+    up, the loop ends with WrongServer, stored in `failure`. Otherwise a wrong server is logged and retried.
     """
 
     def __init__(self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind) -> None:
@@ -198,7 +195,7 @@ class Links:
         self._has_stood = False
 
     def connect(self, endpoint: str) -> None:
-        """And again whenever the connection breaks."""
+        """Connect to an endpoint, and reconnect whenever the connection breaks."""
         patience_s = _HANDSHAKE_S if self._has_stood else _STALLED_S
         self._links[endpoint] = link = _Link(endpoint, time.monotonic() + _AWAITED_S, patience_s)
         self._dial(link)
@@ -207,7 +204,7 @@ class Links:
         return self._links[endpoint].stands
 
     def absence(self, endpoint: str) -> str:
-        """Why a connection does not stand."""
+        """Return a message that explains why the connection to `endpoint` is down."""
         link = self._links[endpoint]
         if link.found:
             return f"wanted a {self._wanted} at {endpoint}, but found {link.found}"
@@ -219,7 +216,7 @@ class Links:
         return len(self._requester) < _ASKED_MAX
 
     def ask(self, endpoint: str, body: bytes, reply: Reply, deadline: float) -> None:
-        """Without a connection that stands nothing is sent, and the next `tick` replies None."""
+        """Send a request. If the connection is down, send nothing; the next `tick` calls `reply(None)`."""
         if self.stands(endpoint):
             self._calls.call(endpoint, body, _Asked(endpoint, reply), deadline)
         else:
@@ -259,7 +256,7 @@ class Links:
 
     def _dial(self, link: _Link) -> None:
         link.dial_at = inf
-        # Well before either side gives up a handshake that is only slow.
+        # Well before either side would time out a handshake that is merely slow.
         link.hang_up_until = time.monotonic() + _HANDSHAKE_S / 2
 
         def prepare(socket: Socket) -> None:
@@ -328,7 +325,7 @@ class Links:
             self._told(link.endpoint, True)
 
     def _probe(self, link: _Link) -> None:
-        # The peer may serve one connection at a time. If it is only slow, the next handshake has its time.
+        # Disconnect first: the peer may serve one connection at a time. If it is just slow, allow it longer.
         self._drop(link)
         link.probe_at, link.patience_s = inf, _HANDSHAKE_S
         link.probe = Probe(self._loop, link.endpoint)
@@ -340,7 +337,7 @@ class Links:
         elif named:
             link.dial_at = time.monotonic() + RECONNECT_MS / 1000
         else:
-            # A proxy hangs up, too, while its server is down.
+            # A proxy also closes connections while its server is down, so this is not a rejection.
             link.hang_ups, link.dial_at = 0, time.monotonic() + RECONNECT_MAX_MS / 1000
 
     def _refuse(self, link: _Link, found: str) -> None:

@@ -1,4 +1,4 @@
-"""Only one at a time: a lock with a name, for processes on any number of machines.
+"""A distributed lock: named, lease-based mutual exclusion for processes on any number of hosts.
 
     LockServer("tcp://*:5558").run()
 
@@ -7,16 +7,16 @@
         print_page(number)
 
 Guarantees
-  - The server gives a lock to one holder at a time, in the order in which they asked. It is renewed by
-    itself. A holder that dies loses it after lease_s, and so does one that keeps it for held_max_s.
-  - Each entry has a number, higher than all before it for any lock, even when the server was killed and
-    started again. It fits a database's integers.
-  - A holder that lost the lock is told: `check` raises LockLost, and so does the end of the `with` block.
-What it cannot promise: that a holder which is paused or cut off stops when the lock is given to the next.
-Only what the lock guards can keep them apart: it remembers the highest number that it has seen, and refuses
-lower ones. Nor any entry while the server is down, and until lease_s after its start: there may be a holder.
+  - The server grants a lock to one holder at a time, in request order. The lease is renewed automatically. A
+    holder loses the lock `lease_s` after it dies, or after holding it for `held_max_s`.
+  - Each acquisition returns a fencing token that is higher than all earlier ones for any lock, even after a
+    server crash. It fits in a signed 64-bit integer.
+  - If the lock was lost, `check` and the end of the `with` block raise LockLost.
+A paused or partitioned holder may keep running after the lock has passed to the next. To be safe, the
+protected resource must remember the highest token it has seen and reject lower ones. No lock is granted while
+the server is down, or for `lease_s` after it starts, because an earlier holder may still exist.
 
-Underneath: `patterns/mutex/coordinator.py`, one for each lock that is taken.
+Built on `patterns/mutex/coordinator.py`, with one coordinator for each lock in use.
 """
 
 import asyncio
@@ -43,8 +43,8 @@ from patterns.mutex.coordinator import RELEASE, REQUEST, Coordinator, Member
 from patterns.mutex.interface import HELD, IDLE, MEMBER_MAX, Effect, Granted, Message, Send, pack, parse
 from patterns.zeromq.service import Service as Router
 
-#: A request: the client, by an id that outlives its connection, and a message to the coordinator of the lock
-#: that its realm names. The reply is the coordinator's message, once there is one, or nothing.
+#: A request is a client id, which survives reconnects, and a message whose realm identifies the lock. The
+#: reply is the coordinator's message once there is one, or is empty.
 _CLIENT_BYTES: Final = 8
 _REALM: Final = slice(4, 20)
 _COORDINATOR: Final = 0
@@ -52,20 +52,20 @@ _MEMBER: Final = 1
 _OWED_MAX: Final = 1 << 20
 
 _LEASE_MIN_S: Final = 1.0
-#: How much longer than its holder the server waits for the end of a lease.
+#: The server considers a lease valid for this much longer than its holder does.
 _MARGIN_S: Final = 1.0
-#: Until a question that has no answer is asked again.
+#: The delay before a request without a reply is resent.
 _RETRY_S: Final = 0.5
-#: How long the end of an entry waits until the server knows of it.
+#: How long a release waits for the server's acknowledgement.
 _RELEASE_S: Final = 2.0
 
-#: An entry's number as users see it: when the server was started, in seconds, and a count.
+#: The fencing token that users see combines the server's start time in seconds with a counter.
 _COUNT_BITS: Final = 29
 _FENCE_COUNT_BITS: Final = 64
 
 
 class LockLost(Exception):
-    """The lock was held, and is held no longer."""
+    """The lock's lease expired while the caller believed that it held the lock."""
 
 
 def _number(fence: int) -> int:
@@ -73,23 +73,23 @@ def _number(fence: int) -> int:
 
 
 class _Coordinating:
-    """The server's sockets, and a coordinator for each lock that is taken or wanted."""
+    """The I/O layer of a LockServer, with one coordinator for each lock that is held or requested."""
 
     def __init__(self, endpoint: str, lease_s: float, held_max_s: float) -> None:
         self.endpoint = endpoint
         self._router: Router
         self._started = time.monotonic()
-        # Two lives that gave locks began at least a lease apart.
+        # The start time is a unique epoch: two runs that granted locks started at least a lease apart.
         self._make = partial(
             Coordinator, _COORDINATOR, int(time.time()), lease_s, _MARGIN_S, held_max_s, self._started
         )
         self._locks: dict[bytes, Coordinator] = {}
-        # The highest fencing number of all that were given.
+        # The highest fencing token issued for any lock.
         self._highest = 0
-        # Clients' ids and their numbers, the one that was heard last at the end.
+        # Client id → member number, with the most recently active client last.
         self._members: dict[bytes, int] = {}
         self._next_member = _MEMBER
-        # What is owed to a member that wants a lock.
+        # The deferred reply for each member that is waiting for a lock.
         self._tokens: dict[tuple[bytes, int], int] = {}
 
     def open(self, loop: Loop) -> None:
@@ -105,7 +105,7 @@ class _Coordinating:
         return earliest(*(lock.wake_at() for lock in self._locks.values()))
 
     def end(self) -> None:
-        """Holders go on until their leases are over."""
+        """Do nothing: holders keep their locks until their leases expire."""
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         now = time.monotonic()
@@ -120,9 +120,9 @@ class _Coordinating:
                     return
                 lock = self._locks[realm] = self._make()
                 lock.poll(now)
-                # Its numbers go on where those of all others are.
+                # A new coordinator continues from the highest token of all locks.
                 message = message._replace(fence=max(message.fence, self._highest))
-            # What the client asked before is void: it asks again, or wants it no longer.
+            # Cancel the client's previous request: the client is either retrying or no longer waiting.
             self._void(realm, message.sender)
             if message.kind == REQUEST:
                 self._tokens[realm, message.sender] = self._router.replier.defer(peer, frame)
@@ -160,7 +160,7 @@ class _Coordinating:
         gone = self._router.counters["reply-dropped-gone"]
         self._router.send(*self._router.replier.resolve(token, pack(realm, message)))
         if self._router.counters["reply-dropped-gone"] > gone:
-            # The client never heard of it: the next one need not wait for the end of its lease.
+            # The grant was not delivered, so release it now instead of waiting for the lease to expire.
             back = Message(RELEASE, member, message.number, message.fence)
             self._carry_out(realm, self._locks[realm].receive(back, time.monotonic()))
 
@@ -171,11 +171,10 @@ class _Coordinating:
 
 
 class LockServer(Server):
-    """Any number of locks, each there once somebody wants it.
+    """A server for any number of named locks, which are created on first use.
 
-    lease_s: until a holder that died loses its lock, and how long nobody gets one after a start. Longer than
-        a pause that should not cost a lock.
-    held_max_s: the longest that one entry lasts.
+    A dead holder loses its lock after `lease_s`, and no lock is granted for `lease_s` after a start. Choose
+    it longer than any pause that a holder should survive. `held_max_s` limits how long a lock can be held.
     """
 
     def __init__(
@@ -189,7 +188,7 @@ class LockServer(Server):
 
 
 class _Locking:
-    """The sockets of a client that wants a lock now and then."""
+    """The I/O layer of a lock client."""
 
     def __init__(self, endpoint: str, name: str) -> None:
         self._endpoint = endpoint
@@ -198,7 +197,7 @@ class _Locking:
         self._member = Member(_MEMBER, _COORDINATOR, 0, _RETRY_S)
         self._links: Links
         self._entered: Promise | None = None
-        # What could not be sent; more than the last one is never needed.
+        # The last message that could not be sent. Earlier ones are obsolete.
         self._unsent: Message | None = None
 
     def open(self, loop: Loop) -> None:
@@ -206,12 +205,12 @@ class _Locking:
         self._links.connect(self._endpoint)
 
     def request(self, entered: Promise) -> None:
-        """entered: gets the number."""
+        """Request the lock. `entered` resolves to the fencing token when the lock is granted."""
         self._entered = entered
         self._carry_out(self._member.request(time.monotonic()))
 
     def release(self, released: Promise) -> None:
-        """released: gets whether the lock was held until now, when the server knows."""
+        """Release the lock. After the server's reply, `released` is True if the lock was still held."""
         is_held = self.is_held()
         self._entered = self._unsent = None
         effects = self._member.release(time.monotonic()) if self._member.state != IDLE else []
@@ -228,7 +227,7 @@ class _Locking:
             settle()
 
     def reason(self) -> str:
-        """Why there was no entry in time."""
+        """Return a message that explains why the lock has not been acquired."""
         if not self._links.stands(self._endpoint):
             return self._links.absence(self._endpoint)
         return "somebody else has it, or its server was just started"
@@ -261,7 +260,7 @@ class _Locking:
             try:
                 self._carry_out(self._member.receive(parse(self._realm, bytes(body)), time.monotonic()))
             except RemoteError:
-                pass  # it asks again
+                pass  # the member retries its request
 
     def _carry_out(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -276,9 +275,9 @@ class _Locking:
 
 
 class Lock:
-    """The lock of this name at the server at this endpoint. Threads that share it take turns.
+    """A client for the lock `name` on the LockServer at `endpoint`. Threads that share it exclude each other.
 
-    timeout_s: how long to wait for it, unless `acquire` is told otherwise.
+    `timeout_s` is the default timeout of `acquire`.
     """
 
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
@@ -289,7 +288,7 @@ class Lock:
         self._turn = threading.Lock()
 
     def acquire(self, timeout_s: float | None = None) -> int:
-        """The number of this entry; TimeoutError if there is none in time."""
+        """Wait for the lock and return its fencing token. Raises TimeoutError."""
         timeout_s = self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)
         give_up = time.monotonic() + timeout_s
         if not self._turn.acquire(timeout=timeout_s):
@@ -306,19 +305,19 @@ class Lock:
             raise
 
     def release(self) -> None:
-        """LockLost if it was lost before; RuntimeError if it was not acquired."""
+        """Release the lock. Raises LockLost if it had been lost, or RuntimeError if it was not acquired."""
         if not self._release():
             raise _lost(self._name)
 
     def check(self) -> None:
-        """LockLost if it is not held any more: to be asked before what must not be done twice."""
+        """Raise LockLost if the lock is no longer held. Call this before an action that needs the lock."""
         held: Future[bool] = Future()
         self._loop.do(lambda: held.set_result(self._work.is_held()))
         if not held.result():
             raise _lost(self._name)
 
     def close(self) -> None:
-        """One that is held goes to the next when its lease is over."""
+        """Disconnect. If the lock is held, it becomes available when its lease expires."""
         self._loop.close()
 
     def __enter__(self) -> int:
@@ -329,8 +328,8 @@ class Lock:
             raise _lost(self._name)
 
     def _give_up(self) -> None:
-        """The server need not be waited for."""
-        with suppress(RuntimeError, WrongServer):  # it has ended meanwhile
+        """Cancel the lock request without waiting for the server."""
+        with suppress(RuntimeError, WrongServer):  # the loop has already ended
             self._loop.do(lambda: self._work.release(Future()))
         self._turn.release()
 
@@ -346,7 +345,7 @@ class Lock:
 
 
 class AsyncLock:
-    """The same in the asyncio loop that acquires it first. Tasks that share it take turns."""
+    """The asyncio variant of Lock, bound to the first loop that acquires it. Tasks may share it."""
 
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
@@ -357,7 +356,7 @@ class AsyncLock:
         self._turn = asyncio.Lock()
 
     async def acquire(self, timeout_s: float | None = None) -> int:
-        """The number of this entry; TimeoutError if there is none in time."""
+        """Wait for the lock and return its fencing token. Raises TimeoutError."""
         timeout_s = self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
@@ -366,17 +365,17 @@ class AsyncLock:
             raise _not_acquired(self._name, timeout_s, self._work.reason()) from None
 
     async def release(self) -> None:
-        """LockLost if it was lost before; RuntimeError if it was not acquired."""
+        """Release the lock. Raises LockLost if it had been lost, or RuntimeError if it was not acquired."""
         if not await self._release():
             raise _lost(self._name)
 
     def check(self) -> None:
-        """LockLost if it is not held any more: to be asked before what must not be done twice."""
+        """Raise LockLost if the lock is no longer held. Call this before an action that needs the lock."""
         if self._loop is None or not self._work.is_held():
             raise _lost(self._name)
 
     async def close(self) -> None:
-        """One that is held goes to the next when its lease is over."""
+        """Disconnect. If the lock is held, it becomes available when its lease expires."""
         if self._loop is not None:
             self._loop.close()
 
@@ -396,9 +395,9 @@ class AsyncLock:
             self._loop.do(lambda: self._work.request(entered))
             return await entered
         except BaseException:
-            # Also when the time is over, which cancels it. The server need not be waited for.
+            # This includes cancellation by a timeout. Cancel the request without waiting for the server.
             self._turn.release()
-            with suppress(RuntimeError, WrongServer):  # it has ended meanwhile
+            with suppress(RuntimeError, WrongServer):  # the loop has already ended
                 self._loop.do(lambda: self._work.release(asyncio.get_running_loop().create_future()))
             raise
 

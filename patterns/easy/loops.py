@@ -1,10 +1,8 @@
-"""Where the sockets of an object are worked: in a thread of their own, or in the caller's asyncio loop.
+"""Event loops that drive an object's sockets, in a dedicated thread or in the caller's asyncio loop.
 
-What lives here: both loops, which look alike to what they work. What must not: any protocol.
-
-One thread owns the sockets: all methods of `Work` are called in it, and others have it do things by `do`. A
-`Work` that raises ends its loop: whatever waits for it fails, and `close` raises what it raised.
-WrongServer is raised by each later use instead, and not by `close`.
+One thread owns the sockets and calls all `Work` methods. Other threads submit actions with `do`. If a `Work`
+raises, its loop ends, all waiting calls fail, and `close` re-raises the exception. WrongServer is different:
+every later use raises it, but `close` does not.
 """
 
 import asyncio
@@ -24,7 +22,7 @@ from patterns.easy.kinds import WrongServer
 from patterns.zeromq.reactor import Handler, Reactor
 from patterns.zeromq.sockets import is_readable
 
-#: Messages that one socket is given in a round.
+#: The maximum number of messages read from one socket per loop iteration.
 QUANTUM: Final = 100
 
 Socket = zmq.Socket[bytes]
@@ -33,41 +31,42 @@ Socket = zmq.Socket[bytes]
 class Loop(Protocol):
     context: "zmq.Context[Socket]"
     keys: Keys | None
-    """Of all its connections: a context has one handler that admits peers."""
+    """The keys for all of the loop's connections, because a ZeroMQ context has one authentication handler."""
 
     def add(self, socket: Socket, handler: Handler) -> None:
-        """Call handler(at most so many messages) whenever the socket is readable."""
+        """Call `handler(max_messages)` whenever the socket is readable."""
 
     def remove(self, socket: Socket) -> None:
-        """Before it is closed."""
+        """Stop watching a socket. Call this before closing the socket."""
 
     def do(self, action: Callable[[], object]) -> None:
-        """Have the loop call this; RuntimeError if it has ended, or the WrongServer that ended it."""
+        """Run `action` in the loop. If the loop has ended, raise RuntimeError or the WrongServer error."""
 
 
 class Work(Protocol):
-    """Sockets, and the machines that know what to do with them."""
+    """The sockets and protocol logic that a loop drives."""
 
     def open(self, loop: Loop) -> None:
-        """Make the sockets. What it raises is raised by the loop's maker."""
+        """Create the sockets. Exceptions propagate from the loop's constructor."""
 
     def tick(self, now: float) -> None:
-        """After each round."""
+        """Run timers and deferred work. Called after each loop iteration."""
 
     def wake_at(self) -> float | None:
-        """When `tick` is wanted if nothing comes."""
+        """Return the time at which `tick` must run even if no message arrives, or None."""
 
     def end(self) -> None:
-        """The loop ends: fail whatever waits. Sockets close by themselves."""
+        """Fail all waiting calls, because the loop is ending. The loop closes the sockets itself."""
 
 
 def _closed(failure: BaseException | None) -> Exception:
-    # A new one each time: the traceback of one that is raised again grows.
+    # Create a new exception each time, because re-raising the same one grows its traceback.
     return WrongServer(*failure.args) if isinstance(failure, WrongServer) else RuntimeError("it is closed")
 
 
 class ThreadLoop:
-    """A daemon thread: a program that ends does not wait for it. on_end: called in it when it ends."""
+    """A socket loop in a daemon thread, which does not delay program exit. Calls `on_end` there at the end.
+    """
 
     def __init__(
         self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
@@ -82,7 +81,7 @@ class ThreadLoop:
         self._pid = os.getpid()
         self._ended = False
         self._released: Future[None] = Future()
-        # So that a task which is cancelled while it waits does not cancel this, too.
+        # Mark the future as running, so that cancelling a waiting task does not cancel it.
         self._released.set_running_or_notify_cancel()
         self._failure: BaseException | None = None
         self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -111,7 +110,7 @@ class ThreadLoop:
             os.eventfd_write(self._bell, 1)
 
     def wait(self) -> None:
-        """Until the loop has ended; raises what ended it."""
+        """Block until the loop has ended, and raise the exception that ended it, if any."""
         self._thread.join()
         if isinstance(self._failure, WrongServer):
             raise _closed(self._failure)
@@ -120,17 +119,17 @@ class ThreadLoop:
             raise failure
 
     async def wait_async(self) -> None:
-        """The same for a task."""
+        """Wait in asyncio until the loop has ended, and raise the exception that ended it, if any."""
         await asyncio.wrap_future(self._released)
         self.wait()
 
     def close(self) -> None:
-        """Any number of times, from any thread but the loop's."""
+        """Stop the loop and wait for it. May be called repeatedly, from any thread except the loop's."""
         try:
             self.do(self._reactor.stop)
         except (RuntimeError, WrongServer):
-            pass  # it has ended by itself
-        with suppress(WrongServer):  # it was logged, and raised to all that waited
+            pass  # the loop has already ended
+        with suppress(WrongServer):  # already logged, and raised to all waiting callers
             self.wait()
 
     def _act(self, _limit: int) -> int:
@@ -147,7 +146,7 @@ class ThreadLoop:
         with self._lock:
             self._ended = True
         try:
-            # What came with the last bell, or after it: `end` must know of it.
+            # Run the actions that were queued during shutdown, so that `end` can fail their futures.
             while self._actions:
                 self._actions.popleft()()
         finally:
@@ -163,10 +162,8 @@ class ThreadLoop:
 
 
 class AsyncioLoop:
-    """The asyncio loop that runs when it is made; everything else must be called within it, too.
-
-    on_end: called when it ends.
-    """
+    """A socket loop inside the running asyncio loop, the only place where it may be used. `on_end` is called
+    when it ends."""
 
     def __init__(
         self, work: Work, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
@@ -174,7 +171,7 @@ class AsyncioLoop:
         self.keys = keys
         self.context: zmq.Context[Socket] = zmq.Context()
         self.ended: asyncio.Future[None]
-        """Done when it has ended, with what ended it."""
+        """Resolves when the loop has ended, or fails with the exception that ended it."""
         self._work = work
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
@@ -206,7 +203,7 @@ class AsyncioLoop:
         self._wake()
 
     def close(self) -> None:
-        """Any number of times."""
+        """Stop the loop. Safe to call more than once."""
         self._end(None)
 
     def _wake(self) -> None:
@@ -227,7 +224,7 @@ class AsyncioLoop:
         except Exception as failure:  # raised to the caller that waits for the end
             self._end(failure)
             return
-        # A descriptor tells of news once, and a send or receive takes it along: so ask at the very end.
+        # ZeroMQ descriptors are edge-triggered, and any send or receive can consume the edge: check last.
         if any(map(is_readable, self._handlers)):
             self._wake()
         elif wake_at is not None:
@@ -245,7 +242,7 @@ class AsyncioLoop:
         else:
             self.ended.set_exception(failure)
         if isinstance(failure, WrongServer):
-            self.ended.exception()  # it was logged: asyncio need not, if nobody awaits the end
+            self.ended.exception()  # already logged, so suppress asyncio's warning
         self._work.end()
         self._release()
         self._on_end()

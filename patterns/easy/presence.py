@@ -1,22 +1,22 @@
-"""Who is there: everybody sees who comes and who goes, by names.
+"""Group membership: every client sees which named members join and leave.
 
     PresenceServer("tcp://*:5559").run()
 
-    with Presence("tcp://who:5559", "printer 3", {"pages": 120}) as presence:     # or without a name, to look
-        print(presence.who())                                                     # names, and what they say
+    with Presence("tcp://who:5559", "printer 3", {"pages": 120}) as presence:     # omit the name to observe
+        print(presence.who())                                                     # names and their values
         for change in presence:
             print(change.name, "is there" if change.is_there else "is gone")
 
 Guarantees
-  - Everybody sees the same, and is told of each change: of one name, the last since it was looked.
-  - A closed member is gone at once, a killed one after a second, an unreachable one after 5 seconds. A
-    pause of the server accuses nobody.
-  - While the server is down nothing changes. Once it was started again, all are told who went meanwhile.
-  - A name is one member's: another one of that name gets it when the first is gone.
-What it cannot promise: that a gone member has stopped. It may be cut off, or paused. For what only one may do
-there is `patterns/easy/lock.py`. There are 10,000 members at most.
+  - All clients see the same members and are notified of changes. Only a name's latest unread change is kept.
+  - A member is removed immediately when closed, after one second when killed, and after 5 seconds when
+    unreachable. A pause of the server removes nobody.
+  - While the server is down, nothing changes. After its restart, clients learn who left in the meantime.
+  - Names are exclusive: a second member with the same name gets it when the first has left.
+A removed member may still be running, for example if it is partitioned or paused. For mutual exclusion, use
+`patterns/easy/lock.py`. The limit is 10,000 members.
 
-Underneath: the watcher of `patterns/heartbeat.py`, and what a publisher is made of.
+Built on `patterns/heartbeat.py` and `patterns/easy/publisher.py`.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ from patterns.easy.servers import Server
 from patterns.easy.values import unpack
 from patterns.errors import RemoteError
 
-#: Requests beside those of a subscriber: a member's id and its frame, and the id of one that leaves.
+#: Request types in addition to a subscriber's: a heartbeat (member id and frame), and a leave (member id).
 _HERE: Final = b"h"
 _LEAVE: Final = b"g"
 _ID_BYTES: Final = 16
@@ -47,16 +47,16 @@ _ID_BYTES: Final = 16
 _MEMBERS_MAX: Final = 10_000
 _BEAT_S: Final = 1.0
 _LOST_S: Final = 5.0
-#: Longer than a connection takes to be there again.
+#: The grace period after a disconnect. It is longer than a reconnect takes.
 _DOWN_S: Final = 1.0
-#: How long `close` waits until the server knows.
+#: How long `close` waits for the server's acknowledgement.
 _LEAVE_S: Final = 2.0
-#: Changes that are kept for members that were away.
+#: The size of the change log that is kept for disconnected clients.
 _HISTORY_BYTES: Final = 1 << 20
 
 
 class Change(NamedTuple):
-    """value: what the member says of itself; None if it is gone."""
+    """A member joined, left or changed its value. `value` is None if the member has left."""
 
     name: str
     is_there: bool
@@ -64,7 +64,7 @@ class Change(NamedTuple):
 
 
 class _Presiding(Publishing):
-    """A publisher of members."""
+    """The I/O layer of a PresenceServer: a publisher with one topic for each member."""
 
     _KIND = Kind.PRESENCE
 
@@ -72,7 +72,7 @@ class _Presiding(Publishing):
         super().__init__(endpoint, None, _HISTORY_BYTES)
         self._watcher = heartbeat.Watcher(_LOST_S / 2, _DOWN_S, _LOST_S, _LOST_S / 5)
         self._absences: Absences
-        # Of each member: its name and its frame; and by which connection it was heard last.
+        # Member id → name and frame; name → member id; connection → member id.
         self._members: dict[bytes, tuple[str, bytes]] = {}
         self._ids: dict[str, bytes] = {}
         self._connections: dict[bytes, bytes] = {}
@@ -107,7 +107,7 @@ class _Presiding(Publishing):
         if not isinstance(name, str):
             raise RemoteError("a member without a name")
         if self._ids.get(name, member) != member:
-            return  # it may have the name once this one is gone
+            return  # this member gets the name after the current owner leaves
         if name not in self._ids and len(self._ids) >= _MEMBERS_MAX:
             return
         self._connections[peer] = member
@@ -137,7 +137,7 @@ class PresenceServer(Server):
 
 
 class _Attending(Subscribing):
-    """A member's sockets. changed: told of each change; knows: once it is known who is there."""
+    """The I/O layer of a presence client. Calls `changed` on each change, and `knows` once it is in sync."""
 
     _WANTED = Kind.PRESENCE
 
@@ -151,12 +151,12 @@ class _Attending(Subscribing):
         self._knows = knows
         self._beat_at = inf
         self._there: dict[str, Any] = {}
-        # Members that a restarted server has not heard of yet, and when they are taken for gone.
+        # Members that a restarted server has not seen yet, and the time at which they count as gone.
         self._missing: set[str] = set()
         self._missing_until = inf
 
     def check(self) -> None:
-        """WrongServer if that has ended it."""
+        """Raise WrongServer if a wrong server ended the loop."""
         if self._links.failure is not None:
             raise WrongServer(*self._links.failure.args)
 
@@ -207,7 +207,7 @@ class _Attending(Subscribing):
 
     def _change(self, name: str, value: Any) -> None:
         if self._there.get(name) == value:
-            return  # a server that was started again tells it anew
+            return  # a restarted server repeats known values
         self._there[name] = value
         if value is None:
             del self._there[name]
@@ -215,7 +215,7 @@ class _Attending(Subscribing):
 
 
 class _Attendance:
-    """Who is there, and the changes that the program has not seen yet: the last one of each name."""
+    """The current members, and the latest unread change for each name."""
 
     def __init__(self) -> None:
         self.there: dict[str, Any] = {}
@@ -236,7 +236,7 @@ class _Attendance:
 
 
 class Presence:
-    """A member of this name, which says this value of itself; without a name, one that only looks."""
+    """Joins the group as `name` and publishes `value`. Without a name, it only observes the members."""
 
     def __init__(
         self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
@@ -247,7 +247,7 @@ class Presence:
         self._loop = ThreadLoop(self._work, "Presence", self._end, keys=keys_of(key))
 
     def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Names and values of all members; TimeoutError if the server does not tell in time."""
+        """Return all members' values by name. Raises TimeoutError if the server does not reply in time."""
         with self._news:
             limit = seconds("timeout_s", timeout_s)
             self._news.wait_for(lambda: self._all.is_known or self._all.is_closed, limit)
@@ -257,8 +257,8 @@ class Presence:
             return dict(self._all.there)
 
     def get(self, timeout_s: float | None = None) -> Change:
-        """The next change, at first one for each member. TimeoutError if there is none in time, and
-        EOFError once this is closed."""
+        """Return the next change, starting with one for each existing member. Raises TimeoutError, or
+        EOFError after `close`."""
         limit = None if timeout_s is None else seconds("timeout_s", timeout_s)
         with self._news:
             self._news.wait_for(lambda: self._all.changes or self._all.is_closed, limit)
@@ -271,13 +271,13 @@ class Presence:
             return change
 
     def close(self) -> None:
-        """Leave."""
+        """Leave the group and disconnect."""
         left: Future[None] = Future()
         try:
             self._loop.do(lambda: self._work.leave(left))
             left.result()
         except (RuntimeError, WrongServer):
-            pass  # it is closed already
+            pass  # already closed
         self._loop.close()
 
     def __iter__(self) -> Iterator[Change]:
@@ -312,7 +312,7 @@ class Presence:
 
 
 class AsyncPresence:
-    """The same in an asyncio loop, as a context manager."""
+    """The asyncio variant of Presence. Use it with `async with`."""
 
     def __init__(
         self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
@@ -324,7 +324,7 @@ class AsyncPresence:
         self._loop: AsyncioLoop | None = None
 
     async def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
-        """Names and values of all members; TimeoutError if the server does not tell in time."""
+        """Return all members' values by name. Raises TimeoutError if the server does not reply in time."""
         try:
             async with asyncio.timeout(seconds("timeout_s", timeout_s)):
                 while not self._all.is_known:
@@ -336,7 +336,7 @@ class AsyncPresence:
         return dict(self._all.there)
 
     async def get(self) -> Change:
-        """The next change, at first one for each member; EOFError once this is closed."""
+        """Return the next change, starting with one for each member. Raises EOFError after `close`."""
         while (change := self._all.take()) is None:
             if self._all.is_closed:
                 self._work.check()
@@ -345,7 +345,7 @@ class AsyncPresence:
         return change
 
     async def close(self) -> None:
-        """Leave."""
+        """Leave the group and disconnect."""
         if self._loop is not None and not self._all.is_closed:
             left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._loop.do(lambda: self._work.leave(left))

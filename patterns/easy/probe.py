@@ -1,7 +1,4 @@
-"""The first bytes of a peer with which no handshake comes about, by a plain connection that blocks no loop.
-
-What lives here: making the peer speak. What must not: what follows from its words (kinds.py).
-"""
+"""A non-blocking raw connection that reads the first bytes of a peer whose ZeroMQ handshake failed."""
 
 import time
 from contextlib import suppress
@@ -13,14 +10,14 @@ from patterns.easy.loops import Loop
 from patterns.zeromq.handshake import GREETING, GREETING_BYTES
 from patterns.zeromq.sockets import is_readable, make_socket
 
-#: ZeroMQ speaks first. A peer that has not by then is sent a request of HTTP, which most others answer.
+#: ZeroMQ peers send first. A peer that is silent this long gets an HTTP request, to which most servers reply.
 _SILENT_S: Final = 0.2
 _WITHIN_S: Final = 1.0
 _REQUEST: Final = b"OPTIONS * HTTP/1.0\r\n\r\n"
 
 
 class Probe:
-    """said: what the peer has said so far."""
+    """Collects a peer's first bytes in `said`, so that the kind of server can be identified."""
 
     def __init__(self, loop: Loop, endpoint: str) -> None:
         self.said = b""
@@ -50,7 +47,7 @@ class Probe:
         if not is_readable(self._socket):
             return
         peer, more = self._socket.recv_multipart()
-        # An empty message tells that the connection came up, and the next that it went down.
+        # The first empty message signals the connect, and the second signals the disconnect.
         if not self._peer:
             self._peer, self._request_at = peer, time.monotonic() + _SILENT_S
         elif not more:
@@ -61,5 +58,5 @@ class Probe:
 
     def _send(self, words: bytes) -> None:
         self._request_at = None
-        with suppress(zmq.ZMQError):  # it has hung up, as the next message tells
+        with suppress(zmq.ZMQError):  # the peer has disconnected, which the next message reports
             self._socket.send_multipart([self._peer, words], zmq.NOBLOCK)

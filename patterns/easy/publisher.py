@@ -1,4 +1,4 @@
-"""Tell everybody, and nobody misses it: numbered updates, and for latecomers each topic's newest value.
+"""Reliable publish/subscribe: numbered updates, and each topic's latest value for late subscribers.
 
     with Publisher("tcp://*:5557", "prices.sqlite") as publisher:
         publisher.publish("gold", 2641.5)
@@ -8,17 +8,17 @@
             print(update.topic, update.value)
 
 Guarantees
-  - A subscriber gets the newest value of each topic first, and then every update, in order.
-  - Or it begins with `snapshot`: all topics at once, as the publisher had them at one moment.
-  - One that has a file gets every update since the first, in order, and the file remembers how far it came.
-  - One that was paused, cut off or slow gets what it missed. So does one that was killed, if it has a file.
-  - If the publisher has a file, `publish` returns when the update is on the disk. Then all subscribers get
-    it, even if the publisher is killed and started again.
-What it cannot promise: every update to a subscriber that was away while history_max_bytes were published, or
-whose file is new then. It gets the newest values instead. Nor that one that was killed does not see its last
-update again, since an update counts as seen when the next one is asked for.
+  - A subscriber first gets the latest value of each topic, and then every update, in order.
+  - Alternatively, it can start with `snapshot`, a consistent view of all topics at one moment.
+  - A subscriber with a position file gets every update since the first, and the file records its progress.
+  - A paused, disconnected or slow subscriber catches up. So does a killed one, if it has a position file.
+  - If the publisher has a file, `publish` returns when the update is on disk. All subscribers then get the
+    update, even if the publisher crashes and restarts.
+A subscriber that is more than `history_max_bytes` behind, even with a new file, gets the latest values
+instead of every update. A killed subscriber may see its last update twice, because an update counts as
+processed only when the next one is requested.
 
-Underneath: `patterns/easy/history.py` and the follower of `patterns/snapshot.py`.
+Built on `patterns/easy/history.py` and `patterns/snapshot.py`.
 """
 
 import asyncio
@@ -56,26 +56,26 @@ FEED_BYTES: Final = 8
 _NUMBER: Final = struct.Struct(">Q")
 _PART: Final = struct.Struct(">B")
 
-#: A request's first byte. What follows, and what is answered:
+#: Request types: the first byte of a request.
 _NEXT: Final = b"n"
-"""feed, number: updates after it, once there are any; nothing: compare"""
+"""Payload: feed id, number. Reply: later updates once there are any, or empty to demand a comparison."""
 _COMPARE: Final = b"c"
-"""nothing: feed, number, a digest for each part"""
+"""No payload. Reply: feed id, latest update number, and one digest for each partition."""
 _LOAD: Final = b"l"
-"""u8 part, a topic: whether these are all; the newest updates of the part's topics after this one"""
+"""Payload: u8 partition, topic. Reply: a "last batch" flag, and the latest updates of the later topics."""
 
-#: What one reply has, unless a single update has more.
+#: The size limit of one reply. A single larger update is still sent whole.
 _BATCH_BYTES: Final = 1 << 20
-#: Replies that a subscriber has before its program has taken them.
+#: How many unread replies a subscriber buffers.
 _BATCHES: Final = 2
 _OWED_MAX: Final = 1 << 20
 
-#: What a subscriber has come to: a feed, and the number of an update.
+#: A subscriber's progress: the publisher's feed id and an update number.
 Position = tuple[bytes, int]
 
 
 class Publishing:
-    """The publisher's sockets and its file."""
+    """The I/O layer of a publisher: its socket and its journal file."""
 
     _KIND = Kind.PUBLISHER
 
@@ -95,7 +95,7 @@ class Publishing:
         self._feed = secrets.token_bytes(FEED_BYTES)
         self._file: UpdatesFile | None = None
         self.router: Router
-        # Subscribers that have all there is: the token of what they are owed, and the number that they have.
+        # Subscribers that are up to date: the token of each one's deferred reply, and its last update number.
         self._waiting: dict[bytes, tuple[int, int]] = {}
         self._published: list[tuple[Promise | None, int]] = []
 
@@ -103,7 +103,7 @@ class Publishing:
         self.router = bound(loop, self.endpoint, self._answer, _OWED_MAX, self._KIND)
         self.endpoint = self.router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
         if self._path is not None:
-            from patterns.easy.journal import UpdatesFile  # no other process loads SQLite
+            from patterns.easy.journal import UpdatesFile  # only processes with a journal load SQLite
 
             self._file = UpdatesFile(self._path)
             self._feed = self._file.feed
@@ -143,7 +143,7 @@ class Publishing:
             self._file.close()
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
-        # Nobody hears of what could be lost.
+        # Commit first, so that no subscriber sees an update that a crash could lose.
         self._commit()
         kind, rest = bytes(body[:1]), body[1:]
         if kind == _NEXT:
@@ -164,7 +164,7 @@ class Publishing:
             self.router.reply(peer, frame, bytes([are_all]) + b"".join(frames))
 
     def _tell(self, peer: bytes, token: int, number: int) -> None:
-        """Updates after this number, now or once there are any."""
+        """Reply with the updates after `number`, or defer the reply until there are some."""
         frames = self._history.since(number, _BATCH_BYTES)
         if frames == []:
             self._waiting[peer] = token, number
@@ -177,11 +177,12 @@ class Publishing:
 
 
 class Publisher:
-    """endpoint: where it listens; with port * at any free one, which `endpoint` tells.
+    """Publishes updates at `endpoint`. With port `*`, it binds a free port and sets `endpoint` accordingly.
 
-    path: a file that keeps what was published, and that a publisher which is started again goes on with.
-    initial: topics and values that are there before any subscriber is answered, unless the file has updates.
-    history_max_bytes: updates that are kept for subscribers that are away.
+    Args:
+        path: An optional SQLite file that persists the updates across restarts.
+        initial: Topics and values to publish before serving subscribers, unless the file has updates.
+        history_max_bytes: The size of the update log from which subscribers catch up.
     """
 
     def __init__(
@@ -199,14 +200,14 @@ class Publisher:
         self.endpoint = self._work.endpoint
 
     def publish(self, topic: str, value: object) -> int:
-        """The topic's newest value: bytes, or what json takes. None ends the topic. Returns its number."""
+        """Publish bytes or a JSON value, and return the update's number. None deletes the topic."""
         frame = frame_of(topic, value)
         published: Future[int] = Future()
         self._loop.do(lambda: self._work.publish(topic, frame, value is None, published))
         return published.result()
 
     def close(self) -> None:
-        """Subscribers wait until there is a publisher again."""
+        """Stop publishing. Subscribers wait until a publisher is available again."""
         self._loop.close()
 
     def __enter__(self) -> Self:
@@ -217,7 +218,7 @@ class Publisher:
 
 
 class AsyncPublisher:
-    """The same in an asyncio loop, as a context manager."""
+    """The asyncio variant of Publisher. Use it with `async with`."""
 
     def __init__(
         self,
@@ -235,7 +236,7 @@ class AsyncPublisher:
         self.endpoint = endpoint
 
     async def publish(self, topic: str, value: object) -> int:
-        """The topic's newest value: bytes, or what json takes. None ends the topic. Returns its number."""
+        """Publish bytes or a JSON value, and return the update's number. None deletes the topic."""
         if self._loop is None:
             raise RuntimeError("wanted within `async with`")
         frame = frame_of(topic, value)
@@ -244,7 +245,7 @@ class AsyncPublisher:
         return await published
 
     async def close(self) -> None:
-        """Subscribers wait until there is a publisher again."""
+        """Stop publishing. Subscribers wait until a publisher is available again."""
         if self._loop is not None:
             self._loop.close()
 
@@ -265,23 +266,23 @@ def frame_of(topic: object, value: object) -> bytes:
 
 
 class Step(NamedTuple):
-    """What a subscriber's program takes next, and where it is when it has done with it."""
+    """An update to deliver to the program, and the subscriber's position once it has been processed."""
 
     update: Update | None
     position: Position | None
 
 
 class Whole(NamedTuple):
-    """The steps so far add up to what the publisher had at one moment, which were these topics."""
+    """A marker that the steps delivered so far form a consistent snapshot, which contains `topics`."""
 
     topics: list[str]
 
 
 class Subscribing:
-    """A subscriber's sockets, and what it knows of the publisher's topics.
+    """The I/O layer of a subscriber, with digests of the topics that it has received.
 
-    wants_all: every update since a publisher's first, rather than its newest values.
-    whole: told once, which counts as a delivery.
+    If `wants_all` is True, it starts at the publisher's first update instead of the latest values. `whole` is
+    called once, when a consistent snapshot is complete, and that call counts as a delivery.
     """
 
     _WANTED = Kind.PUBLISHER
@@ -299,8 +300,8 @@ class Subscribing:
         self._deliver = deliver
         self._wants_all = wants_all
         self._whole = whole
-        # Parts are loaded at different moments. They fit together from this update on: the publisher's newest
-        # after the last part was loaded.
+        # Partitions are loaded at different times. They are consistent from this update number on, which is
+        # the publisher's latest after the last partition was loaded.
         self._whole_at: int | None = None
         self._follower = snapshot.Follower(inf)
         self._feed = b""
@@ -309,9 +310,9 @@ class Subscribing:
             self._follower.begin()
             self._follower.compare(number, ())
         self._known = Digests()
-        # Topics of the part that is being loaded, up to this one, are known.
+        # The last topic received of the partition that is being loaded.
         self._after = ""
-        # The last of what was loaded: with all the rest seen, it gets the position.
+        # The last loaded step is held back, so that it can carry the position when loading is complete.
         self._held: list[Step] = []
         self._is_asking = False
         self._room = _BATCHES
@@ -322,7 +323,7 @@ class Subscribing:
         self._links.connect(self._endpoint)
 
     def taken(self) -> None:
-        """The program took a delivery."""
+        """Record that the program consumed a delivery, and request more."""
         self._room += 1
         self._go_on()
 
@@ -333,13 +334,13 @@ class Subscribing:
         return self._links.wake_at()
 
     def end(self) -> None:
-        """The program is told by its loop."""
+        """Do nothing: the loop's `on_end` callback notifies the program."""
 
     def _told(self, _endpoint: str, stands: bool) -> None:
         self._is_asking = False
         if stands:
             if self._follower.state != snapshot.LIVE:
-                # Perhaps of another publisher than before.
+                # Restart the load, because this may be a different publisher.
                 self._follower.begin()
             self._go_on()
 
@@ -396,10 +397,10 @@ class Subscribing:
         (number,) = _NUMBER.unpack_from(answer, FEED_BYTES)
         digests = bytes(answer[FEED_BYTES + _NUMBER.size :])
         if feed != self._feed:
-            # What this publisher does not know of has not ended: it begins anew.
+            # This is a new feed. Start over, and do not report topics that it lacks as deleted.
             self._feed, self._known = feed, Digests()
             if self._wants_all:
-                # If they are not kept any more, the answer is to compare again.
+                # If the log no longer starts at the first update, the publisher demands a comparison.
                 self._follower.compare(0, ())
                 return self._deliverable([])
         theirs = [digests[at * DIGEST_BYTES :][:DIGEST_BYTES] for at in range(PARTS)]
@@ -429,7 +430,7 @@ class Subscribing:
         return self._deliverable(steps)
 
     def _deliverable(self, steps: list[Step]) -> list[Step]:
-        """What can be delivered of what was loaded."""
+        """Return the loaded steps that can be delivered. The last one is held until loading is complete."""
         steps = self._held + steps
         if self._follower.state != snapshot.LIVE:
             self._held = steps[-1:]
@@ -451,7 +452,7 @@ class Subscribing:
 
 
 def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
-    """(topic, value, frame) of each."""
+    """Decode concatenated updates into (topic, value, frame) tuples."""
     values = unpack(frames)
     return [
         (topic, value, pack([topic, value])) for topic, value in zip(values[::2], values[1::2], strict=True)
@@ -459,7 +460,7 @@ def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
 
 
 class _Seen:
-    """Steps that came and are to be taken, and a file that remembers the last one that was done with."""
+    """A subscriber's unread steps, and the optional file that stores its last processed position."""
 
     def __init__(self, path: "str | Path | None") -> None:
         self._path = None if path is None else Path(path)
@@ -483,7 +484,7 @@ class _Seen:
             self._steps.extend(delivery)
 
     def snapshot(self) -> dict[str, Any] | None:
-        """All steps, taken as one; None: they are not the whole yet, and stay."""
+        """Consume all steps and return them as a snapshot, or return None if it is not complete yet."""
         if self._path is not None:
             raise RuntimeError("a subscriber with a file goes on where it was, and has no snapshot")
         if self._has_begun:
@@ -495,7 +496,7 @@ class _Seen:
         return {topic: values[topic] for topic in self._whole.topics}
 
     def next(self) -> Update | None:
-        """The next update; None: there is none at the moment. The one before is done with."""
+        """Mark the previous update as processed, and return the next one, or None if there is none yet."""
         self.save()
         while self._steps:
             update, self._position = self._steps.popleft()
@@ -506,7 +507,7 @@ class _Seen:
         return None
 
     def save(self) -> None:
-        """The last update is done with."""
+        """Mark the last update as processed, and write the position to the file."""
         if self._path is not None and self._position is not None:
             feed, number = self._position
             beside = self._path.with_name(f"{self._path.name}.new")
@@ -516,12 +517,12 @@ class _Seen:
 
 
 class Subscriber(Generic[Value]):
-    """Iterates over the updates of the publisher at this endpoint, for ever. For one thread.
+    """An endless iterator over the updates of the publisher at `endpoint`. Not thread-safe.
 
-    path: a file that remembers how far this subscriber came; started again with it, it goes on there. A new
-        one begins with the first update, if all are still kept, else with the newest values.
+    `path` is an optional file that records the subscriber's position, so that it resumes after a restart.
+    With a new file, it starts at the first update if the publisher still has it, else at the latest values.
 
-    `Subscriber[float](…)` tells a checker what values are; `float | None` if topics end.
+    For type checkers, write `Subscriber[float](…)`, or `float | None` if topics can be deleted.
     """
 
     def __init__(self, endpoint: str, path: "str | Path | None" = None, *, key: Key = None) -> None:
@@ -538,7 +539,7 @@ class Subscriber(Generic[Value]):
         self._loop = ThreadLoop(self._work, "Subscriber", on_end, keys=keys_of(key))
 
     def get(self, timeout_s: float | None = None) -> Update[Value]:
-        """The next update; TimeoutError if there is none in time, and EOFError once this is closed."""
+        """Return the next update. Raises TimeoutError, or EOFError after `close`."""
         give_up = inf if timeout_s is None else time.monotonic() + seconds("timeout_s", timeout_s)
         while (update := self._seen.next()) is None:
             if not self._receive(give_up):
@@ -546,9 +547,9 @@ class Subscriber(Generic[Value]):
         return update
 
     def snapshot(self, timeout_s: float = 30.0) -> dict[str, Value]:
-        """All topics and their values, or TimeoutError; updates go on from there.
+        """Return a consistent snapshot of all topics, from which updates continue. Raises TimeoutError.
 
-        To begin with, and for a subscriber without a file: else RuntimeError.
+        Raises RuntimeError if the subscriber has a position file or has already returned data.
         """
         give_up = time.monotonic() + seconds("timeout_s", timeout_s)
         while (values := self._seen.snapshot()) is None:
@@ -557,7 +558,7 @@ class Subscriber(Generic[Value]):
         return values
 
     def _receive(self, give_up: float) -> bool:
-        """Wait for one delivery; False if there is none by then."""
+        """Wait for one delivery. Return False if none arrives before the deadline."""
         try:
             delivery = self._deliveries.get(
                 timeout=None if give_up == inf else max(0.0, give_up - time.monotonic())
@@ -569,12 +570,12 @@ class Subscriber(Generic[Value]):
             self._loop.wait()
             raise EOFError("the subscriber is closed")
         self._seen.add(delivery)
-        with suppress(RuntimeError):  # closed meanwhile: the next delivery says so
+        with suppress(RuntimeError):  # already closed, which the next delivery reports
             self._loop.do(self._work.taken)
         return True
 
     def close(self) -> None:
-        """The last update counts as not seen, unless a `with` block ends without an error."""
+        """Disconnect. The last update counts as processed only if a `with` block ends without an error."""
         self._loop.close()
 
     def __iter__(self) -> Iterator[Update[Value]]:
@@ -596,7 +597,7 @@ class Subscriber(Generic[Value]):
 
 
 class AsyncSubscriber(Generic[Value]):
-    """The same for `async for`, in the asyncio loop that asks first."""
+    """The asyncio variant of Subscriber, for `async for`. It belongs to the first loop that reads from it."""
 
     def __init__(self, endpoint: str, path: "str | Path | None" = None, *, key: Key = None) -> None:
         self._seen = _Seen(path)
@@ -612,13 +613,13 @@ class AsyncSubscriber(Generic[Value]):
         self._loop: AsyncioLoop | None = None
 
     async def get(self) -> Update[Value]:
-        """The next update; EOFError once this is closed. `asyncio.timeout` bounds it."""
+        """Return the next update. Raises EOFError after `close`. Use `asyncio.timeout` to limit the wait."""
         while (update := self._seen.next()) is None:
             await self._receive()
         return update
 
     async def snapshot(self, timeout_s: float = 30.0) -> dict[str, Value]:
-        """The same as `Subscriber.snapshot`."""
+        """Return a consistent snapshot of all topics. See `Subscriber.snapshot`."""
         try:
             async with asyncio.timeout(seconds("timeout_s", timeout_s)):
                 while (values := self._seen.snapshot()) is None:
@@ -637,11 +638,11 @@ class AsyncSubscriber(Generic[Value]):
             await self._loop.ended
             raise EOFError("the subscriber is closed")
         self._seen.add(delivery)
-        with suppress(RuntimeError):  # closed meanwhile: the next delivery says so
+        with suppress(RuntimeError):  # already closed, which the next delivery reports
             self._loop.do(self._work.taken)
 
     async def close(self) -> None:
-        """The last update counts as not seen, unless an `async with` block ends without an error."""
+        """Disconnect. The last update counts as processed only if `async with` ends without an error."""
         if self._loop is not None:
             self._loop.close()
 

@@ -1,7 +1,4 @@
-"""Jobs as their producer has them: the result of one, and many in the order in which they end.
-
-What lives here: waiting for outcomes, always with a bound. What must not: sockets, and how outcomes come.
-"""
+"""Handles for submitted jobs: wait for one result, or for many in completion order, with a timeout."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -12,12 +9,12 @@ from typing import Final, Generic, cast
 from patterns.easy.arguments import seconds
 from patterns.easy.values import Value, unpack_outcome
 
-#: How long a result is waited for unless the caller says otherwise.
+#: The default timeout for a job's result.
 RESULT_S: Final = 3600.0
 
 
 class Job(Generic[Value]):
-    """What `submit` returns. id: 16 bytes, which no other job has."""
+    """A handle for a submitted job, returned by `Producer.submit`. `id` is the job's unique 16-byte id."""
 
     def __init__(self, job: bytes, outcome: "Future[bytes]") -> None:
         self.id = job
@@ -27,7 +24,7 @@ class Job(Generic[Value]):
         return self._outcome.done()
 
     def result(self, timeout_s: float = RESULT_S) -> Value:
-        """What the task returned; HandlerError if the job failed, TimeoutError if there is none yet."""
+        """Wait for the task's return value. Raises HandlerError if the job failed, or TimeoutError."""
         try:
             outcome = self._outcome.result(seconds("timeout_s", timeout_s))
         except TimeoutError:
@@ -36,7 +33,7 @@ class Job(Generic[Value]):
 
 
 class AsyncJob(Generic[Value]):
-    """What `submit` of an AsyncProducer returns."""
+    """A handle for a submitted job, returned by `AsyncProducer.submit`."""
 
     def __init__(self, job: bytes, outcome: "asyncio.Future[bytes]") -> None:
         self.id = job
@@ -46,9 +43,9 @@ class AsyncJob(Generic[Value]):
         return self._outcome.done()
 
     async def result(self, timeout_s: float = RESULT_S) -> Value:
-        """What the task returned; HandlerError if the job failed, TimeoutError if there is none yet."""
+        """Wait for the task's return value. Raises HandlerError if the job failed, or TimeoutError."""
         try:
-            # Shielded: a caller that stops waiting may ask again.
+            # Shield the future, so that a caller can wait again after a timeout.
             outcome = await asyncio.wait_for(asyncio.shield(self._outcome), seconds("timeout_s", timeout_s))
         except TimeoutError:
             raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None

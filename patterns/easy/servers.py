@@ -1,7 +1,4 @@
-"""Servers that execute nothing of their users': each is its sockets, in a thread of their own.
-
-What lives here: how one is run and ended, in asyncio programs too. What must not: any protocol.
-"""
+"""Base classes for servers that run their sockets in a background thread and execute no user code."""
 
 import asyncio
 from abc import ABC, abstractmethod
@@ -15,11 +12,12 @@ from patterns.easy.loops import ThreadLoop, Work
 
 class Bound(Work, Protocol):
     endpoint: str
-    """Where it listens: known once it is open."""
+    """The listening address, which is final after `open`."""
 
 
 class Threaded(ABC):
-    """What runs in threads of its own, for an asyncio program: once started, neither holds up the other."""
+    """Adds asyncio support to a server that runs in its own threads. Once started, it never blocks the loop.
+    """
 
     _loop: ThreadLoop | None
 
@@ -30,13 +28,13 @@ class Threaded(ABC):
     def close(self) -> None: ...
 
     async def run_async(self) -> None:
-        """Until it is cancelled, or closed."""
+        """Serve until this task is cancelled or the server is closed."""
         async with self:
             assert self._loop is not None
             await self._loop.wait_async()
 
     async def __aenter__(self) -> Self:
-        # Not in another thread, where a start that is cancelled would go on.
+        # Start in this thread: in another thread, a cancelled start would continue.
         return self.__enter__()
 
     async def __aexit__(self, *_error: object) -> None:
@@ -44,7 +42,7 @@ class Threaded(ABC):
 
 
 class Server(Threaded):
-    """endpoint: where it listens; with port * at any free one, which `endpoint` tells once it runs."""
+    """A server that listens at `endpoint`. With port `*`, it binds a free port and updates `endpoint`."""
 
     def __init__(self, endpoint: str, work: Callable[[str], Bound], key: Key = None) -> None:
         self._keys = keys_of(key)
@@ -53,16 +51,16 @@ class Server(Threaded):
         self._loop: ThreadLoop | None = None
 
     def run(self) -> None:
-        """Until Ctrl-C, or `close` in another thread."""
+        """Serve until Ctrl-C, or until another thread calls `close`."""
         with self:
             assert self._loop is not None
             try:
                 self._loop.wait()
             except KeyboardInterrupt:
-                pass  # the usual way to end it
+                pass  # the normal way to stop
 
     def close(self) -> None:
-        """Any number of times."""
+        """Stop the server. Safe to call more than once."""
         loop, self._loop = self._loop, None
         if loop is not None:
             loop.close()

@@ -1,4 +1,4 @@
-"""Ask and be answered: functions of one program, called by others.
+"""Remote procedure calls: a Service exposes functions, and a Client calls them.
 
     service = Service("tcp://*:5555")
 
@@ -11,17 +11,17 @@
                                                              client.call("add", 1, 2)
 
 Guarantees
-  - A call ends once, in time: with the method's value; with HandlerError, if it raised an exception; with
-    TimeoutError; with ConnectionError, if the service died while it had the call; with
-    ConnectionRefusedError, if too many wait; with WrongServer, if something else is there.
-  - Services and clients may be started in any order, and started again.
-  - A call is executed at most once, unless the client was given `retries`.
-  - Of several services a call goes to the least loaded one that is there, by `patterns/pool.py`.
-  - What waits is bounded, at the client and at the service.
-What it cannot promise: that a call which ended with TimeoutError or ConnectionError was not executed. With
-`retries` it is tried again, and may then be executed twice: for methods that are safe to repeat.
+  - Within its timeout, a call returns the method's value or raises HandlerError (the method raised),
+    TimeoutError, ConnectionError (the service died during the call), ConnectionRefusedError (too many calls
+    are queued) or WrongServer (the endpoint is not a Service).
+  - Services and clients may be started and restarted in any order.
+  - A call is executed at most once, unless the client has `retries`.
+  - With several services, a call goes to the least loaded one that is connected.
+  - The queues at the client and at the service have size limits.
+A call that raised TimeoutError or ConnectionError may still have been executed. With `retries`, a call may be
+executed twice, so use that option only for idempotent methods.
 
-Underneath: `patterns/request_reply.py` and `patterns/pool.py`, over `patterns/zeromq/`.
+Built on `patterns/request_reply.py`, `patterns/pool.py` and `patterns/zeromq/`.
 """
 
 import asyncio
@@ -47,27 +47,27 @@ from patterns.easy.values import Value, pack_call, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.service import Service as Router
 
-#: A request's first byte. HELLO asks whether the service is there, and how loaded.
+#: Request types: the first byte of a request. _HELLO checks that the service is alive and gets its load.
 _HELLO: Final = b"h"
 _CALL: Final = b"c"
-#: A reply: whether the call was refused; how many the service takes from one client; how many it has from
-#: others. The outcome follows.
+#: The reply header: a "rejected" flag, the per-client call limit, and the number of calls from other clients.
+#: The outcome follows it.
 _HEAD: Final = struct.Struct(">?HI")
 
-#: A service with calls that is silent is asked for a sign of life, and then given up. Its sockets have a
-#: thread of their own, so a handler may take as long as it likes, unless it keeps all of Python waiting.
+#: A silent service with pending calls is pinged after _SILENT_S and considered dead after _LOST_S. Its
+#: sockets have their own thread, so a handler may run for any length of time unless it holds the GIL.
 _SILENT_S: Final = 1.0
 _LOST_S: Final = 5.0
-#: Until a service that does not say hello is asked again.
+#: The delay before a _HELLO without a reply is resent.
 _HELLO_S: Final = 2.0
-#: Calls that wait in one client for a service with room.
+#: Calls that one client queues while all services are busy. Further calls raise ConnectionRefusedError.
 _WAITING_MAX: Final = 10_000
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class _Serving:
-    """The service's sockets."""
+    """The I/O layer of a service."""
 
     def __init__(
         self, endpoint: str, kind: Kind, waiting_max: int, on_bound: Callable[[str], object], crew: Crew
@@ -85,13 +85,13 @@ class _Serving:
         self._on_bound(self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT))
 
     def tick(self, now: float) -> None:
-        """Nothing here waits for a time."""
+        """Do nothing: a service has no timers."""
 
     def wake_at(self) -> float | None:
         return None
 
     def end(self) -> None:
-        """Clients see that the connection breaks."""
+        """Do nothing: clients notice the disconnect."""
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         if bytes(body[:1]) != _CALL:
@@ -112,19 +112,19 @@ class _Serving:
         self._router.send(*self._router.replier.resolve(token, self._head(peer, is_refused=False) + outcome))
 
     def _head(self, peer: bytes, *, is_refused: bool) -> bytes:
-        # Twice of what is executed at once: the next call is there when one ends.
+        # Allow twice the concurrency, so that the next call is already queued when one finishes.
         room = min(2 * self._crew.room, self._owed_max, 0xFFFF)
         return _HEAD.pack(is_refused, room, self._calls.total() - self._calls[peer])
 
 
 class Service(ThreadHost):
-    """endpoint: where it listens; with port * at any free one, which `endpoint` tells once it runs.
+    """An RPC server that runs up to `threads` calls at once, queues `waiting_max` more, and rejects the rest.
 
-    threads: handlers executed at once. waiting_max: calls that wait for one; over it they are refused.
+    With port `*`, the service binds a free port, and `endpoint` holds the address once it is running.
     """
 
     _KIND = Kind.SERVICE
-    #: What errors call its methods.
+    #: The word for a handler in error messages.
     _METHOD = "method"
 
     def __init__(self, endpoint: str, *, threads: int = 1, waiting_max: int = 1000, key: Key = None) -> None:
@@ -135,7 +135,7 @@ class Service(ThreadHost):
         super().__init__(self._methods, threads, work, key)
 
     def method(self, handler: Method) -> Method:
-        """Have clients call this function by its name. Arguments and result: bytes, or what json takes."""
+        """Expose a function to clients under its name. Arguments and result must be bytes or JSON values."""
         self._methods.add(handler)
         return handler
 
@@ -144,7 +144,7 @@ class Service(ThreadHost):
 
 
 class AsyncService(TaskHost):
-    """The same in an asyncio loop, for coroutine functions as well. tasks: handlers executed at once."""
+    """The asyncio variant of Service. It runs up to `tasks` calls at once, and methods may be async."""
 
     def __init__(self, endpoint: str, *, tasks: int = 100, waiting_max: int = 1000, key: Key = None) -> None:
         self.endpoint = to_bind(endpoint)
@@ -154,7 +154,7 @@ class AsyncService(TaskHost):
         super().__init__(self._methods, tasks, work, key)
 
     def method(self, handler: Method) -> Method:
-        """Have clients call this function by its name. Arguments and result: bytes, or what json takes."""
+        """Expose a function to clients under its name. Arguments and result must be bytes or JSON values."""
         self._methods.add(handler)
         return handler
 
@@ -172,7 +172,7 @@ class _Call:
 
 
 class _Calling:
-    """The client's sockets, and the pool of services behind them."""
+    """The I/O layer of a client, which balances calls across a pool of services."""
 
     def __init__(self, endpoints: Iterable[str], retries: int, wanted: Kind) -> None:
         self._wanted = wanted
@@ -191,7 +191,7 @@ class _Calling:
         self._carry_out(self._pool.submit(number, call.deadline, time.monotonic()))
 
     def forget(self, number: int) -> None:
-        """Nobody waits for it any more."""
+        """Drop a call that its caller has abandoned."""
         if self._calls.pop(number, None) is not None:
             self._carry_out(self._pool.ended(number, time.monotonic()))
 
@@ -222,7 +222,7 @@ class _Calling:
             self._greet(endpoint)
 
     def _heard(self, endpoint: str, body: memoryview) -> bool:
-        """Whether it refuses a call."""
+        """Update a service's load from a reply header. Return True if the service rejected the call."""
         now = time.monotonic()
         is_refused, room, others = _HEAD.unpack_from(body)
         self._pool.heard(endpoint, now)
@@ -234,7 +234,7 @@ class _Calling:
         is_refused = body is not None and self._heard(endpoint, body)
         call, now = self._calls.get(number), time.monotonic()
         if call is None or self._pool.worker_of(number) != endpoint:
-            return  # it is another's by now
+            return  # the call has finished or moved to another service
         if is_refused:
             call.was_refused = True
             self._carry_out(self._pool.refused(number, now))
@@ -251,7 +251,7 @@ class _Calling:
             return
         try:
             call.promise.set_result(unpack_outcome(outcome))
-        except Exception as error:  # it is the caller's
+        except Exception as error:  # re-raised in the caller
             call.promise.set_exception(error)
 
     def _carry_out(self, effects: list[pool.Effect[int, str]]) -> None:
@@ -283,10 +283,10 @@ class _Calling:
 
 
 class Client:
-    """Calls the services at these endpoints, each time the least loaded one. For any number of threads.
+    """A thread-safe RPC client that sends each call to the least loaded service among `endpoints`.
 
-    timeout_s: for a call, unless it is given another. retries: how often a call is tried again, elsewhere if
-        there is another service, when its service died over it or refused it. 0: it is executed once at most.
+    `timeout_s` is the default timeout of a call. `retries` is how many times a call is resent, to another
+    service if possible, after its service died or rejected it. With 0, a call is executed at most once.
     """
 
     def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0, key: Key = None) -> None:
@@ -320,7 +320,8 @@ class Client:
     def call(
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
-        """What the method returns. Raises HandlerError, TimeoutError or ConnectionError: see this module."""
+        """Call a remote method and return its result. Raises HandlerError, TimeoutError or ConnectionError.
+        """
         frame = pack_call(method, arguments, keywords)
         future: Future[Any] = Future()
         call = _Call(frame, self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s), future)
@@ -333,7 +334,7 @@ class Client:
             raise
 
     def close(self) -> None:
-        """Calls of other threads fail."""
+        """Disconnect. Pending calls in other threads raise ConnectionError."""
         self._loop.close()
 
     def __enter__(self) -> Self:
@@ -344,7 +345,7 @@ class Client:
 
 
 class AsyncClient:
-    """The same in the asyncio loop that makes the first call. As many calls at once as you like."""
+    """The asyncio variant of Client, bound to the loop that makes the first call. Calls may be concurrent."""
 
     _WANTED = Kind.SERVICE
 
@@ -380,7 +381,8 @@ class AsyncClient:
     async def call(
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
-        """What the method returns. Raises HandlerError, TimeoutError or ConnectionError: see this module."""
+        """Call a remote method and return its result. Raises HandlerError, TimeoutError or ConnectionError.
+        """
         frame = pack_call(method, arguments, keywords)
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, keys=self._keys)
@@ -395,7 +397,7 @@ class AsyncClient:
             raise
 
     async def close(self) -> None:
-        """Calls of other tasks fail."""
+        """Disconnect. Pending calls in other tasks raise ConnectionError."""
         if self._loop is not None:
             self._loop.close()
 

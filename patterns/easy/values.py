@@ -1,14 +1,11 @@
-"""What a message carries: bytes as they are, and plain values as JSON.
+"""Encoding of calls and their outcomes: bytes are sent unchanged, and other values as JSON.
 
-What lives here: calls, with their arguments, and what comes of them, as frames. What must not: sockets, and
-which call means what.
+Values are decoded as by `json`: tuples become lists, and dictionary keys become strings. bytes, bytearray and
+memoryview are decoded as bytes, and are allowed only as a whole argument or result, not inside a list.
 
-A value comes out as `json` gives it back: a tuple as a list, a dictionary's keys as text. bytes, bytearray
-and memoryview come out as bytes, but only as an argument or a result of their own, not within a list.
-
-Frame: one part after the other, each a byte that tells its kind (b: bytes, j: JSON), a u32 length and the
-content. A call: the method's name; the names of its keyword arguments; the arguments. An outcome: "value" and
-the value, or "error", the exception's class and its text.
+A frame is a sequence of parts, each with a type byte (b: bytes, j: JSON), a u32 length and the content. A
+call has the method name, the keyword names, then the arguments. An outcome has "value" and the value, or
+"error", the exception's class name and its message.
 """
 
 import json
@@ -19,14 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from patterns.errors import RemoteError
 
 if TYPE_CHECKING:
-    # Checkers know defaults; Python itself does from 3.13 on.
+    # Type checkers support TypeVar defaults; the runtime does only from Python 3.13.
     Value = TypeVar("Value", default=Any)
 else:
     Value = TypeVar("Value")
 
-#: The most that one message has, its frame included: larger things are sent in parts.
+#: The size limit of one encoded message. Larger data must be sent in several messages.
 MESSAGE_MAX_BYTES: Final = 16 << 20
-#: What the frames around calls and outcomes may add to them.
+#: The allowance for protocol headers around a call or outcome.
 FRAMES_MAX_BYTES: Final = 1024
 
 _PART: Final = struct.Struct(">cI")
@@ -35,10 +32,7 @@ _JSON: Final = b"j"
 
 
 class HandlerError(Exception):
-    """What was asked for raised an exception, at the other side.
-
-    kind: the exception's class, by name; text: what it said.
-    """
+    """A remote handler raised an exception. `kind` is its class name, and `text` is its message."""
 
     def __init__(self, kind: str, text: str) -> None:
         super().__init__(kind, text)
@@ -50,7 +44,7 @@ class HandlerError(Exception):
 
 
 class GiveUp(Exception):
-    """For a task to raise when no further try can succeed: its job ends with a HandlerError of this kind."""
+    """Raise this in a task to fail its job without retries. The producer gets a HandlerError of this kind."""
 
 
 class Call(NamedTuple):
@@ -60,7 +54,7 @@ class Call(NamedTuple):
 
 
 def pack(values: Iterable[object]) -> bytes:
-    """TypeError for a value that is neither bytes nor plain; ValueError over MESSAGE_MAX_BYTES."""
+    """Encode values as a frame. Raises TypeError for an unsupported type, ValueError if it is too large."""
     parts: list[bytes] = []
     for value in values:
         if isinstance(value, bytes | bytearray | memoryview):
@@ -78,7 +72,7 @@ def pack(values: Iterable[object]) -> bytes:
 
 
 def unpack(frame: bytes | memoryview) -> list[Any]:
-    """RemoteError if it is no such frame."""
+    """Decode a frame into its values. Raises RemoteError if it is malformed."""
     values: list[Any] = []
     view, at = memoryview(frame), 0
     try:
@@ -96,7 +90,7 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
 
 
 def pack_call(method: object, arguments: Sequence[object], keywords: Mapping[str, object]) -> bytes:
-    """method: a name, or a function, which stands for its name."""
+    """Encode a call. `method` is a name, or a function whose name is used."""
     if callable(method) and (name := getattr(method, "__name__", "")).isidentifier():
         method = name
     if not isinstance(method, str) or not method:
@@ -115,7 +109,7 @@ def unpack_call(frame: bytes | memoryview) -> Call:
 
 
 def method_of(call: bytes) -> str:
-    """The name alone, however large the arguments are."""
+    """Return the method name of an encoded call without decoding its arguments."""
     size = _PART.unpack_from(call)[1] if len(call) >= _PART.size else 0
     match unpack(call[: _PART.size + size]):
         case [str(method)]:
@@ -129,7 +123,7 @@ def pack_value(value: object) -> bytes:
 
 def pack_error(error: BaseException) -> bytes:
     kind = GiveUp if isinstance(error, GiveUp) else type(error)
-    # Cut, since it must fit whatever it says.
+    # Truncate the message, so that the error always fits in a frame.
     return pack(["error", kind.__name__, str(error)[:10_000]])
 
 
@@ -142,7 +136,7 @@ def is_given_up(outcome: bytes) -> bool:
 
 
 def unpack_outcome(frame: bytes | memoryview) -> Any:
-    """The value, or HandlerError, raised."""
+    """Return the value in an outcome, or raise its error as HandlerError."""
     match unpack(frame):
         case ["value", value]:
             return value
