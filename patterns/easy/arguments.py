@@ -10,34 +10,34 @@ _PORT_MAX: Final = 65535
 
 def at_least(name: str, number: object, least: int) -> int:
     if not isinstance(number, int) or isinstance(number, bool) or number < least:
-        raise ValueError(f"wanted for {name} a whole number of at least {least}, not {number!r}")
+        raise ValueError(f"{name} must be an integer of at least {least}, got {number!r}")
     return number
 
 
 def seconds(name: str, number: object) -> float:
     if not isinstance(number, int | float) or isinstance(number, bool) or not 0 < number < inf:
-        raise ValueError(f"wanted for {name} seconds, more than 0, not {number!r}")
+        raise ValueError(f"{name} must be a positive number of seconds, got {number!r}")
     return float(number)
 
 
 def to_bind(endpoint: object) -> str:
     """Validate and return an endpoint that a socket can bind to."""
     match = _ENDPOINT.fullmatch(endpoint) if isinstance(endpoint, str) else None
-    if match is None or _is_no_port(match["port"]):
-        raise ValueError(f"wanted an endpoint such as tcp://*:5555 or ipc:///tmp/name, not {endpoint!r}")
+    if match is None or _is_bad_port(match["port"]):
+        raise ValueError(f"expected an endpoint such as tcp://*:5555 or ipc:///tmp/name, got {endpoint!r}")
     return match.string
 
 
 def to_connect(endpoint: object) -> str:
     """Validate and return an endpoint that a socket can connect to. Wildcards are not allowed."""
     match = _ENDPOINT.fullmatch(endpoint) if isinstance(endpoint, str) else None
-    if match is None or "*" in (match["host"], match["port"]) or _is_no_port(match["port"]):
+    if match is None or "*" in (match["host"], match["port"]) or _is_bad_port(match["port"]):
         raise ValueError(
-            f"wanted an endpoint such as tcp://127.0.0.1:5555 or ipc:///tmp/name, not {endpoint!r}"
+            f"expected an endpoint such as tcp://127.0.0.1:5555 or ipc:///tmp/name, got {endpoint!r}"
         )
     return match.string
 
 
-def _is_no_port(port: str | None) -> bool:
+def _is_bad_port(port: str | None) -> bool:
     """Return True if the port is out of range. ZeroMQ would accept it and silently use another port."""
     return port is not None and port.isdecimal() and not 0 < int(port) <= _PORT_MAX

@@ -80,7 +80,7 @@ class Refuse(NamedTuple):
 Effect = Give | Dismiss | Retry | End | Forget | Refuse
 
 
-def _watched_as(worker: bytes) -> bytes:
+def _heartbeat_id(worker: bytes) -> bytes:
     """Hash a worker name of any length to the 16-byte id that the heartbeat watcher requires."""
     return blake2b(worker, digest_size=16).digest()
 
@@ -106,7 +106,7 @@ class _Worker:
     def __init__(self) -> None:
         self.tasks: frozenset[str] | None = None
         self.room = 1
-        self.questions = 0
+        self.requests = 0
         self.jobs: list[bytes] = []
         # Tie-breaker between equally loaded workers. The lowest value gets the next job.
         self.turn = 0
@@ -129,8 +129,8 @@ class Backlog:
         self._jobs: dict[bytes, _Job] = {}
         self._outcomes: dict[bytes, bytes] = {}
         # The retry time of each failed job, and a heap of these times, which may contain finished jobs.
-        self._again_at: dict[bytes, float] = {}
-        self._resting: list[tuple[float, bytes]] = []
+        self._retry_at: dict[bytes, float] = {}
+        self._retry_heap: list[tuple[float, bytes]] = []
         # Jobs waiting for a worker, by task name, in queue order.
         self._waiting: dict[str, OrderedDict[bytes, _Job]] = {}
         self._turns = count(1)
@@ -140,7 +140,7 @@ class Backlog:
         self._watched: dict[bytes, bytes] = {}
         self._once_known: set[str] = set()
         self._unknown_since: dict[str, float] = {}
-        self._look_at: float | None = None
+        self._check_at: float | None = None
 
     def __len__(self) -> int:
         """Return the number of unfinished jobs."""
@@ -168,7 +168,7 @@ class Backlog:
         if job in self:
             return []
         if not self.has_room():
-            raise LocalError(f"{self._jobs_max} jobs have not ended")
+            raise LocalError(f"the job queue is full (limit: {self._jobs_max} unfinished jobs)")
         self._jobs[job] = _Job(call, tries, self._tries_max, self._retry_after_s)
         self._enqueue(job)
         return self._serve(now)
@@ -188,7 +188,7 @@ class Backlog:
         """Record a job request from a worker with `room` slots. One `Give` or `Dismiss` will follow."""
         each = self._workers.setdefault(worker, _Worker())
         each.room = room
-        each.questions += 1
+        each.requests += 1
         return self.heard(worker, now, tasks)
 
     def heard(self, worker: bytes, now: float, tasks: frozenset[str] | None = None) -> list[Effect]:
@@ -196,7 +196,7 @@ class Backlog:
         self._workers.setdefault(worker, _Worker()).tasks = tasks
         if tasks and len(self._once_known) < _TASKS_MAX:
             self._once_known |= tasks
-        watched = _watched_as(worker)
+        watched = _heartbeat_id(worker)
         self._watched[watched] = worker
         self._watcher.join(watched, 0, now)
         return self._serve(now)
@@ -214,15 +214,15 @@ class Backlog:
         if not each.tries_left:
             return self._end(job, outcome)
         self._withdraw(job)
-        self._again_at[job] = again_at = now + each.pause_s
-        heapq.heappush(self._resting, (again_at, job))
+        self._retry_at[job] = retry_at = now + each.pause_s
+        heapq.heappush(self._retry_heap, (retry_at, job))
         each.pause_s = min(2 * each.pause_s, _RETRY_MAX_S)
         each.workers_lost = 0
         return [Retry(job, outcome)]
 
     def gone(self, worker: bytes, now: float) -> list[Effect]:
         """Remove a lost worker and requeue its jobs."""
-        watched = _watched_as(worker)
+        watched = _heartbeat_id(worker)
         self._watched.pop(watched, None)
         self._watcher.forget(watched)
         effects: list[Effect] = [Dismiss(worker)]
@@ -234,7 +234,7 @@ class Backlog:
             if each.workers_lost < self._tries_max:
                 self._enqueue(job, in_front=True)
             else:
-                error = ConnectionError(f"{self._tries_max} workers ended while they had the job")
+                error = ConnectionError(f"{self._tries_max} workers in a row died while running this job")
                 effects += self._end(job, pack_error(error))
         return effects + self._serve(now)
 
@@ -244,18 +244,18 @@ class Backlog:
         for watched, state in self._watcher.poll(now):
             if state == heartbeat.DEAD:
                 effects += self.gone(self._watched[watched], now)
-        while self._resting and self._resting[0][0] <= now:
-            again_at, job = heapq.heappop(self._resting)
-            if self._again_at.get(job) == again_at:
-                del self._again_at[job]
+        while self._retry_heap and self._retry_heap[0][0] <= now:
+            retry_at, job = heapq.heappop(self._retry_heap)
+            if self._retry_at.get(job) == retry_at:
+                del self._retry_at[job]
                 self._enqueue(job)
                 effects += self._serve(now)
-        if self._look_at is not None and now >= self._look_at:
+        if self._check_at is not None and now >= self._check_at:
             effects += self._refuse_unknown(now, awaited)
         return effects
 
     def wake_at(self) -> float | None:
-        times = [self._watcher.wake_at(), self._look_at, *(at for at, _ in self._resting[:1])]
+        times = [self._watcher.wake_at(), self._check_at, *(at for at, _ in self._retry_heap[:1])]
         return min((at for at in times if at is not None), default=None)
 
     def _enqueue(self, job: bytes, *, in_front: bool = False) -> None:
@@ -276,13 +276,13 @@ class Backlog:
             if not self._waiting[each.task]:
                 del self._waiting[each.task]
         else:
-            self._again_at.pop(job, None)
+            self._retry_at.pop(job, None)
 
     def _next_match(self) -> tuple[bytes, bytes] | None:
         """Return the first job that a waiting worker supports, and the least loaded such worker."""
         matches = []
         for name, worker in self._workers.items():
-            if worker.questions:
+            if worker.requests:
                 for task in worker.known_of(self._waiting):
                     job, each = next(iter(self._waiting[task].items()))
                     matches.append((each.turn, len(worker.jobs) / worker.room, worker.turn, job, name))
@@ -296,11 +296,11 @@ class Backlog:
             self._withdraw(job)
             each.worker = name
             worker.jobs.append(job)
-            worker.questions -= 1
+            worker.requests -= 1
             worker.turn = next(self._turns)
             given.append(Give(name, job, each.call))
-        if self._waiting and self._look_at is None:
-            self._look_at = now + LOOK_S
+        if self._waiting and self._check_at is None:
+            self._check_at = now + LOOK_S
         return given
 
     def _refuse_unknown(self, now: float, awaited: Container[bytes]) -> list[Effect]:
@@ -311,7 +311,7 @@ class Backlog:
             for task in self._waiting
             if workers and task not in known
         }
-        self._look_at = now + LOOK_S if self._unknown_since else None
+        self._check_at = now + LOOK_S if self._unknown_since else None
         refused: list[Effect] = []
         for task, since in self._unknown_since.items():
             if now >= since + ABSENT_S:
@@ -322,7 +322,7 @@ class Backlog:
 
     def _refuse(self, task: str, jobs: list[bytes]) -> list[Effect]:
         known = sorted({name for worker in self._workers.values() for name in worker.tasks or ()})
-        outcome = pack_error(LookupError(f"no task {task!r}; there are: {', '.join(known) or 'none'}"))
+        outcome = pack_error(LookupError(f"unknown task {task!r}; available: {', '.join(known) or 'none'}"))
         for job in jobs:
             self._withdraw(job)
             del self._jobs[job]
@@ -347,6 +347,6 @@ class Backlog:
         assert len(self._outcomes) <= self._results_max
         at_workers = [job for worker in self._workers.values() for job in worker.jobs]
         waiting = [job for jobs in self._waiting.values() for job in jobs]
-        assert sorted([*at_workers, *waiting, *self._again_at]) == sorted(self._jobs)
-        assert self._again_at.items() <= {(job, at) for at, job in self._resting}
+        assert sorted([*at_workers, *waiting, *self._retry_at]) == sorted(self._jobs)
+        assert self._retry_at.items() <= {(job, at) for at, job in self._retry_heap}
         assert self._next_match() is None

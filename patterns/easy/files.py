@@ -49,7 +49,7 @@ class FileServer(Service):
         super().__init__(endpoint, threads=threads, key=key)
         self._directory = Path(directory).resolve()
         if not self._directory.is_dir():
-            raise NotADirectoryError(f"wanted a directory, not {str(directory)!r}")
+            raise NotADirectoryError(f"not a directory: {str(directory)!r}")
         self.method(self.look)
         self.method(self.read)
 
@@ -62,16 +62,16 @@ class FileServer(Service):
         """Return a byte range of a file. Raises ValueError if its mtime is no longer `changed_ns`."""
         with self._path(name).open("rb") as file:
             if os.fstat(file.fileno()).st_mtime_ns != changed_ns:
-                raise ValueError(f"{name!r} was changed meanwhile")
+                raise ValueError(f"{name!r} was modified during the download")
             part = os.pread(file.fileno(), min(length, CHUNK_BYTES), offset)
             if len(part) < length:
-                raise ValueError(f"{name!r} has no {length} bytes at {offset}")
+                raise ValueError(f"cannot read {length} bytes at offset {offset} of {name!r}")
             return part
 
     def _path(self, name: str) -> Path:
         path = (self._directory / name).resolve()
         if not path.is_relative_to(self._directory) or not path.is_file():
-            raise FileNotFoundError(f"no file {name!r}")
+            raise FileNotFoundError(f"no such file: {name!r}")
         return path
 
 
@@ -101,8 +101,8 @@ async def fetch_async(
         # The name includes mtime and size, so a partial download of another version is never resumed.
         part = to.with_name(f"{to.name}.{changed_ns:x}-{size:x}.part")
         with part.open("ab") as file:
-            if not _is_ours(file, part):
-                raise BlockingIOError(f"somebody else fetches {name!r} to {to}")
+            if not _try_lock(file, part):
+                raise BlockingIOError(f"another download of {name!r} to {to} is in progress")
             start = file.tell() // CHUNK_BYTES * CHUNK_BYTES if file.tell() < size else size
             file.truncate(start)
             await _receive(client, name, changed_ns, Transfer(size, CHUNK_BYTES, CREDIT_BYTES, start), file)
@@ -112,7 +112,7 @@ async def fetch_async(
     return to
 
 
-def _is_ours(file: BinaryIO, path: Path) -> bool:
+def _try_lock(file: BinaryIO, path: Path) -> bool:
     """Lock the partial file. Return False if another download holds it or has just renamed it."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -139,8 +139,9 @@ async def _receive(
                 share.came(length, asked_at, now())
                 whole = pieces.came(offset, task.result())
                 if whole is not None:
-                    arrived[whole[0]] = whole[1]
-                    for ready in transfer.arrive(whole[0]):
+                    chunk_offset, chunk = whole
+                    arrived[chunk_offset] = chunk
+                    for ready in transfer.arrive(chunk_offset):
                         file.write(arrived.pop(ready))
     finally:
         for task in asked:

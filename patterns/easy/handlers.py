@@ -40,9 +40,9 @@ class Handlers:
         """Register a handler under its function name."""
         name = getattr(handler, "__name__", "")
         if not name.isidentifier():
-            raise TypeError(f"wanted a function that has a name, not {handler!r:.80}")
+            raise TypeError(f"a handler must be a named function, got {handler!r:.80}")
         if name in self._by_name:
-            raise ValueError(f"there is a {self._what} {name!r} already")
+            raise ValueError(f"the {self._what} {name!r} is already registered")
         self._by_name[name] = handler
 
     def names(self) -> list[str]:
@@ -51,7 +51,7 @@ class Handlers:
     def find(self, call: Call) -> Callable[..., Any]:
         if call.method not in self._by_name:
             known = ", ".join(self._by_name) or "none"
-            raise LookupError(f"no {self._what} {call.method!r}; there are: {known}")
+            raise LookupError(f"unknown {self._what} {call.method!r}; available: {known}")
         return self._by_name[call.method]
 
     def outcome(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
@@ -108,7 +108,7 @@ class Crew(Protocol):
     def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS) -> None: ...
 
 
-def _tell(loop: Loop | None, done: Done, outcome: bytes) -> None:
+def _deliver(loop: Loop | None, done: Done, outcome: bytes) -> None:
     assert loop is not None
     with suppress(RuntimeError):  # the loop has closed, so the caller sees a disconnect
         loop.do(lambda: done(outcome))
@@ -135,7 +135,7 @@ class _Threads:
         """Run calls until `stop` is called."""
         while (todo := self._todo.get()) is not None and not self._stopped:
             frame, done, optional = todo
-            _tell(self.loop, done, self._handlers.outcome(frame, optional))
+            _deliver(self.loop, done, self._handlers.outcome(frame, optional))
 
     def stop(self) -> None:
         """Stop the threads. Running calls continue, but their outcomes are discarded."""
@@ -166,7 +166,7 @@ class _Tasks:
     async def _execute(self, frame: bytes, done: Done, optional: Keywords) -> None:
         async with self._slots:
             outcome = await self._handlers.awaited(frame, optional)
-        _tell(self.loop, done, outcome)
+        _deliver(self.loop, done, outcome)
 
 
 class ThreadHost(Threaded):
@@ -211,7 +211,7 @@ class ThreadHost(Threaded):
 
     def _start(self, threads: int) -> _Threads:
         if self._loop is not None:
-            raise RuntimeError("it runs already")
+            raise RuntimeError(f"this {type(self).__name__} is already running")
         crew = _Threads(self._handlers, self._threads)
         work = self._make_work(crew)
         crew.loop = self._loop = ThreadLoop(work, type(self).__name__, crew.stop, keys=self._keys)
@@ -227,7 +227,7 @@ class TaskHost:
         self._handlers = handlers
         self._tasks = at_least("tasks", tasks, 1)
         self._make_work = work
-        self._crew: _Tasks | None = None
+        self._executor: _Tasks | None = None
         self._loop: AsyncioLoop | None = None
 
     async def run(self) -> None:
@@ -239,15 +239,15 @@ class TaskHost:
     async def close(self) -> None:
         """Stop serving and cancel running calls. Safe to call more than once."""
         loop, self._loop = self._loop, None
-        if loop is not None and self._crew is not None:
-            self._crew.stop()
+        if loop is not None and self._executor is not None:
+            self._executor.stop()
             loop.close()
 
     async def __aenter__(self) -> Self:
         if self._loop is not None:
-            raise RuntimeError("it runs already")
-        self._crew = _Tasks(self._handlers, self._tasks)
-        self._crew.loop = self._loop = AsyncioLoop(self._make_work(self._crew), keys=self._keys)
+            raise RuntimeError(f"this {type(self).__name__} is already running")
+        self._executor = _Tasks(self._handlers, self._tasks)
+        self._executor.loop = self._loop = AsyncioLoop(self._make_work(self._executor), keys=self._keys)
         return self
 
     async def __aexit__(self, *_error: object) -> None:

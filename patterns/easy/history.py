@@ -83,11 +83,11 @@ class History:
             self.digests.put(topic, frame)
         for number, frame in updates:
             self.number = number - 1
-            self._keep(frame)
+            self._append(frame)
 
     def publish(self, topic: str, frame: bytes, *, is_end: bool) -> None:
         """Record an update. If `is_end` is True, the update deletes the topic."""
-        self._keep(frame)
+        self._append(frame)
         if is_end:
             self._newest.pop(topic, None)
         else:
@@ -114,7 +114,7 @@ class History:
         Raises RemoteError if the partition does not exist.
         """
         if not 0 <= part < PARTS:
-            raise RemoteError(f"there is no part {part}")
+            raise RemoteError(f"invalid partition number {part}")
         found: list[bytes] = []
         size = 0
         for topic in self.digests.topics(part):
@@ -125,7 +125,7 @@ class History:
                 found.append(self._newest[topic])
         return found, True
 
-    def _keep(self, frame: bytes) -> None:
+    def _append(self, frame: bytes) -> None:
         """Append an update to the log, and evict old ones beyond the size limit."""
         self.number += 1
         self._updates.append(frame)

@@ -94,11 +94,11 @@ _TRIES_MAX: Final = 0xFFFF
 _JOB_BYTES: Final = 16
 
 #: The limit on deferred replies: awaited results plus workers' job requests. Further requests get _NO.
-_OWED_MAX: Final = 1 << 20
+_DEFERRED_MAX: Final = 1 << 20
 #: The interval between a worker's heartbeats.
 _BEAT_S: Final = 0.5
 #: The delay before a producer retries a full queue.
-_AGAIN_S: Final = 0.2
+_RESUBMIT_S: Final = 0.2
 
 Task = TypeVar("Task", bound=Callable[..., Any])
 _Task: TypeAlias = str | Callable[..., Value]
@@ -111,10 +111,10 @@ def _tasks_in(frame: memoryview) -> frozenset[str] | None:
             return None
         case [list(names), *_] if all(isinstance(name, str) for name in names):
             return frozenset(names)
-    raise RemoteError("values that are no names of tasks")
+    raise RemoteError("malformed list of task names")
 
 
-class _Queueing:
+class _QueueIO:
     """The I/O layer of a JobQueue: its socket and its journal file."""
 
     def __init__(self, endpoint: str, path: "str | Path | None", backlog: Backlog) -> None:
@@ -125,14 +125,14 @@ class _Queueing:
         self._router: Router
         self._absences: Absences
         # Tokens of deferred replies: each worker's job requests, and the producers waiting for each job.
-        self._questions: dict[bytes, deque[int]] = {}
+        self._job_requests: dict[bytes, deque[int]] = {}
         self._waiting: dict[bytes, dict[bytes, int]] = {}
         self._workers_wanting_tries: set[bytes] = set()
         # Replies are held back until the changes that they report are on disk.
-        self._to_say: list[Callable[[], object]] = []
+        self._outbox: list[Callable[[], object]] = []
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self.endpoint, self._answer, _OWED_MAX, Kind.QUEUE)
+        self._router = bound(loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.QUEUE)
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
         self._absences = Absences(loop, self._router, self._peers, self._forget)
         if self._path is not None:
@@ -143,16 +143,16 @@ class _Queueing:
                 self._backlog.restore(job, call, outcome, time.monotonic(), tries)
 
     def tick(self, now: float) -> None:
-        self._carry_out(self._backlog.tick(now, awaited=self._waiting))
+        self._apply(self._backlog.tick(now, awaited=self._waiting))
         self._absences.tick(now)
         if self._journal is not None:
             self._journal.commit()
-        to_say, self._to_say = self._to_say, []
-        for say in to_say:
-            say()
+        outbox, self._outbox = self._outbox, []
+        for send in outbox:
+            send()
 
     def wake_at(self) -> float | None:
-        if self._to_say:
+        if self._outbox:
             return 0.0
         return earliest(self._backlog.wake_at(), self._absences.wake_at())
 
@@ -161,9 +161,9 @@ class _Queueing:
             self._journal.close()
 
     def _peers(self) -> Iterable[bytes]:
-        return chain(self._questions, *self._waiting.values())
+        return chain(self._job_requests, *self._waiting.values())
 
-    def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
+    def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         now = time.monotonic()
         kind, rest = bytes(body[:1]), body[1:]
         job = bytes(rest[:_JOB_BYTES])
@@ -176,30 +176,30 @@ class _Queueing:
                 self._router.reply(peer, frame, _NO)
                 return
             if kind == _ASK:
-                self._questions.setdefault(peer, deque()).append(token)
+                self._job_requests.setdefault(peer, deque()).append(token)
                 if _WANTS_TRIES in unpack(rest[_ROOM.size :]):
                     self._workers_wanting_tries.add(peer)
-                self._carry_out(self._backlog.asks(peer, max(1, room), now, tasks))
+                self._apply(self._backlog.asks(peer, max(1, room), now, tasks))
             else:
                 self._wait(peer, job, token)
             return
         answer = _YES
         if kind == _SUBMIT:
-            answer = _YES if self._keep(job, bytes(rest[_JOB_BYTES:]), None, now) else _NO
+            answer = _YES if self._store(job, bytes(rest[_JOB_BYTES:]), None, now) else _NO
         elif kind == _SUBMIT_TRIES:
             (tries,) = _TRIES.unpack_from(rest, _JOB_BYTES)
-            answer = _KEPT if self._keep(job, bytes(rest[_JOB_BYTES + _TRIES.size :]), tries, now) else _NO
+            answer = _KEPT if self._store(job, bytes(rest[_JOB_BYTES + _TRIES.size :]), tries, now) else _NO
         elif kind == _DONE:
-            self._carry_out(self._backlog.reported(peer, job, bytes(rest[_JOB_BYTES:]), now))
+            self._apply(self._backlog.reported(peer, job, bytes(rest[_JOB_BYTES:]), now))
         elif kind == _BEAT:
-            self._carry_out(self._backlog.heard(peer, now, _tasks_in(rest)))
-            self._questions.setdefault(peer, deque())  # so that its disconnect is detected
-        self._to_say.append(partial(self._router.reply, peer, frame, answer))
+            self._apply(self._backlog.heard(peer, now, _tasks_in(rest)))
+            self._job_requests.setdefault(peer, deque())  # so that its disconnect is detected
+        self._outbox.append(partial(self._router.reply, peer, frame, answer))
 
-    def _keep(self, job: bytes, call: bytes, tries: int | None, now: float) -> bool:
+    def _store(self, job: bytes, call: bytes, tries: int | None, now: float) -> bool:
         """Store a job unless it is already known. Return False if the queue is full."""
         if job not in self._backlog and self._backlog.has_room():
-            self._carry_out(self._backlog.add(job, call, now, tries))
+            self._apply(self._backlog.add(job, call, now, tries))
             if self._journal is not None:
                 self._journal.add(job, call, tries)
         return job in self._backlog
@@ -214,16 +214,16 @@ class _Queueing:
             self._resolve(waiting[peer], _NO)
         waiting[peer] = token
 
-    def _carry_out(self, effects: list[Effect]) -> None:
+    def _apply(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Give(worker, job, call):
                     tries = self._backlog.tries(job) if worker in self._workers_wanting_tries else None
                     option = b"" if tries is None else _WITH_TRIES + _TRIES.pack(tries)
-                    self._resolve(self._questions[worker].popleft(), job + option + call)
+                    self._resolve(self._job_requests[worker].popleft(), job + option + call)
                 case Dismiss(worker):
                     self._workers_wanting_tries.discard(worker)
-                    for token in self._questions.pop(worker, ()):
+                    for token in self._job_requests.pop(worker, ()):
                         self._resolve(token, _NO)
                 case Retry(job, outcome):
                     for token in self._waiting.pop(job, {}).values():
@@ -238,12 +238,12 @@ class _Queueing:
                         self._journal.forget(job)
                 case Refuse(job, task, outcome):
                     if job not in self._waiting:
-                        _log.warning("a job is dropped: no worker knows its task %r", task)
-                    self._carry_out([End(job, outcome), Forget(job)])
+                        _log.warning("dropped a job: no worker supports its task %r", task)
+                    self._apply([End(job, outcome), Forget(job)])
 
     def _resolve(self, token: int, body: bytes) -> None:
         peer, frame = self._router.replier.resolve(token, body)
-        self._to_say.append(partial(self._absences.send, peer, frame))
+        self._outbox.append(partial(self._absences.send, peer, frame))
 
     def _forget(self, peer: bytes) -> None:
         """Clean up after a disconnected peer. If it reconnects, it is a new peer."""
@@ -252,8 +252,8 @@ class _Queueing:
                 self._router.replier.resolve(waiting.pop(peer), _NO)
             if not waiting:
                 del self._waiting[job]
-        if peer in self._questions:
-            self._carry_out(self._backlog.gone(peer, time.monotonic()))
+        if peer in self._job_requests:
+            self._apply(self._backlog.gone(peer, time.monotonic()))
 
 
 class JobQueue(Server):
@@ -288,24 +288,24 @@ class JobQueue(Server):
             seconds("retry_after_s", retry_after_s),
             seconds("lost_after_s", lost_after_s),
         )
-        super().__init__(endpoint, lambda endpoint: _Queueing(endpoint, path, make_backlog()), key)
+        super().__init__(endpoint, lambda endpoint: _QueueIO(endpoint, path, make_backlog()), key)
 
 
-class _Working:
+class _WorkerIO:
     """The I/O layer of a worker: requests jobs, sends heartbeats and reports outcomes."""
 
     def __init__(self, endpoint: str, tasks: Handlers, crew: Crew) -> None:
         self._endpoint = endpoint
         self._tasks = tasks
-        self._crew = crew
+        self._executor = crew
         self._links: Links
-        self._asked = 0
-        self._at_work: set[bytes] = set()
+        self._requested = 0
+        self._running: set[bytes] = set()
         self._unreported: dict[bytes, bytes] = {}
         self._beat_at = inf
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told, Kind.QUEUE)
+        self._links = Links(loop, self._on_link, Kind.QUEUE)
         self._links.connect(self._endpoint)
 
     def tick(self, now: float) -> None:
@@ -321,8 +321,8 @@ class _Working:
     def end(self) -> None:
         """Do nothing: the queue reassigns this worker's jobs."""
 
-    def _told(self, _endpoint: str, stands: bool) -> None:
-        self._asked = 0
+    def _on_link(self, _endpoint: str, stands: bool) -> None:
+        self._requested = 0
         self._beat_at = time.monotonic() if stands else inf
         if stands:
             for job in self._unreported:
@@ -334,29 +334,29 @@ class _Working:
         self._links.ask(self._endpoint, body, reply, inf)
 
     def _ask_for_jobs(self) -> None:
-        while self._links.stands(self._endpoint) and self._asked + len(self._at_work) < self._crew.room:
-            self._asked += 1
-            room = _ROOM.pack(min(self._crew.room, 0xFFFF))
-            self._ask(_ASK + room + pack([self._tasks.names(), _WANTS_TRIES]), self._answered)
+        while self._links.stands(self._endpoint) and self._requested + len(self._running) < self._executor.room:
+            self._requested += 1
+            room = _ROOM.pack(min(self._executor.room, 0xFFFF))
+            self._ask(_ASK + room + pack([self._tasks.names(), _WANTS_TRIES]), self._on_job)
 
-    def _answered(self, body: memoryview | None) -> None:
+    def _on_job(self, body: memoryview | None) -> None:
         if body is None:
             return
-        self._asked -= 1
+        self._requested -= 1
         job = bytes(body[:_JOB_BYTES])
         # The queue may reassign a job to this worker while it is still running here.
-        if job and job not in self._at_work:
-            self._at_work.add(job)
+        if job and job not in self._running:
+            self._running.add(job)
             call, optional = body[_JOB_BYTES:], {}
             if bytes(call[:1]) == _WITH_TRIES:
                 optional["tries"] = _TRIES.unpack_from(call, 1)[0]
                 call = call[1 + _TRIES.size :]
-            self._crew.execute(bytes(call), partial(self._done, job), optional)
+            self._executor.execute(bytes(call), partial(self._done, job), optional)
         if job:
             self._ask_for_jobs()
 
     def _done(self, job: bytes, outcome: bytes) -> None:
-        self._at_work.discard(job)
+        self._running.discard(job)
         self._unreported[job] = outcome
         if self._links.stands(self._endpoint):
             self._report(job)
@@ -376,7 +376,7 @@ class Worker(ThreadHost):
     def __init__(self, endpoint: str, *, threads: int = 1, key: Key = None) -> None:
         self._tasks_by_name = Handlers("task")
         super().__init__(
-            self._tasks_by_name, threads, partial(_Working, to_connect(endpoint), self._tasks_by_name), key
+            self._tasks_by_name, threads, partial(_WorkerIO, to_connect(endpoint), self._tasks_by_name), key
         )
 
     def task(self, handler: Task) -> Task:
@@ -391,7 +391,7 @@ class AsyncWorker(TaskHost):
     def __init__(self, endpoint: str, *, tasks: int = 100, key: Key = None) -> None:
         self._tasks_by_name = Handlers("task")
         super().__init__(
-            self._tasks_by_name, tasks, partial(_Working, to_connect(endpoint), self._tasks_by_name), key
+            self._tasks_by_name, tasks, partial(_WorkerIO, to_connect(endpoint), self._tasks_by_name), key
         )
 
     def task(self, handler: Task) -> Task:
@@ -417,19 +417,19 @@ class _Submitted:
         return _SUBMIT_TRIES + self.job + _TRIES.pack(self.tries) + self.call
 
 
-class _Producing:
+class _ProducerIO:
     """The I/O layer of a producer. It keeps unfinished jobs and resubmits them if the queue loses them."""
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
         self._jobs: dict[bytes, _Submitted] = {}
-        self._again: deque[tuple[float, _Submitted]] = deque()
+        self._resubmits: deque[tuple[float, _Submitted]] = deque()
         # The last logged warning, used to suppress repeats from many jobs.
         self._logged = ""
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told, Kind.QUEUE)
+        self._links = Links(loop, self._on_link, Kind.QUEUE)
         self._links.connect(self._endpoint)
 
     def submit(self, job: bytes, call: bytes, tries: int | None, accepted: Promise, outcome: Promise) -> None:
@@ -447,11 +447,11 @@ class _Producing:
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
-        while self._again and self._again[0][0] <= now:
-            self._offer(self._again.popleft()[1])
+        while self._resubmits and self._resubmits[0][0] <= now:
+            self._offer(self._resubmits.popleft()[1])
 
     def wake_at(self) -> float | None:
-        return earliest(self._links.wake_at(), self._again[0][0] if self._again else None)
+        return earliest(self._links.wake_at(), self._resubmits[0][0] if self._resubmits else None)
 
     def end(self) -> None:
         for each in self._jobs.values():
@@ -461,8 +461,8 @@ class _Producing:
                     # Retrieve the exception, so that asyncio does not warn about an unawaited future.
                     promise.exception()
 
-    def _told(self, _endpoint: str, stands: bool) -> None:
-        self._again.clear()
+    def _on_link(self, _endpoint: str, stands: bool) -> None:
+        self._resubmits.clear()
         if stands:
             for each in self._jobs.values():
                 self._offer(each)
@@ -473,16 +473,16 @@ class _Producing:
         if self._links.has_room():
             self._links.ask(self._endpoint, each.request(), partial(self._offered, each, each.tries), inf)
         else:
-            self._again.append((time.monotonic() + _AGAIN_S, each))
+            self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
 
     def _offered(self, each: _Submitted, tries: int | None, body: memoryview | None) -> None:
         if body is None:
             return
         if bytes(body) == _NO:
-            self._again.append((time.monotonic() + _AGAIN_S, each))
+            self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
             return
         if tries is not None and bytes(body) != _KEPT:
-            self._warn(f"the queue at {self._endpoint} is too old for tries=; its tries_max counts")
+            self._warn(f"the queue at {self._endpoint} is too old to support tries=; its tries_max applies")
             each.tries = None
             self._offer(each)
             return
@@ -496,7 +496,7 @@ class _Producing:
         if body is None:
             return
         if bytes(body) == _NO:
-            self._again.append((time.monotonic() + _AGAIN_S, each))
+            self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
             return
         if bytes(body[:1]) == _TRIED:
             self._log_error(each, body[1:])
@@ -510,7 +510,7 @@ class _Producing:
         try:
             unpack_outcome(outcome)
         except HandlerError as error:
-            self._warn(f"{method_of(each.call)!r} raised {error}; it is tried again")
+            self._warn(f"{method_of(each.call)!r} raised {error}; the job will be retried")
 
     def _warn(self, text: str) -> None:
         if text != self._logged:
@@ -534,7 +534,7 @@ class Producer:
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._endpoint = to_connect(endpoint)
-        self._work = _Producing(endpoint)
+        self._work = _ProducerIO(endpoint)
         self._loop = ThreadLoop(self._work, "Producer", keys=keys_of(key))
 
     @overload
@@ -582,7 +582,7 @@ class Producer:
         self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> Job:
         """Submit a named job. Submitting the same name again, from any producer, does not rerun it."""
-        return self._submit(_named(name), pack_call(task, arguments, keywords), _checked(tries))
+        return self._submit(_job_id(name), pack_call(task, arguments, keywords), _checked(tries))
 
     def finished(self, jobs: Iterable[Job[Value]], timeout_s: float = RESULT_S) -> Iterator[Job[Value]]:
         """Yield each job as it succeeds or fails. Raises TimeoutError if none finishes for `timeout_s`."""
@@ -606,7 +606,7 @@ class Producer:
             accepted.result(self._timeout_s)
         except TimeoutError:
             self._loop.do(lambda: self._work.forget(job))
-            raise _not_taken(self._endpoint, self._timeout_s) from None
+            raise _submit_timeout(self._endpoint, self._timeout_s) from None
         return Job(job, outcome)
 
 
@@ -616,7 +616,7 @@ class AsyncProducer:
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
         self._endpoint = to_connect(endpoint)
-        self._work = _Producing(endpoint)
+        self._work = _ProducerIO(endpoint)
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
@@ -660,7 +660,7 @@ class AsyncProducer:
         self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> AsyncJob:
         """Submit a named job. Submitting the same name again, from any producer, does not rerun it."""
-        return await self._submit(_named(name), pack_call(task, arguments, keywords), _checked(tries))
+        return await self._submit(_job_id(name), pack_call(task, arguments, keywords), _checked(tries))
 
     def finished(
         self, jobs: Iterable[AsyncJob[Value]], timeout_s: float = RESULT_S
@@ -689,21 +689,21 @@ class AsyncProducer:
             await asyncio.wait_for(accepted, self._timeout_s)
         except TimeoutError:
             self._work.forget(job)
-            raise _not_taken(self._endpoint, self._timeout_s) from None
+            raise _submit_timeout(self._endpoint, self._timeout_s) from None
         return AsyncJob(job, outcome)
 
 
-def _named(name: object) -> bytes:
+def _job_id(name: object) -> bytes:
     if not isinstance(name, str) or not name:
-        raise ValueError(f"wanted a name for the job, not {name!r}")
+        raise ValueError(f"the job name must be a non-empty string, got {name!r}")
     return hashlib.sha256(name.encode()).digest()[:_JOB_BYTES]
 
 
 def _checked(tries: int | None) -> int | None:
     if tries is not None and at_least("tries", tries, 1) > _TRIES_MAX:
-        raise ValueError(f"wanted for tries at most {_TRIES_MAX}, not {tries}")
+        raise ValueError(f"tries must be at most {_TRIES_MAX}, got {tries}")
     return tries
 
 
-def _not_taken(endpoint: str, timeout_s: float) -> TimeoutError:
-    return TimeoutError(f"the queue at {endpoint} is not there, or was full for {timeout_s:g} s")
+def _submit_timeout(endpoint: str, timeout_s: float) -> TimeoutError:
+    return TimeoutError(f"the queue at {endpoint} was unreachable or full for {timeout_s:g} s")

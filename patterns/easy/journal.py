@@ -32,10 +32,10 @@ class _File:
         except sqlite3.OperationalError as error:
             self._database.close()
             is_locked = error.sqlite_errorcode == sqlite3.SQLITE_BUSY
-            raise OSError(f"{path}: {'it is open already' if is_locked else error}") from None
+            raise OSError(f"{path}: {'the file is already in use' if is_locked else error}") from None
         except (sqlite3.DatabaseError, ValueError):
             self._database.close()
-            raise ValueError(f"wanted the file of {self.whose}, or none, not {path}") from None
+            raise ValueError(f"{path} exists but is not the journal of {self.whose}") from None
 
     def _open(self, path: str | Path) -> None:
         self._database.execute("PRAGMA locking_mode = EXCLUSIVE")

@@ -48,8 +48,8 @@ def keys_of(key: Key) -> Keys | None:
         secret = secret.decode("utf-8-sig").strip().encode()
     if len(secret) < _SECRET_MIN_BYTES:
         raise ValueError(
-            f"wanted for key a secret of at least {_SECRET_MIN_BYTES} characters or the Path of one, not "
-            f"{len(secret)} characters; secrets.token_hex() makes one"
+            f"key must be a secret of at least {_SECRET_MIN_BYTES} characters or the Path of a file with one,"
+            f" got {len(secret)} characters; generate one with secrets.token_hex()"
         )
     server, client = (hmac.digest(secret, role, "sha256") for role in (b"server", b"client"))
     return Keys(curve.KeyPair.of(server), curve.KeyPair.of(client))
@@ -61,7 +61,7 @@ def _content(key: object) -> bytes:
     if isinstance(key, bytes):
         return key
     if not isinstance(key, str):
-        raise ValueError(f"wanted for key a str, bytes or a Path, not {type(key).__name__}")
+        raise ValueError(f"key must be a str, bytes or a Path, got {type(key).__name__}")
     if os.path.isfile(os.path.expanduser(key)):
-        raise ValueError("key is the name of a file, which is no secret: give it as Path(…) to have it read")
+        raise ValueError("key is a file name, not a secret: pass it as Path(...) to read the file")
     return key.encode()

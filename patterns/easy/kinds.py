@@ -52,7 +52,7 @@ def judge_answer(answer: bytes, wanted: Kind) -> str | None:
         return " or ".join(f"a {kind}" for kind in kinds)
     if b"bad-request" in answer:
         return "a node of a dws cluster"
-    return f"a ZeroMQ server that answers {answer[:_QUOTED_BYTES]!r}"
+    return f"a ZeroMQ server that replies {answer[:_QUOTED_BYTES]!r}"
 
 
 def judge_greeting(said: bytes, mechanism: str, hang_ups: int, *, has_key: bool) -> str | None:
@@ -65,15 +65,15 @@ def judge_greeting(said: bytes, mechanism: str, hang_ups: int, *, has_key: bool)
     if said.startswith(b"\x15\x03"):
         return "a TLS server"
     if said and not said.startswith(b"\xff"):
-        return f"a server that says {said[:_QUOTED_BYTES]!r}"
+        return f"a server that sends {said[:_QUOTED_BYTES]!r}"
     if not mechanism:
         return None
     if mechanism not in ("NULL", "CURVE"):
-        return f"a ZeroMQ server that wants the mechanism {mechanism!r}"
+        return f"a ZeroMQ server that requires the security mechanism {mechanism!r}"
     if mechanism == "CURVE" and not has_key:
-        return "a server that wants a key, and none was given"
+        return "a server that requires a key (the client has none)"
     if mechanism == "NULL" and has_key:
-        return "a server without a key, and one was given"
+        return "a server without a key (the client has one)"
     if hang_ups < HANG_UPS_MAX:
         return None
-    return "a server with another key" if has_key else "a ZeroMQ socket that takes no requests"
+    return "a server with a different key" if has_key else "a ZeroMQ socket that does not accept requests"

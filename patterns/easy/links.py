@@ -36,22 +36,22 @@ _log: Final = logging.getLogger("patterns.easy")
 _FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
 #: The limit on pending requests across one client's connections; callers check `has_room` first. The sockets'
 #: high-water mark is larger, because a socket with a full queue would lose messages.
-_ASKED_MAX: Final = 50_000
-_HWM: Final = 2 * _ASKED_MAX
+_PENDING_MAX: Final = 50_000
+_HWM: Final = 2 * _PENDING_MAX
 
 #: The delay before logging that nothing listens at an endpoint.
-_AWAITED_S: Final = 3.0
+_NO_LISTENER_LOG_S: Final = 3.0
 #: The delay before logging that a peer accepted the connection but is silent.
-_UNANSWERED_S: Final = 1.8
+_NO_REPLY_LOG_S: Final = 1.8
 #: Timeouts for a client's first handshake and for later ones. After a timeout, the peer is probed.
 _STALLED_S: Final = 0.5
 _HANDSHAKE_S: Final = HANDSHAKE_MS / 1000
 #: The delay before reconnecting to an endpoint that had the wrong server.
 _REFUSED_S: Final = 1.0
 #: The delay after a disconnect before checking which peer left. The ROUTER learns it after its monitor.
-_LOOK_S: Final = 0.05
+_PEER_CHECK_S: Final = 0.05
 #: A reply that matches no request, so every client drops it. It tests whether a peer is connected.
-_TO_NOTHING: Final = Replier().reply(bytes(HEADER_BYTES), b"")
+_NOOP_REPLY: Final = Replier().reply(bytes(HEADER_BYTES), b"")
 
 #: A callback for a reply's body. It gets None if the request timed out or the connection broke.
 Reply = Callable[[memoryview | None], object]
@@ -107,7 +107,7 @@ class Absences:
         self._peers = peers
         self._gone = gone
         self._monitor = Monitor(router.socket)
-        self._look_at: float | None = None
+        self._check_at: float | None = None
         loop.add(self._monitor.socket, self._watch)
 
     def send(self, peer: bytes, frame: bytes) -> None:
@@ -118,17 +118,17 @@ class Absences:
             self._gone(peer)
 
     def tick(self, now: float) -> None:
-        if self._look_at is not None and now >= self._look_at:
-            self._look_at = None
+        if self._check_at is not None and now >= self._check_at:
+            self._check_at = None
             for peer in set(self._peers()):
-                self.send(peer, _TO_NOTHING)
+                self.send(peer, _NOOP_REPLY)
 
     def wake_at(self) -> float | None:
-        return self._look_at
+        return self._check_at
 
     def _watch(self, _limit: int) -> int:
         if not all(self._monitor.drain()):
-            self._look_at = time.monotonic() + _LOOK_S
+            self._check_at = time.monotonic() + _PEER_CHECK_S
         return 0
 
 
@@ -145,7 +145,7 @@ def earliest(*times: float | None) -> float | None:
     return min((at for at in times if at is not None), default=None)
 
 
-class _Asked(NamedTuple):
+class _Pending(NamedTuple):
     endpoint: str
     reply: Reply
 
@@ -157,7 +157,7 @@ class _Link:
     endpoint: str
     log_at: float
     """The time at which to log that the connection is still down."""
-    patience_s: float
+    handshake_timeout_s: float
     """The timeout for the next handshake, after which the peer is probed."""
     stands: bool = False
     is_reached: bool = False
@@ -183,21 +183,21 @@ class Links:
     def __init__(self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind) -> None:
         self.failure: WrongServer | None = None
         self._loop = loop
-        self._told = told
+        self._on_link = told
         self._wanted = wanted
-        self._requester: Requester[_Asked] = Requester(secrets.randbits(63), pending_max=_HWM)
+        self._requester: Requester[_Pending] = Requester(secrets.randbits(63), pending_max=_HWM)
         self._calls = Calls(
             loop.context, self._requester, self._on_socket, frame_max_bytes=_FRAME_MAX_BYTES,
             secure=loop.keys.dial if loop.keys else None,
         )  # fmt: skip
         self._monitors: dict[Socket, Monitor] = {}
         self._links: dict[str, _Link] = {}
-        self._has_stood = False
+        self._was_ever_up = False
 
     def connect(self, endpoint: str) -> None:
         """Connect to an endpoint, and reconnect whenever the connection breaks."""
-        patience_s = _HANDSHAKE_S if self._has_stood else _STALLED_S
-        self._links[endpoint] = link = _Link(endpoint, time.monotonic() + _AWAITED_S, patience_s)
+        handshake_timeout_s = _HANDSHAKE_S if self._was_ever_up else _STALLED_S
+        self._links[endpoint] = link = _Link(endpoint, time.monotonic() + _NO_LISTENER_LOG_S, handshake_timeout_s)
         self._dial(link)
 
     def stands(self, endpoint: str) -> bool:
@@ -207,26 +207,26 @@ class Links:
         """Return a message that explains why the connection to `endpoint` is down."""
         link = self._links[endpoint]
         if link.found:
-            return f"wanted a {self._wanted} at {endpoint}, but found {link.found}"
+            return f"expected a {self._wanted} at {endpoint}, but found {link.found}"
         if link.is_reached:
-            return f"wanted a {self._wanted} at {endpoint}; what took the connection has not answered yet"
-        return f"nobody listens at {endpoint}"
+            return f"expected a {self._wanted} at {endpoint}; connected, but the peer has not replied yet"
+        return f"nothing is listening at {endpoint}"
 
     def has_room(self) -> bool:
-        return len(self._requester) < _ASKED_MAX
+        return len(self._requester) < _PENDING_MAX
 
     def ask(self, endpoint: str, body: bytes, reply: Reply, deadline: float) -> None:
         """Send a request. If the connection is down, send nothing; the next `tick` calls `reply(None)`."""
         if self.stands(endpoint):
-            self._calls.call(endpoint, body, _Asked(endpoint, reply), deadline)
+            self._calls.call(endpoint, body, _Pending(endpoint, reply), deadline)
         else:
-            self._requester.request(b"", _Asked(endpoint, reply), 0.0)
+            self._requester.request(b"", _Pending(endpoint, reply), 0.0)
 
     def tick(self, now: float) -> None:
         self._expire(now)
         for link in self._links.values():
             if not link.stands:
-                self._pursue(link, now)
+                self._reconnect(link, now)
 
     def wake_at(self) -> float | None:
         times = [self._requester.wake_at()]
@@ -236,10 +236,10 @@ class Links:
         return earliest(*times)
 
     def _expire(self, now: float) -> None:
-        for _, asked in self._requester.expire(now):
-            asked.reply(None)
+        for _, pending in self._requester.expire(now):
+            pending.reply(None)
 
-    def _pursue(self, link: _Link, now: float) -> None:
+    def _reconnect(self, link: _Link, now: float) -> None:
         if now >= link.probe_at:
             self._probe(link)
         if link.probe is not None:
@@ -269,7 +269,7 @@ class Links:
     def _drop(self, link: _Link) -> None:
         link.stands = False
         self._calls.drop(link.endpoint)
-        self._requester.hasten(lambda asked: asked.endpoint == link.endpoint)
+        self._requester.hasten(lambda pending: pending.endpoint == link.endpoint)
         self._expire(time.monotonic())
 
     def _on_socket(self, socket: Socket, added: bool) -> None:
@@ -293,23 +293,23 @@ class Links:
         now = time.monotonic()
         for event in monitor.events():
             if event == zmq.EVENT_CONNECTED:
-                link.probe_at = now + link.patience_s
+                link.probe_at = now + link.handshake_timeout_s
                 if not link.is_reached:
-                    link.is_reached, link.log_at = True, now + _UNANSWERED_S
+                    link.is_reached, link.log_at = True, now + _NO_REPLY_LOG_S
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 link.probe_at, link.hang_up_until = inf, 0.0
-                asked = _Asked(link.endpoint, partial(self._introduced, link))
-                self._calls.call(link.endpoint, QUESTION, asked, inf)
+                pending = _Pending(link.endpoint, partial(self._introduced, link))
+                self._calls.call(link.endpoint, QUESTION, pending, inf)
             else:
-                self._broke(link, now)
+                self._on_disconnect(link, now)
                 break
         return 0
 
-    def _broke(self, link: _Link, now: float) -> None:
+    def _on_disconnect(self, link: _Link, now: float) -> None:
         if link.stands:
             self._drop(link)
             self.connect(link.endpoint)
-            self._told(link.endpoint, False)
+            self._on_link(link.endpoint, False)
         else:
             link.hang_ups = link.hang_ups + 1 if now < link.hang_up_until else 0
             self._probe(link)
@@ -321,13 +321,13 @@ class Links:
             self._drop(link)
             self._refuse(link, found)
         else:
-            link.stands = self._has_stood = True
-            self._told(link.endpoint, True)
+            link.stands = self._was_ever_up = True
+            self._on_link(link.endpoint, True)
 
     def _probe(self, link: _Link) -> None:
         # Disconnect first: the peer may serve one connection at a time. If it is just slow, allow it longer.
         self._drop(link)
-        link.probe_at, link.patience_s = inf, _HANDSHAKE_S
+        link.probe_at, link.handshake_timeout_s = inf, _HANDSHAKE_S
         link.probe = Probe(self._loop, link.endpoint)
 
     def _probed(self, link: _Link, said: bytes) -> None:
@@ -345,6 +345,6 @@ class Links:
         if found != link.found:
             link.found = found
             _log.warning("%s", self.absence(link.endpoint))
-        if not self._has_stood and all(each.found for each in self._links.values()):
+        if not self._was_ever_up and all(each.found for each in self._links.values()):
             self.failure = WrongServer("; ".join(map(self.absence, self._links)))
             raise self.failure

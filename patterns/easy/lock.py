@@ -49,7 +49,7 @@ _CLIENT_BYTES: Final = 8
 _REALM: Final = slice(4, 20)
 _COORDINATOR: Final = 0
 _MEMBER: Final = 1
-_OWED_MAX: Final = 1 << 20
+_DEFERRED_MAX: Final = 1 << 20
 
 _LEASE_MIN_S: Final = 1.0
 #: The server considers a lease valid for this much longer than its holder does.
@@ -72,7 +72,7 @@ def _number(fence: int) -> int:
     return (fence >> _FENCE_COUNT_BITS) << _COUNT_BITS | fence & ((1 << _COUNT_BITS) - 1)
 
 
-class _Coordinating:
+class _LockServerIO:
     """The I/O layer of a LockServer, with one coordinator for each lock that is held or requested."""
 
     def __init__(self, endpoint: str, lease_s: float, held_max_s: float) -> None:
@@ -93,12 +93,12 @@ class _Coordinating:
         self._tokens: dict[tuple[bytes, int], int] = {}
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self.endpoint, self._answer, _OWED_MAX, Kind.LOCKS)
+        self._router = bound(loop, self.endpoint, self._on_request, _DEFERRED_MAX, Kind.LOCKS)
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def tick(self, now: float) -> None:
         for realm in [realm for realm, lock in self._locks.items() if (lock.wake_at() or now) <= now]:
-            self._carry_out(realm, self._locks[realm].poll(now))
+            self._apply(realm, self._locks[realm].poll(now))
             self._drop_if_free(realm)
 
     def wake_at(self) -> float | None:
@@ -107,12 +107,12 @@ class _Coordinating:
     def end(self) -> None:
         """Do nothing: holders keep their locks until their leases expire."""
 
-    def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
+    def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         now = time.monotonic()
-        client, told = bytes(body[:_CLIENT_BYTES]), bytes(body[_CLIENT_BYTES:])
-        realm = told[_REALM]
+        client, encoded = bytes(body[:_CLIENT_BYTES]), bytes(body[_CLIENT_BYTES:])
+        realm = encoded[_REALM]
         try:
-            message = parse(realm, told)._replace(sender=self._member(client))
+            message = parse(realm, encoded)._replace(sender=self._member(client))
             lock = self._locks.get(realm)
             if lock is None:
                 if message.kind != REQUEST:
@@ -123,12 +123,12 @@ class _Coordinating:
                 # A new coordinator continues from the highest token of all locks.
                 message = message._replace(fence=max(message.fence, self._highest))
             # Cancel the client's previous request: the client is either retrying or no longer waiting.
-            self._void(realm, message.sender)
+            self._cancel(realm, message.sender)
             if message.kind == REQUEST:
                 self._tokens[realm, message.sender] = self._router.replier.defer(peer, frame)
             else:
                 self._router.reply(peer, frame, b"")
-            self._carry_out(realm, lock.receive(message, now))
+            self._apply(realm, lock.receive(message, now))
         except RemoteError:
             self._router.reply(peer, frame, b"")
         self._drop_if_free(realm)
@@ -143,12 +143,12 @@ class _Coordinating:
         self._members[client] = number
         return number
 
-    def _void(self, realm: bytes, member: int) -> None:
+    def _cancel(self, realm: bytes, member: int) -> None:
         token = self._tokens.pop((realm, member), None)
         if token is not None:
             self._router.send(*self._router.replier.resolve(token, b""))
 
-    def _carry_out(self, realm: bytes, effects: list[Effect]) -> None:
+    def _apply(self, realm: bytes, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Send):
                 self._highest = max(self._highest, effect.message.fence)
@@ -162,7 +162,7 @@ class _Coordinating:
         if self._router.counters["reply-dropped-gone"] > gone:
             # The grant was not delivered, so release it now instead of waiting for the lease to expire.
             back = Message(RELEASE, member, message.number, message.fence)
-            self._carry_out(realm, self._locks[realm].receive(back, time.monotonic()))
+            self._apply(realm, self._locks[realm].receive(back, time.monotonic()))
 
     def _drop_if_free(self, realm: bytes) -> None:
         lock = self._locks.get(realm)
@@ -182,12 +182,12 @@ class LockServer(Server):
     ) -> None:
         if seconds("lease_s", lease_s) < _LEASE_MIN_S or seconds("held_max_s", held_max_s) < lease_s:
             raise ValueError(
-                f"wanted {_LEASE_MIN_S:g} <= lease_s <= held_max_s, not {lease_s} and {held_max_s}"
+                f"expected {_LEASE_MIN_S:g} <= lease_s <= held_max_s, got {lease_s} and {held_max_s}"
             )
-        super().__init__(endpoint, lambda endpoint: _Coordinating(endpoint, lease_s, held_max_s), key)
+        super().__init__(endpoint, lambda endpoint: _LockServerIO(endpoint, lease_s, held_max_s), key)
 
 
-class _Locking:
+class _LockIO:
     """The I/O layer of a lock client."""
 
     def __init__(self, endpoint: str, name: str) -> None:
@@ -201,13 +201,13 @@ class _Locking:
         self._unsent: Message | None = None
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told, Kind.LOCKS)
+        self._links = Links(loop, self._on_link, Kind.LOCKS)
         self._links.connect(self._endpoint)
 
     def request(self, entered: Promise) -> None:
         """Request the lock. `entered` resolves to the fencing token when the lock is granted."""
         self._entered = entered
-        self._carry_out(self._member.request(time.monotonic()))
+        self._apply(self._member.request(time.monotonic()))
 
     def release(self, released: Promise) -> None:
         """Release the lock. After the server's reply, `released` is True if the lock was still held."""
@@ -230,15 +230,15 @@ class _Locking:
         """Return a message that explains why the lock has not been acquired."""
         if not self._links.stands(self._endpoint):
             return self._links.absence(self._endpoint)
-        return "somebody else has it, or its server was just started"
+        return "another client holds it, or the lock server has just started"
 
     def is_held(self) -> bool:
-        self._carry_out(self._member.poll(time.monotonic()))
+        self._apply(self._member.poll(time.monotonic()))
         return self._member.state == HELD
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
-        self._carry_out(self._member.poll(now))
+        self._apply(self._member.poll(now))
 
     def wake_at(self) -> float | None:
         return earliest(self._links.wake_at(), self._member.wake_at())
@@ -247,27 +247,27 @@ class _Locking:
         if self._entered is not None and not self._entered.done():
             self._entered.set_exception(self._links.failure or ConnectionError("the lock was closed"))
 
-    def _told(self, _endpoint: str, stands: bool) -> None:
+    def _on_link(self, _endpoint: str, stands: bool) -> None:
         if stands and self._unsent is not None:
-            self._ask(self._unsent, self._answered, inf)
+            self._ask(self._unsent, self._on_reply, inf)
             self._unsent = None
 
     def _ask(self, message: Message, reply: Reply, deadline: float) -> None:
         self._links.ask(self._endpoint, self._client + pack(self._realm, message), reply, deadline)
 
-    def _answered(self, body: memoryview | None) -> None:
+    def _on_reply(self, body: memoryview | None) -> None:
         if body:
             try:
-                self._carry_out(self._member.receive(parse(self._realm, bytes(body)), time.monotonic()))
+                self._apply(self._member.receive(parse(self._realm, bytes(body)), time.monotonic()))
             except RemoteError:
                 pass  # the member retries its request
 
-    def _carry_out(self, effects: list[Effect]) -> None:
+    def _apply(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Send(message=message):
                     if self._links.stands(self._endpoint):
-                        self._ask(message, self._answered, inf)
+                        self._ask(message, self._on_reply, inf)
                     else:
                         self._unsent = message
                 case Granted(fence) if self._entered is not None and not self._entered.done():
@@ -283,25 +283,25 @@ class Lock:
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _Locking(to_connect(endpoint), name)
+        self._work = _LockIO(to_connect(endpoint), name)
         self._loop = ThreadLoop(self._work, "Lock", keys=keys_of(key))
-        self._turn = threading.Lock()
+        self._local_lock = threading.Lock()
 
     def acquire(self, timeout_s: float | None = None) -> int:
         """Wait for the lock and return its fencing token. Raises TimeoutError."""
         timeout_s = self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)
-        give_up = time.monotonic() + timeout_s
-        if not self._turn.acquire(timeout=timeout_s):
-            raise _not_acquired(self._name, timeout_s, "another thread of this process has it")
+        deadline = time.monotonic() + timeout_s
+        if not self._local_lock.acquire(timeout=timeout_s):
+            raise _not_acquired(self._name, timeout_s, "another thread of this process holds it")
         entered: Future[int] = Future()
         try:
             self._loop.do(lambda: self._work.request(entered))
-            return entered.result(max(0.0, give_up - time.monotonic()))
+            return entered.result(max(0.0, deadline - time.monotonic()))
         except TimeoutError:
-            self._give_up()
+            self._abandon()
             raise _not_acquired(self._name, timeout_s, self._work.reason()) from None
         except BaseException:
-            self._give_up()
+            self._abandon()
             raise
 
     def release(self) -> None:
@@ -327,21 +327,21 @@ class Lock:
         if not self._release() and kind is None:
             raise _lost(self._name)
 
-    def _give_up(self) -> None:
+    def _abandon(self) -> None:
         """Cancel the lock request without waiting for the server."""
         with suppress(RuntimeError, WrongServer):  # the loop has already ended
             self._loop.do(lambda: self._work.release(Future()))
-        self._turn.release()
+        self._local_lock.release()
 
     def _release(self) -> bool:
-        if not self._turn.locked():
+        if not self._local_lock.locked():
             raise _not_held(self._name)
         released: Future[bool] = Future()
         try:
             self._loop.do(lambda: self._work.release(released))
             return released.result()
         finally:
-            self._turn.release()
+            self._local_lock.release()
 
 
 class AsyncLock:
@@ -350,10 +350,10 @@ class AsyncLock:
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _Locking(to_connect(endpoint), name)
+        self._work = _LockIO(to_connect(endpoint), name)
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
-        self._turn = asyncio.Lock()
+        self._local_lock = asyncio.Lock()
 
     async def acquire(self, timeout_s: float | None = None) -> int:
         """Wait for the lock and return its fencing token. Raises TimeoutError."""
@@ -389,37 +389,37 @@ class AsyncLock:
     async def _acquire(self) -> int:
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, keys=self._keys)
-        await self._turn.acquire()
+        await self._local_lock.acquire()
         entered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
             self._loop.do(lambda: self._work.request(entered))
             return await entered
         except BaseException:
             # This includes cancellation by a timeout. Cancel the request without waiting for the server.
-            self._turn.release()
+            self._local_lock.release()
             with suppress(RuntimeError, WrongServer):  # the loop has already ended
                 self._loop.do(lambda: self._work.release(asyncio.get_running_loop().create_future()))
             raise
 
     async def _release(self) -> bool:
-        if self._loop is None or not self._turn.locked():
+        if self._loop is None or not self._local_lock.locked():
             raise _not_held(self._name)
         released: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         try:
             self._loop.do(lambda: self._work.release(released))
             return await released
         finally:
-            self._turn.release()
+            self._local_lock.release()
 
 
 def _checked(name: object) -> str:
     if not isinstance(name, str) or not name:
-        raise ValueError(f"wanted the name of a lock, not {name!r}")
+        raise ValueError(f"the lock name must be a non-empty string, got {name!r}")
     return name
 
 
 def _lost(name: str) -> LockLost:
-    return LockLost(f"the lock {name!r} is not held any more: its lease was over")
+    return LockLost(f"the lock {name!r} is no longer held: its lease expired")
 
 
 def _not_held(name: str) -> RuntimeError:
@@ -427,4 +427,4 @@ def _not_held(name: str) -> RuntimeError:
 
 
 def _not_acquired(name: str, timeout_s: float, reason: str) -> TimeoutError:
-    return TimeoutError(f"the lock {name!r} was not to be had within {timeout_s:g} s: {reason}")
+    return TimeoutError(f"could not acquire the lock {name!r} within {timeout_s:g} s: {reason}")

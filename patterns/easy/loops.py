@@ -61,7 +61,9 @@ class Work(Protocol):
 
 def _closed(failure: BaseException | None) -> Exception:
     # Create a new exception each time, because re-raising the same one grows its traceback.
-    return WrongServer(*failure.args) if isinstance(failure, WrongServer) else RuntimeError("it is closed")
+    if isinstance(failure, WrongServer):
+        return WrongServer(*failure.args)
+    return RuntimeError("this object is closed")
 
 
 class ThreadLoop:
@@ -84,8 +86,8 @@ class ThreadLoop:
         # Mark the future as running, so that cancelling a waiting task does not cancel it.
         self._released.set_running_or_notify_cancel()
         self._failure: BaseException | None = None
-        self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self._reactor.add(self._bell, self._act, 1)
+        self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._reactor.add(self._wakeup_fd, self._run_actions, 1)
         try:
             work.open(self)
         except BaseException:
@@ -102,12 +104,12 @@ class ThreadLoop:
 
     def do(self, action: Callable[[], object]) -> None:
         if os.getpid() != self._pid:
-            raise RuntimeError("wanted in the process that made it: its thread was not forked with you")
+            raise RuntimeError("cannot use this object after a fork: create a new one in the child process")
         with self._lock:
             if self._ended:
                 raise _closed(self._failure)
             self._actions.append(action)
-            os.eventfd_write(self._bell, 1)
+            os.eventfd_write(self._wakeup_fd, 1)
 
     def wait(self) -> None:
         """Block until the loop has ended, and raise the exception that ended it, if any."""
@@ -132,8 +134,8 @@ class ThreadLoop:
         with suppress(WrongServer):  # already logged, and raised to all waiting callers
             self.wait()
 
-    def _act(self, _limit: int) -> int:
-        os.eventfd_read(self._bell)
+    def _run_actions(self, _limit: int) -> int:
+        os.eventfd_read(self._wakeup_fd)
         while self._actions:
             self._actions.popleft()()
         return 0
@@ -157,7 +159,7 @@ class ThreadLoop:
 
     def _release(self) -> None:
         self._reactor.close()
-        os.close(self._bell)
+        os.close(self._wakeup_fd)
         self.context.destroy(linger=0)
 
 

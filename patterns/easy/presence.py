@@ -63,7 +63,7 @@ class Change(NamedTuple):
     value: Any
 
 
-class _Presiding(Publishing):
+class _PresenceServerIO(Publishing):
     """The I/O layer of a PresenceServer: a publisher with one topic for each member."""
 
     _KIND = Kind.PRESENCE
@@ -91,31 +91,31 @@ class _Presiding(Publishing):
     def wake_at(self) -> float | None:
         return earliest(self._watcher.wake_at(), self._absences.wake_at())
 
-    def _answer(self, peer: bytes, frame: bytes, body: memoryview, data: object) -> None:
+    def _on_request(self, peer: bytes, frame: bytes, body: memoryview, data: object) -> None:
         kind, member = bytes(body[:1]), bytes(body[1 : 1 + _ID_BYTES])
         if kind == _HERE:
             self._here(peer, member, bytes(body[1 + _ID_BYTES :]))
         elif kind == _LEAVE:
             self._leave(member)
         else:
-            super()._answer(peer, frame, body, data)
+            super()._on_request(peer, frame, body, data)
             return
         self.router.reply(peer, frame, b"")
 
-    def _here(self, peer: bytes, member: bytes, said: bytes) -> None:
-        name, _ = unpack(said)
+    def _here(self, peer: bytes, member: bytes, payload: bytes) -> None:
+        name, _ = unpack(payload)
         if not isinstance(name, str):
-            raise RemoteError("a member without a name")
+            raise RemoteError("a member's name must be a string")
         if self._ids.get(name, member) != member:
             return  # this member gets the name after the current owner leaves
         if name not in self._ids and len(self._ids) >= _MEMBERS_MAX:
             return
         self._connections[peer] = member
         self._watcher.join(member, 0, time.monotonic())
-        if self._members.get(member) != (name, said):
-            self._members[member] = name, said
+        if self._members.get(member) != (name, payload):
+            self._members[member] = name, payload
             self._ids[name] = member
-            self.publish(name, said, is_end=False)
+            self.publish(name, payload, is_end=False)
 
     def _gone(self, peer: bytes) -> None:
         member = self._connections.pop(peer, b"")
@@ -133,10 +133,10 @@ class _Presiding(Publishing):
 
 class PresenceServer(Server):
     def __init__(self, endpoint: str, *, key: Key = None) -> None:
-        super().__init__(endpoint, _Presiding, key)
+        super().__init__(endpoint, _PresenceServerIO, key)
 
 
-class _Attending(Subscribing):
+class _PresenceIO(Subscribing):
     """The I/O layer of a presence client. Calls `changed` on each change, and `knows` once it is in sync."""
 
     _WANTED = Kind.PRESENCE
@@ -150,7 +150,7 @@ class _Attending(Subscribing):
         self._changed = changed
         self._knows = knows
         self._beat_at = inf
-        self._there: dict[str, Any] = {}
+        self._present: dict[str, Any] = {}
         # Members that a restarted server has not seen yet, and the time at which they count as gone.
         self._missing: set[str] = set()
         self._missing_until = inf
@@ -184,20 +184,20 @@ class _Attending(Subscribing):
     def wake_at(self) -> float | None:
         return earliest(super().wake_at(), self._beat_at, self._missing_until)
 
-    def _told(self, endpoint: str, stands: bool) -> None:
+    def _on_link(self, endpoint: str, stands: bool) -> None:
         self._beat_at = time.monotonic() if stands and self._frame else inf
-        super()._told(endpoint, stands)
+        super()._on_link(endpoint, stands)
 
     def _compared(self, answer: memoryview) -> list[Step]:
         before = self._feed
         steps = super()._compared(answer)
         if self._feed != before:
-            self._missing = set(self._there)
+            self._missing = set(self._present)
             self._missing_until = time.monotonic() + _LOST_S
         return steps
 
     def _note(self, steps: list[Step]) -> None:
-        self._room += 1
+        self._credit += 1
         for update, position in steps:
             if update is not None:
                 self._missing.discard(update.topic)
@@ -206,15 +206,15 @@ class _Attending(Subscribing):
                 self._knows()
 
     def _change(self, name: str, value: Any) -> None:
-        if self._there.get(name) == value:
+        if self._present.get(name) == value:
             return  # a restarted server repeats known values
-        self._there[name] = value
+        self._present[name] = value
         if value is None:
-            del self._there[name]
+            del self._present[name]
         self._changed(Change(name, value is not None, value))
 
 
-class _Attendance:
+class _Roster:
     """The current members, and the latest unread change for each name."""
 
     def __init__(self) -> None:
@@ -241,33 +241,33 @@ class Presence:
     def __init__(
         self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
     ) -> None:
-        self._all = _Attendance()
-        self._news = threading.Condition()
-        self._work = _Attending(to_connect(endpoint), _said(name, value), self._note, self._know)
+        self._roster = _Roster()
+        self._updated = threading.Condition()
+        self._work = _PresenceIO(to_connect(endpoint), _frame_for(name, value), self._note, self._on_synced)
         self._loop = ThreadLoop(self._work, "Presence", self._end, keys=keys_of(key))
 
     def who(self, timeout_s: float = 30.0) -> dict[str, Any]:
         """Return all members' values by name. Raises TimeoutError if the server does not reply in time."""
-        with self._news:
+        with self._updated:
             limit = seconds("timeout_s", timeout_s)
-            self._news.wait_for(lambda: self._all.is_known or self._all.is_closed, limit)
-            if not self._all.is_known:
+            self._updated.wait_for(lambda: self._roster.is_known or self._roster.is_closed, limit)
+            if not self._roster.is_known:
                 self._work.check()
-                raise _untold(timeout_s)
-            return dict(self._all.there)
+                raise _who_timeout(timeout_s)
+            return dict(self._roster.there)
 
     def get(self, timeout_s: float | None = None) -> Change:
         """Return the next change, starting with one for each existing member. Raises TimeoutError, or
         EOFError after `close`."""
         limit = None if timeout_s is None else seconds("timeout_s", timeout_s)
-        with self._news:
-            self._news.wait_for(lambda: self._all.changes or self._all.is_closed, limit)
-            change = self._all.take()
-            if change is None and self._all.is_closed:
+        with self._updated:
+            self._updated.wait_for(lambda: self._roster.changes or self._roster.is_closed, limit)
+            change = self._roster.take()
+            if change is None and self._roster.is_closed:
                 self._work.check()
-                raise EOFError("it is closed")
+                raise EOFError("the presence client is closed")
             if change is None:
-                raise TimeoutError(f"nobody came or went within {timeout_s:g} s")
+                raise TimeoutError(f"no membership change within {timeout_s:g} s")
             return change
 
     def close(self) -> None:
@@ -296,19 +296,19 @@ class Presence:
         self.close()
 
     def _note(self, change: Change) -> None:
-        with self._news:
-            self._all.note(change)
-            self._news.notify_all()
+        with self._updated:
+            self._roster.note(change)
+            self._updated.notify_all()
 
-    def _know(self) -> None:
-        with self._news:
-            self._all.is_known = True
-            self._news.notify_all()
+    def _on_synced(self) -> None:
+        with self._updated:
+            self._roster.is_known = True
+            self._updated.notify_all()
 
     def _end(self) -> None:
-        with self._news:
-            self._all.is_closed = True
-            self._news.notify_all()
+        with self._updated:
+            self._roster.is_closed = True
+            self._updated.notify_all()
 
 
 class AsyncPresence:
@@ -317,9 +317,9 @@ class AsyncPresence:
     def __init__(
         self, endpoint: str, name: str | None = None, value: object = True, *, key: Key = None
     ) -> None:
-        self._all = _Attendance()
-        self._news = asyncio.Event()
-        self._work = _Attending(to_connect(endpoint), _said(name, value), self._note, self._know)
+        self._roster = _Roster()
+        self._updated = asyncio.Event()
+        self._work = _PresenceIO(to_connect(endpoint), _frame_for(name, value), self._note, self._on_synced)
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
@@ -327,26 +327,26 @@ class AsyncPresence:
         """Return all members' values by name. Raises TimeoutError if the server does not reply in time."""
         try:
             async with asyncio.timeout(seconds("timeout_s", timeout_s)):
-                while not self._all.is_known:
-                    if self._all.is_closed:
+                while not self._roster.is_known:
+                    if self._roster.is_closed:
                         self._work.check()
                     await self._wait()
         except TimeoutError:
-            raise _untold(timeout_s) from None
-        return dict(self._all.there)
+            raise _who_timeout(timeout_s) from None
+        return dict(self._roster.there)
 
     async def get(self) -> Change:
         """Return the next change, starting with one for each member. Raises EOFError after `close`."""
-        while (change := self._all.take()) is None:
-            if self._all.is_closed:
+        while (change := self._roster.take()) is None:
+            if self._roster.is_closed:
                 self._work.check()
-                raise EOFError("it is closed")
+                raise EOFError("the presence client is closed")
             await self._wait()
         return change
 
     async def close(self) -> None:
         """Leave the group and disconnect."""
-        if self._loop is not None and not self._all.is_closed:
+        if self._loop is not None and not self._roster.is_closed:
             left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._loop.do(lambda: self._work.leave(left))
             await left
@@ -369,27 +369,27 @@ class AsyncPresence:
         await self.close()
 
     async def _wait(self) -> None:
-        self._news.clear()
-        await self._news.wait()
+        self._updated.clear()
+        await self._updated.wait()
 
     def _note(self, change: Change) -> None:
-        self._all.note(change)
-        self._news.set()
+        self._roster.note(change)
+        self._updated.set()
 
-    def _know(self) -> None:
-        self._all.is_known = True
-        self._news.set()
+    def _on_synced(self) -> None:
+        self._roster.is_known = True
+        self._updated.set()
 
     def _end(self) -> None:
-        self._all.is_closed = True
-        self._news.set()
+        self._roster.is_closed = True
+        self._updated.set()
 
 
-def _said(name: str | None, value: object) -> bytes:
+def _frame_for(name: str | None, value: object) -> bytes:
     if value is None:
-        raise ValueError("wanted what the member says of itself, not None")
+        raise ValueError("a member's value must not be None")
     return b"" if name is None else frame_of(name, value)
 
 
-def _untold(timeout_s: float) -> TimeoutError:
-    return TimeoutError(f"the server did not say within {timeout_s:g} s who is there")
+def _who_timeout(timeout_s: float) -> TimeoutError:
+    return TimeoutError(f"the presence server did not send the member list within {timeout_s:g} s")

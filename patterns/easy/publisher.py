@@ -68,7 +68,7 @@ _LOAD: Final = b"l"
 _BATCH_BYTES: Final = 1 << 20
 #: How many unread replies a subscriber buffers.
 _BATCHES: Final = 2
-_OWED_MAX: Final = 1 << 20
+_DEFERRED_MAX: Final = 1 << 20
 
 #: A subscriber's progress: the publisher's feed id and an update number.
 Position = tuple[bytes, int]
@@ -100,7 +100,7 @@ class Publishing:
         self._published: list[tuple[Promise | None, int]] = []
 
     def open(self, loop: Loop) -> None:
-        self.router = bound(loop, self.endpoint, self._answer, _OWED_MAX, self._KIND)
+        self.router = bound(loop, self.endpoint, self._on_request, _DEFERRED_MAX, self._KIND)
         self.endpoint = self.router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
         if self._path is not None:
             from patterns.easy.journal import UpdatesFile  # only processes with a journal load SQLite
@@ -130,7 +130,7 @@ class Publishing:
                 promise.set_result(number)
         waiting, self._waiting = self._waiting, {}
         for peer, (token, number) in waiting.items():
-            self._tell(peer, token, number)
+            self._send_updates(peer, token, number)
 
     def wake_at(self) -> float | None:
         return None
@@ -142,7 +142,7 @@ class Publishing:
         if self._file is not None:
             self._file.close()
 
-    def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
+    def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         # Commit first, so that no subscriber sees an update that a crash could lose.
         self._commit()
         kind, rest = bytes(body[:1]), body[1:]
@@ -152,7 +152,7 @@ class Publishing:
                 self.router.reply(peer, frame, b"")
                 return
             try:
-                self._tell(peer, self.router.replier.defer(peer, frame), number)
+                self._send_updates(peer, self.router.replier.defer(peer, frame), number)
             except RemoteError:
                 self.router.reply(peer, frame, b"")
         elif kind == _COMPARE:
@@ -163,7 +163,7 @@ class Publishing:
             frames, are_all = self._history.page(part, str(rest[_PART.size :], "utf-8"), _BATCH_BYTES)
             self.router.reply(peer, frame, bytes([are_all]) + b"".join(frames))
 
-    def _tell(self, peer: bytes, token: int, number: int) -> None:
+    def _send_updates(self, peer: bytes, token: int, number: int) -> None:
         """Reply with the updates after `number`, or defer the reply until there are some."""
         frames = self._history.since(number, _BATCH_BYTES)
         if frames == []:
@@ -238,7 +238,7 @@ class AsyncPublisher:
     async def publish(self, topic: str, value: object) -> int:
         """Publish bytes or a JSON value, and return the update's number. None deletes the topic."""
         if self._loop is None:
-            raise RuntimeError("wanted within `async with`")
+            raise RuntimeError("AsyncPublisher must be used inside `async with`")
         frame = frame_of(topic, value)
         published: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._loop.do(lambda: self._work.publish(topic, frame, value is None, published))
@@ -260,7 +260,7 @@ class AsyncPublisher:
 
 def frame_of(topic: object, value: object) -> bytes:
     if not isinstance(topic, str) or not topic:
-        raise ValueError(f"wanted a topic, not {topic!r}")
+        raise ValueError(f"the topic must be a non-empty string, got {topic!r}")
     topic.encode()
     return pack([topic, value])
 
@@ -302,7 +302,7 @@ class Subscribing:
         self._whole = whole
         # Partitions are loaded at different times. They are consistent from this update number on, which is
         # the publisher's latest after the last partition was loaded.
-        self._whole_at: int | None = None
+        self._consistent_at: int | None = None
         self._follower = snapshot.Follower(inf)
         self._feed = b""
         if position is not None:
@@ -314,18 +314,18 @@ class Subscribing:
         self._after = ""
         # The last loaded step is held back, so that it can carry the position when loading is complete.
         self._held: list[Step] = []
-        self._is_asking = False
-        self._room = _BATCHES
+        self._is_pending = False
+        self._credit = _BATCHES
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told, self._WANTED)
+        self._links = Links(loop, self._on_link, self._WANTED)
         self._links.connect(self._endpoint)
 
     def taken(self) -> None:
         """Record that the program consumed a delivery, and request more."""
-        self._room += 1
-        self._go_on()
+        self._credit += 1
+        self._request_more()
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
@@ -336,21 +336,21 @@ class Subscribing:
     def end(self) -> None:
         """Do nothing: the loop's `on_end` callback notifies the program."""
 
-    def _told(self, _endpoint: str, stands: bool) -> None:
-        self._is_asking = False
+    def _on_link(self, _endpoint: str, stands: bool) -> None:
+        self._is_pending = False
         if stands:
             if self._follower.state != snapshot.LIVE:
                 # Restart the load, because this may be a different publisher.
                 self._follower.begin()
-            self._go_on()
+            self._request_more()
 
-    def _go_on(self) -> None:
-        if self._is_asking or self._room <= 0 or not self._links.stands(self._endpoint):
+    def _request_more(self) -> None:
+        if self._is_pending or self._credit <= 0 or not self._links.stands(self._endpoint):
             return
-        self._is_asking = True
+        self._is_pending = True
         part = self._follower.part
         is_live = self._follower.state == snapshot.LIVE
-        if is_live and self._whole is not None and self._whole_at is None:
+        if is_live and self._whole is not None and self._consistent_at is None:
             self._ask(_COMPARE, self._compared_after_load)
         elif is_live:
             self._ask(_NEXT + self._feed + _NUMBER.pack(self._follower.applied), self._updated)
@@ -358,37 +358,37 @@ class Subscribing:
             self._ask(_LOAD + bytes([part]) + self._after.encode(), partial(self._loaded, part))
         else:
             self._follower.begin()
-            self._whole_at = None
+            self._consistent_at = None
             self._ask(_COMPARE, self._compared)
 
     def _ask(self, body: bytes, take: Callable[[memoryview], list[Step]]) -> None:
         def reply(answer: memoryview | None) -> None:
             if answer is None:
                 return  # the connection broke
-            self._is_asking = False
+            self._is_pending = False
             steps = take(answer)
             if steps:
-                self._room -= 1
+                self._credit -= 1
                 self._deliver(steps)
-            self._tell_if_whole()
-            self._go_on()
+            self._signal_snapshot()
+            self._request_more()
 
         self._links.ask(self._endpoint, body, reply, inf)
 
     def _compared_after_load(self, answer: memoryview) -> list[Step]:
         if bytes(answer[:FEED_BYTES]) == self._feed:
-            (self._whole_at,) = _NUMBER.unpack_from(answer, FEED_BYTES)
+            (self._consistent_at,) = _NUMBER.unpack_from(answer, FEED_BYTES)
         else:
             self._follower.begin()
         return []
 
-    def _tell_if_whole(self) -> None:
+    def _signal_snapshot(self) -> None:
         if (
             self._whole is not None
-            and self._whole_at is not None
-            and self._follower.applied >= self._whole_at
+            and self._consistent_at is not None
+            and self._follower.applied >= self._consistent_at
         ):
-            self._room -= 1
+            self._credit -= 1
             self._whole(Whole(sorted(topic for part in range(PARTS) for topic in self._known.topics(part))))
             self._whole = None
 
@@ -459,7 +459,7 @@ def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
     ]
 
 
-class _Seen:
+class _Inbox:
     """A subscriber's unread steps, and the optional file that stores its last processed position."""
 
     def __init__(self, path: "str | Path | None") -> None:
@@ -474,7 +474,7 @@ class _Seen:
             return None
         content = self._path.read_bytes()
         if len(content) != FEED_BYTES + _NUMBER.size:
-            raise ValueError(f"wanted the file of a subscriber, or none, not {self._path}")
+            raise ValueError(f"{self._path} exists but is not a subscriber's position file")
         return content[:FEED_BYTES], _NUMBER.unpack_from(content, FEED_BYTES)[0]
 
     def add(self, delivery: list[Step] | Whole) -> None:
@@ -486,9 +486,9 @@ class _Seen:
     def snapshot(self) -> dict[str, Any] | None:
         """Consume all steps and return them as a snapshot, or return None if it is not complete yet."""
         if self._path is not None:
-            raise RuntimeError("a subscriber with a file goes on where it was, and has no snapshot")
+            raise RuntimeError("snapshot() is not available for a subscriber with a position file")
         if self._has_begun:
-            raise RuntimeError("wanted one snapshot, before the first update is taken")
+            raise RuntimeError("snapshot() may be called only once, before the first update is read")
         if self._whole is None:
             return None
         self._has_begun = True
@@ -526,11 +526,11 @@ class Subscriber(Generic[Value]):
     """
 
     def __init__(self, endpoint: str, path: "str | Path | None" = None, *, key: Key = None) -> None:
-        self._seen = _Seen(path)
+        self._inbox = _Inbox(path)
         self._deliveries: SimpleQueue[list[Step] | Whole | None] = SimpleQueue()
         self._work = Subscribing(
             to_connect(endpoint),
-            self._seen.load(),
+            self._inbox.load(),
             self._deliveries.put,
             wants_all=path is not None,
             whole=self._deliveries.put,
@@ -540,9 +540,9 @@ class Subscriber(Generic[Value]):
 
     def get(self, timeout_s: float | None = None) -> Update[Value]:
         """Return the next update. Raises TimeoutError, or EOFError after `close`."""
-        give_up = inf if timeout_s is None else time.monotonic() + seconds("timeout_s", timeout_s)
-        while (update := self._seen.next()) is None:
-            if not self._receive(give_up):
+        deadline = inf if timeout_s is None else time.monotonic() + seconds("timeout_s", timeout_s)
+        while (update := self._inbox.next()) is None:
+            if not self._receive(deadline):
                 raise TimeoutError(f"no update within {timeout_s:g} s")
         return update
 
@@ -551,17 +551,17 @@ class Subscriber(Generic[Value]):
 
         Raises RuntimeError if the subscriber has a position file or has already returned data.
         """
-        give_up = time.monotonic() + seconds("timeout_s", timeout_s)
-        while (values := self._seen.snapshot()) is None:
-            if not self._receive(give_up):
+        deadline = time.monotonic() + seconds("timeout_s", timeout_s)
+        while (values := self._inbox.snapshot()) is None:
+            if not self._receive(deadline):
                 raise TimeoutError(f"no snapshot within {timeout_s:g} s")
         return values
 
-    def _receive(self, give_up: float) -> bool:
+    def _receive(self, deadline: float) -> bool:
         """Wait for one delivery. Return False if none arrives before the deadline."""
         try:
             delivery = self._deliveries.get(
-                timeout=None if give_up == inf else max(0.0, give_up - time.monotonic())
+                timeout=None if deadline == inf else max(0.0, deadline - time.monotonic())
             )
         except Empty:
             return False
@@ -569,7 +569,7 @@ class Subscriber(Generic[Value]):
             self._deliveries.put(None)
             self._loop.wait()
             raise EOFError("the subscriber is closed")
-        self._seen.add(delivery)
+        self._inbox.add(delivery)
         with suppress(RuntimeError):  # already closed, which the next delivery reports
             self._loop.do(self._work.taken)
         return True
@@ -592,7 +592,7 @@ class Subscriber(Generic[Value]):
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         if kind is None:
-            self._seen.save()
+            self._inbox.save()
         self.close()
 
 
@@ -600,11 +600,11 @@ class AsyncSubscriber(Generic[Value]):
     """The asyncio variant of Subscriber, for `async for`. It belongs to the first loop that reads from it."""
 
     def __init__(self, endpoint: str, path: "str | Path | None" = None, *, key: Key = None) -> None:
-        self._seen = _Seen(path)
+        self._inbox = _Inbox(path)
         self._deliveries: asyncio.Queue[list[Step] | Whole | None] = asyncio.Queue()
         self._work = Subscribing(
             to_connect(endpoint),
-            self._seen.load(),
+            self._inbox.load(),
             self._deliveries.put_nowait,
             wants_all=path is not None,
             whole=self._deliveries.put_nowait,
@@ -614,7 +614,7 @@ class AsyncSubscriber(Generic[Value]):
 
     async def get(self) -> Update[Value]:
         """Return the next update. Raises EOFError after `close`. Use `asyncio.timeout` to limit the wait."""
-        while (update := self._seen.next()) is None:
+        while (update := self._inbox.next()) is None:
             await self._receive()
         return update
 
@@ -622,7 +622,7 @@ class AsyncSubscriber(Generic[Value]):
         """Return a consistent snapshot of all topics. See `Subscriber.snapshot`."""
         try:
             async with asyncio.timeout(seconds("timeout_s", timeout_s)):
-                while (values := self._seen.snapshot()) is None:
+                while (values := self._inbox.snapshot()) is None:
                     await self._receive()
         except TimeoutError:
             raise TimeoutError(f"no snapshot within {timeout_s:g} s") from None
@@ -637,7 +637,7 @@ class AsyncSubscriber(Generic[Value]):
             self._deliveries.put_nowait(None)
             await self._loop.ended
             raise EOFError("the subscriber is closed")
-        self._seen.add(delivery)
+        self._inbox.add(delivery)
         with suppress(RuntimeError):  # already closed, which the next delivery reports
             self._loop.do(self._work.taken)
 
@@ -660,5 +660,5 @@ class AsyncSubscriber(Generic[Value]):
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         if kind is None:
-            self._seen.save()
+            self._inbox.save()
         await self.close()

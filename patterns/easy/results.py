@@ -28,7 +28,7 @@ class Job(Generic[Value]):
         try:
             outcome = self._outcome.result(seconds("timeout_s", timeout_s))
         except TimeoutError:
-            raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None
+            raise TimeoutError(f"no result within {timeout_s:g} s; the job was not cancelled") from None
         return cast(Value, unpack_outcome(outcome))
 
 
@@ -48,7 +48,7 @@ class AsyncJob(Generic[Value]):
             # Shield the future, so that a caller can wait again after a timeout.
             outcome = await asyncio.wait_for(asyncio.shield(self._outcome), seconds("timeout_s", timeout_s))
         except TimeoutError:
-            raise TimeoutError(f"no result within {timeout_s:g} s; the job goes on") from None
+            raise TimeoutError(f"no result within {timeout_s:g} s; the job was not cancelled") from None
         return cast(Value, unpack_outcome(outcome))
 
 
@@ -79,4 +79,4 @@ async def finished_async(jobs: Iterable[AsyncJob[Value]], timeout_s: float) -> A
 
 
 def _none_ended(left: int, timeout_s: float) -> TimeoutError:
-    return TimeoutError(f"no result within {timeout_s:g} s; jobs that go on: {left}")
+    return TimeoutError(f"no result within {timeout_s:g} s; unfinished jobs: {left}")

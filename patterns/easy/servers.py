@@ -67,7 +67,7 @@ class Server(Threaded):
 
     def __enter__(self) -> Self:
         if self._loop is not None:
-            raise RuntimeError("it runs already")
+            raise RuntimeError(f"this {type(self).__name__} is already running")
         work = self._make_work(self.endpoint)
         self._loop = ThreadLoop(work, type(self).__name__, keys=self._keys)
         self.endpoint = work.endpoint

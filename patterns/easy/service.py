@@ -66,7 +66,7 @@ _WAITING_MAX: Final = 10_000
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-class _Serving:
+class _ServiceIO:
     """The I/O layer of a service."""
 
     def __init__(
@@ -74,14 +74,14 @@ class _Serving:
     ) -> None:
         self._kind = kind
         self._endpoint = endpoint
-        self._owed_max = crew.room + waiting_max
+        self._deferred_max = crew.room + waiting_max
         self._on_bound = on_bound
-        self._crew = crew
+        self._executor = crew
         self._router: Router
         self._calls: Counter[bytes] = Counter()
 
     def open(self, loop: Loop) -> None:
-        self._router = bound(loop, self._endpoint, self._answer, self._owed_max, self._kind)
+        self._router = bound(loop, self._endpoint, self._on_request, self._deferred_max, self._kind)
         self._on_bound(self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT))
 
     def tick(self, now: float) -> None:
@@ -93,7 +93,7 @@ class _Serving:
     def end(self) -> None:
         """Do nothing: clients notice the disconnect."""
 
-    def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
+    def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         if bytes(body[:1]) != _CALL:
             self._router.reply(peer, frame, self._head(peer, is_refused=False))
             return
@@ -103,7 +103,7 @@ class _Serving:
             self._router.reply(peer, frame, self._head(peer, is_refused=True))
             return
         self._calls[peer] += 1
-        self._crew.execute(bytes(body[1:]), partial(self._done, token, peer))
+        self._executor.execute(bytes(body[1:]), partial(self._done, token, peer))
 
     def _done(self, token: int, peer: bytes, outcome: bytes) -> None:
         self._calls[peer] -= 1
@@ -113,7 +113,7 @@ class _Serving:
 
     def _head(self, peer: bytes, *, is_refused: bool) -> bytes:
         # Allow twice the concurrency, so that the next call is already queued when one finishes.
-        room = min(2 * self._crew.room, self._owed_max, 0xFFFF)
+        room = min(2 * self._executor.room, self._deferred_max, 0xFFFF)
         return _HEAD.pack(is_refused, room, self._calls.total() - self._calls[peer])
 
 
@@ -131,7 +131,7 @@ class Service(ThreadHost):
         self.endpoint = to_bind(endpoint)
         self._methods = Handlers(self._METHOD)
         at_least("waiting_max", waiting_max, 0)
-        work = partial(_Serving, endpoint, self._KIND, waiting_max, self._bound)
+        work = partial(_ServiceIO, endpoint, self._KIND, waiting_max, self._bound)
         super().__init__(self._methods, threads, work, key)
 
     def method(self, handler: Method) -> Method:
@@ -150,7 +150,7 @@ class AsyncService(TaskHost):
         self.endpoint = to_bind(endpoint)
         self._methods = Handlers("method")
         at_least("waiting_max", waiting_max, 0)
-        work = partial(_Serving, endpoint, Kind.SERVICE, waiting_max, self._bound)
+        work = partial(_ServiceIO, endpoint, Kind.SERVICE, waiting_max, self._bound)
         super().__init__(self._methods, tasks, work, key)
 
     def method(self, handler: Method) -> Method:
@@ -171,7 +171,7 @@ class _Call:
         self.was_refused = False
 
 
-class _Calling:
+class _ClientIO:
     """The I/O layer of a client, which balances calls across a pool of services."""
 
     def __init__(self, endpoints: Iterable[str], retries: int, wanted: Kind) -> None:
@@ -182,22 +182,22 @@ class _Calling:
         self._links: Links
 
     def open(self, loop: Loop) -> None:
-        self._links = Links(loop, self._told, self._wanted)
+        self._links = Links(loop, self._on_link, self._wanted)
         for endpoint in self._endpoints:
             self._links.connect(endpoint)
 
     def call(self, number: int, call: _Call) -> None:
         self._calls[number] = call
-        self._carry_out(self._pool.submit(number, call.deadline, time.monotonic()))
+        self._apply(self._pool.submit(number, call.deadline, time.monotonic()))
 
     def forget(self, number: int) -> None:
         """Drop a call that its caller has abandoned."""
         if self._calls.pop(number, None) is not None:
-            self._carry_out(self._pool.ended(number, time.monotonic()))
+            self._apply(self._pool.ended(number, time.monotonic()))
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
-        self._carry_out(self._pool.tick(now))
+        self._apply(self._pool.tick(now))
 
     def wake_at(self) -> float | None:
         return earliest(self._links.wake_at(), self._pool.wake_at())
@@ -206,47 +206,47 @@ class _Calling:
         for number in list(self._calls):
             self._fail(number, self._links.failure or ConnectionError("the client was closed"))
 
-    def _told(self, endpoint: str, stands: bool) -> None:
+    def _on_link(self, endpoint: str, stands: bool) -> None:
         if stands:
             self._greet(endpoint)
         else:
-            self._carry_out(self._pool.remove(endpoint, time.monotonic()))
+            self._apply(self._pool.remove(endpoint, time.monotonic()))
 
     def _greet(self, endpoint: str) -> None:
         self._links.ask(endpoint, _HELLO, partial(self._greeted, endpoint), time.monotonic() + _HELLO_S)
 
     def _greeted(self, endpoint: str, body: memoryview | None) -> None:
         if body is not None:
-            self._heard(endpoint, body)
+            self._read_header(endpoint, body)
         elif self._pool.state(endpoint) is None and self._links.stands(endpoint):
             self._greet(endpoint)
 
-    def _heard(self, endpoint: str, body: memoryview) -> bool:
+    def _read_header(self, endpoint: str, body: memoryview) -> bool:
         """Update a service's load from a reply header. Return True if the service rejected the call."""
         now = time.monotonic()
         is_refused, room, others = _HEAD.unpack_from(body)
         self._pool.heard(endpoint, now)
         self._pool.told(endpoint, others)
-        self._carry_out(self._pool.add(endpoint, room, now))
+        self._apply(self._pool.add(endpoint, room, now))
         return bool(is_refused)
 
     def _replied(self, number: int, endpoint: str, body: memoryview | None) -> None:
-        is_refused = body is not None and self._heard(endpoint, body)
+        is_refused = body is not None and self._read_header(endpoint, body)
         call, now = self._calls.get(number), time.monotonic()
         if call is None or self._pool.worker_of(number) != endpoint:
             return  # the call has finished or moved to another service
         if is_refused:
             call.was_refused = True
-            self._carry_out(self._pool.refused(number, now))
+            self._apply(self._pool.refused(number, now))
         elif body is not None:
             self._settle(number, body[_HEAD.size :])
         elif now >= call.deadline:
-            self._carry_out(self._pool.ended(number, now))
-            self._fail(number, TimeoutError(f"no answer of {endpoint} within {call.timeout_s:g} s"))
+            self._apply(self._pool.ended(number, now))
+            self._fail(number, TimeoutError(f"no reply from {endpoint} within {call.timeout_s:g} s"))
 
     def _settle(self, number: int, outcome: memoryview) -> None:
         call = self._calls.pop(number)
-        self._carry_out(self._pool.ended(number, time.monotonic()))
+        self._apply(self._pool.ended(number, time.monotonic()))
         if call.promise.done():
             return
         try:
@@ -254,7 +254,7 @@ class _Calling:
         except Exception as error:  # re-raised in the caller
             call.promise.set_exception(error)
 
-    def _carry_out(self, effects: list[pool.Effect[int, str]]) -> None:
+    def _apply(self, effects: list[pool.Effect[int, str]]) -> None:
         for effect in effects:
             match effect:
                 case pool.Send(number, endpoint):
@@ -269,12 +269,12 @@ class _Calling:
     def _error(self, call: _Call, reason: str) -> Exception:
         where = " or ".join(self._endpoints)
         if reason == pool.FULL:
-            return ConnectionRefusedError(f"{_WAITING_MAX:,} calls wait for {where} already")
+            return ConnectionRefusedError(f"too many calls queued for {where} (limit: {_WAITING_MAX:,})")
         if reason == pool.LATE:
-            return TimeoutError(f"nobody at {where} took the call within {call.timeout_s:g} s")
+            return TimeoutError(f"no service at {where} accepted the call within {call.timeout_s:g} s")
         if call.was_refused:
-            return ConnectionRefusedError(f"too many calls wait at {where}")
-        return ConnectionError(f"{where} ended while it had the call, which may have been executed")
+            return ConnectionRefusedError(f"the service at {where} rejected the call: its queue is full")
+        return ConnectionError(f"lost the connection to {where} during the call, which may have been executed")
 
     def _fail(self, number: int, error: Exception) -> None:
         promise = self._calls.pop(number).promise
@@ -291,7 +291,7 @@ class Client:
 
     def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _Calling(_checked(endpoints), at_least("retries", retries, 0), Kind.SERVICE)
+        self._work = _ClientIO(_checked(endpoints), at_least("retries", retries, 0), Kind.SERVICE)
         self._numbers = itertools.count()
         self._loop = ThreadLoop(self._work, "Client", keys=keys_of(key))
 
@@ -351,7 +351,7 @@ class AsyncClient:
 
     def __init__(self, *endpoints: str, timeout_s: float = 30.0, retries: int = 0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _Calling(_checked(endpoints), at_least("retries", retries, 0), self._WANTED)
+        self._work = _ClientIO(_checked(endpoints), at_least("retries", retries, 0), self._WANTED)
         self._numbers = itertools.count()
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
@@ -410,5 +410,5 @@ class AsyncClient:
 
 def _checked(endpoints: tuple[str, ...]) -> list[str]:
     if not endpoints:
-        raise ValueError("wanted at least one endpoint such as tcp://127.0.0.1:5555")
+        raise ValueError("at least one endpoint is required, such as tcp://127.0.0.1:5555")
     return [to_connect(endpoint) for endpoint in dict.fromkeys(endpoints)]

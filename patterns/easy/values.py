@@ -63,11 +63,11 @@ def pack(values: Iterable[object]) -> bytes:
             try:
                 kind, content = _JSON, json.dumps(value, separators=(",", ":")).encode()
             except (TypeError, ValueError, RecursionError) as error:
-                raise TypeError(f"wanted bytes or what json takes, not {value!r:.80}: {error}") from None
+                raise TypeError(f"expected bytes or a JSON value, got {value!r:.80}: {error}") from None
         parts += (_PART.pack(kind, len(content)), content)
     frame = b"".join(parts)
     if len(frame) > MESSAGE_MAX_BYTES:
-        raise ValueError(f"{len(frame):,} bytes are more than one message has, {MESSAGE_MAX_BYTES:,}")
+        raise ValueError(f"message too large: {len(frame):,} bytes (limit: {MESSAGE_MAX_BYTES:,})")
     return frame
 
 
@@ -81,11 +81,11 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
             at += _PART.size
             content = bytes(view[at : at + size])
             if len(content) != size or kind not in (_BYTES, _JSON):
-                raise RemoteError("a value that is cut off, or of no known kind")
+                raise RemoteError("malformed frame: a value is truncated or has an unknown type")
             values.append(content if kind == _BYTES else json.loads(content))
             at += size
     except (struct.error, ValueError, RecursionError) as error:
-        raise RemoteError(f"no values: {error}") from error
+        raise RemoteError(f"malformed frame: {error}") from error
     return values
 
 
@@ -94,7 +94,7 @@ def pack_call(method: object, arguments: Sequence[object], keywords: Mapping[str
     if callable(method) and (name := getattr(method, "__name__", "")).isidentifier():
         method = name
     if not isinstance(method, str) or not method:
-        raise TypeError(f"wanted a name first, not {method!r:.80}")
+        raise TypeError(f"expected a method or task name, or a named function, got {method!r:.80}")
     return pack([method, list(keywords), *arguments, *keywords.values()])
 
 
@@ -105,7 +105,7 @@ def unpack_call(frame: bytes | memoryview) -> Call:
         ):
             first = len(values) - len(names)
             return Call(method, values[:first], dict(zip(names, values[first:], strict=True)))
-    raise RemoteError("values that are no call")
+    raise RemoteError("malformed call: expected a method name and arguments")
 
 
 def method_of(call: bytes) -> str:
@@ -114,7 +114,7 @@ def method_of(call: bytes) -> str:
     match unpack(call[: _PART.size + size]):
         case [str(method)]:
             return method
-    raise RemoteError("values that are no call")
+    raise RemoteError("malformed call: expected a method name")
 
 
 def pack_value(value: object) -> bytes:
@@ -142,4 +142,4 @@ def unpack_outcome(frame: bytes | memoryview) -> Any:
             return value
         case ["error", str(kind), str(text)]:
             raise HandlerError(kind, text)
-    raise RemoteError("values that are no outcome")
+    raise RemoteError("malformed outcome: expected a value or an error")
