@@ -19,7 +19,7 @@ from typing import Any, Final
 from dws.addresses import split_netloc
 from dws.apps.asgi_http import HttpCall, Message
 from dws.apps.asgi_websocket import WebSocketCall
-from dws.apps.exchange import Exchange
+from dws.apps.exchange import AppExchange
 from dws.errors import ConfigError
 
 _log = logging.getLogger("dws.app")
@@ -48,7 +48,7 @@ class Asgi:
         self._server = server
         self._loop = _new_loop()
         self._loop.set_default_executor(ThreadPoolExecutor(threads, thread_name_prefix=f"app-{name}"))
-        self._pending: deque[Exchange] = deque()
+        self._pending: deque[AppExchange] = deque()
         self._is_scheduled = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._lifespan = _Lifespan(app, name)
@@ -68,7 +68,7 @@ class Asgi:
             self.stop()
             raise
 
-    def begin(self, exchange: Exchange) -> None:
+    def begin(self, exchange: AppExchange) -> None:
         """Queue a request for the app. Safe to call from any thread."""
         self._pending.append(exchange)
         if not self._is_scheduled:
@@ -119,7 +119,7 @@ class Asgi:
         while self._pending:
             self._tasks.add(self._loop.create_task(self._handle(self._pending.popleft()), context=Context()))
 
-    async def _handle(self, exchange: Exchange) -> None:
+    async def _handle(self, exchange: AppExchange) -> None:
         call = (WebSocketCall if exchange.request.websocket else HttpCall)(exchange, self._name)
         try:
             await call.run(self._app, self._scope(exchange))
@@ -128,7 +128,7 @@ class Asgi:
         finally:
             self._tasks.discard(asyncio.current_task())
 
-    def _scope(self, exchange: Exchange) -> Message:
+    def _scope(self, exchange: AppExchange) -> Message:
         request = exchange.request
         headers = [
             (name.lower().encode("latin-1", "replace"), value.encode("latin-1", "replace"))
@@ -195,7 +195,7 @@ class _Lifespan:
             elif not self.started.done():
                 # ASGI says to continue. An exception after lifespan.startup may be a real failure, so warn.
                 level = logging.WARNING if self._startup_sent else logging.INFO
-                _log.log(level, "app %s: assuming no lifespan support because it raised %r", self._name, error)
+                _log.log(level, "app %s: assuming no lifespan support: it raised %r", self._name, error)
         if not self.started.done():
             self.started.set_result(None)
 

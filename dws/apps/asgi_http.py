@@ -4,8 +4,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
-from dws.apps.exchange import Exchange, Gone
-from dws.apps.reply import PART_BYTES, WAIT_MOST_S, BadAnswer, Reply, as_bytes, checked_headers, cut
+from dws.apps.exchange import AppExchange, ClientDisconnected
+from dws.apps.reply import (
+    CLIENT_TIMEOUT_S,
+    PART_BYTES,
+    InvalidResponse,
+    ResponseWriter,
+    as_bytes,
+    checked_headers,
+    cut,
+)
 
 _T = TypeVar("_T")
 Message = dict[str, Any]
@@ -14,10 +22,10 @@ Message = dict[str, Any]
 _IGNORED_MAX: Final = 100
 
 
-class HttpCall(Reply):
+class HttpCall(ResponseWriter):
     """One HTTP request to an ASGI app. `send_message` waits while the client is slower than the app."""
 
-    def __init__(self, exchange: Exchange, app_name: str) -> None:
+    def __init__(self, exchange: AppExchange, app_name: str) -> None:
         super().__init__(exchange, app_name)
         self._has_read = False
         self._ignored = 0
@@ -35,7 +43,7 @@ class HttpCall(Reply):
                 part = exchange.receive()
                 if part is None:
                     part = await self._soon(exchange.receive)
-            except Gone:
+            except ClientDisconnected:
                 return {"type": "http.disconnect"}
             self._has_read = not (part and exchange.request.more)
             return {"type": "http.request", "body": part, "more_body": not self._has_read}
@@ -49,21 +57,21 @@ class HttpCall(Reply):
         kind = message["type"]
         if kind == "http.response.start":
             if self.status:
-                raise BadAnswer("the app sent http.response.start twice")
+                raise InvalidResponse("the app sent http.response.start twice")
             status = message["status"]
             if not isinstance(status, int) or not 200 <= status <= 999:
-                raise BadAnswer(f"the status must be an integer such as 200, got {status!r}")
+                raise InvalidResponse(f"the status must be an integer such as 200, got {status!r}")
             self.begin(int(status), *checked_headers(decoded(message.get("headers", ()))))
         elif kind != "http.response.body":
-            raise BadAnswer(f"the app sent the unsupported message type {kind}")
+            raise InvalidResponse(f"the app sent the unsupported message type {kind}")
         elif not self.status:
-            raise BadAnswer("the app sent http.response.body before http.response.start")
+            raise InvalidResponse("the app sent http.response.body before http.response.start")
         else:
             part = as_bytes(message.get("body", b""))
             more = bool(message.get("more_body", False))
             try:
                 await self._take(part, more)
-            except Gone:
+            except ClientDisconnected:
                 # After its last message, an app may continue with background work. A streaming app must stop.
                 if more:
                     raise
@@ -86,7 +94,7 @@ class HttpCall(Reply):
         if not more:
             self.is_over = True
         if self._is_done():
-            self._look()  # wake any task that waits for the response to end
+            self._wake_waiters()  # wake any task that waits for the response to end
         if more:
             await asyncio.sleep(0)  # let other requests run, even if this client is fast
 
@@ -97,7 +105,7 @@ class HttpCall(Reply):
             self.send(part)
         self._ignored += 1
         if self._ignored > _IGNORED_MAX:
-            raise Gone("the response has ended, but the app keeps sending body data")
+            raise ClientDisconnected("the response has ended, but the app keeps sending body data")
 
     def _has_room(self) -> bool | None:
         return self.exchange.has_room() or None
@@ -107,25 +115,25 @@ class HttpCall(Reply):
         if self.exchange.ended:
             return
         if self.exchange.is_gone:
-            raise Gone
+            raise ClientDisconnected
         if not self.status:
-            raise BadAnswer("the app returned without sending http.response.start")
-        raise BadAnswer("the app returned without sending a final http.response.body")
+            raise InvalidResponse("the app returned without sending http.response.start")
+        raise InvalidResponse("the app returned without sending a final http.response.body")
 
     async def _soon(self, poll: Callable[[], _T | None]) -> _T:
         """Wait for `poll` to return a value. Raises ClientDisconnected if the client stalls or leaves."""
         try:
-            async with asyncio.timeout(WAIT_MOST_S):
+            async with asyncio.timeout(CLIENT_TIMEOUT_S):
                 return await self._until(poll)
         except TimeoutError:
-            raise Gone(f"the client was inactive for {WAIT_MOST_S:g} s") from None
+            raise ClientDisconnected(f"the client was inactive for {CLIENT_TIMEOUT_S:g} s") from None
 
     async def _until(self, poll: Callable[[], _T | None]) -> _T:
         """Wait until `poll` returns a value other than None, and return that value."""
         loop = asyncio.get_running_loop()
         if self._waiting is None:
             self._waiting = []
-            self.exchange.watch(lambda: _notify(loop, self._look))
+            self.exchange.watch(lambda: _notify(loop, self._wake_waiters))
         while (found := poll()) is None:
             moved = loop.create_future()
             # An app that polls for a disconnect cancels a wait each time.
@@ -133,7 +141,7 @@ class HttpCall(Reply):
             await moved
         return found
 
-    def _look(self) -> None:
+    def _wake_waiters(self) -> None:
         if self._waiting:
             for moved in self._waiting:
                 if not moved.done():
@@ -152,4 +160,4 @@ def decoded(headers: Any) -> list[tuple[str, str]]:
     try:
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in headers]
     except (TypeError, ValueError, AttributeError):
-        raise BadAnswer("the response headers must be a list of (name, value) pairs of bytes") from None
+        raise InvalidResponse("the response headers must be a list of (name, value) pairs of bytes") from None

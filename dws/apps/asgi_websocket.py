@@ -17,8 +17,8 @@ from websockets.frames import CloseCode
 from websockets.utils import accept_key
 
 from dws.apps.asgi_http import HttpCall, Message, decoded
-from dws.apps.exchange import Exchange, Gone
-from dws.apps.reply import BadAnswer, as_bytes, checked_headers, cut
+from dws.apps.exchange import AppExchange, ClientDisconnected
+from dws.apps.reply import InvalidResponse, as_bytes, checked_headers, cut
 from dws.apps.websocket import WebSocket
 
 #: 16 bytes in base64.
@@ -32,7 +32,7 @@ _DENIAL: Final = "websocket.http.response"
 class WebSocketCall(HttpCall):
     """A WebSocket connection to an ASGI app. It behaves like an HTTP request until the app accepts it."""
 
-    def __init__(self, exchange: Exchange, app_name: str) -> None:
+    def __init__(self, exchange: AppExchange, app_name: str) -> None:
         super().__init__(exchange, app_name)
         self._socket = WebSocket(monotonic())
         self._is_announced = False
@@ -43,7 +43,7 @@ class WebSocketCall(HttpCall):
     async def run(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
         if self._field("version") != _VERSION or not _KEY.fullmatch(self._field("key")):
             text = f"expected Sec-WebSocket-Version {_VERSION} and a Sec-WebSocket-Key of 16 bytes\n"
-            self.exchange.answer(400, [_PLAIN_TEXT, ("sec-websocket-version", _VERSION)], text.encode())
+            self.exchange.respond(400, [_PLAIN_TEXT, ("sec-websocket-version", _VERSION)], text.encode())
             return
         code = CloseCode.INTERNAL_ERROR
         try:
@@ -55,7 +55,7 @@ class WebSocketCall(HttpCall):
                 self._socket.close(code)
                 self._flush_frames()
         if not (self.status or self._is_done()):
-            raise BadAnswer("the app returned without websocket.accept or websocket.close")
+            raise InvalidResponse("the app returned without websocket.accept or websocket.close")
         self._check_end()
 
     def _field(self, suffix: str) -> str:
@@ -82,7 +82,7 @@ class WebSocketCall(HttpCall):
     def _next_message(self) -> Message | None:
         socket = self._socket
         if (data := socket.take()) is not None:
-            self._look()  # the reader may have buffer space again
+            self._wake_waiters()  # the reader may have buffer space again
             return {"type": "websocket.receive", "text" if isinstance(data, str) else "bytes": data}
         if self._is_done():
             socket.lose()
@@ -106,7 +106,8 @@ class WebSocketCall(HttpCall):
         elif kind.startswith(_DENIAL) and not is_accepted:
             await super().send_message(message | {"type": kind.removeprefix("websocket.")})
         else:
-            raise BadAnswer(f"the app sent {kind} {'after' if self.status else 'before'} the handshake ended")
+            when = "after" if self.status else "before"
+            raise InvalidResponse(f"the app sent {kind} {when} the handshake response")
 
     def _accept(self, message: Message) -> None:
         fields = [("sec-websocket-accept", accept_key(self._field("key")))]
@@ -127,7 +128,7 @@ class WebSocketCall(HttpCall):
 
     def _may_send(self) -> bool | None:
         if self._socket.closed is not None:
-            raise Gone("the WebSocket is closed")
+            raise ClientDisconnected("the WebSocket is closed")
         return self._has_room()
 
     async def _read(self) -> None:
@@ -138,11 +139,11 @@ class WebSocketCall(HttpCall):
                     await self._until(self._read_once)
             except TimeoutError:
                 socket.tick(monotonic())
-            except Gone:
+            except ClientDisconnected:
                 socket.lose()
             # A client that sends pings but never reads must not fill the memory with pongs.
             self._are_pongs_waiting |= not self._flush_frames()
-            self._look()
+            self._wake_waiters()
             await asyncio.sleep(0)
 
     def _read_once(self) -> bool | None:
@@ -164,10 +165,10 @@ class WebSocketCall(HttpCall):
         """Queue all outgoing frames at once, so none are interleaved. Return False if the buffer is full."""
         exchange, has_room = self.exchange, True
         if data := self._socket.outgoing():
-            with suppress(Gone):  # the app's next call reports the disconnect
+            with suppress(ClientDisconnected):  # the app's next call reports the disconnect
                 for piece in cut(data):
                     has_room = exchange.send(piece)
         if self._socket.closed is not None:
             exchange.end()
-            self._look()
+            self._wake_waiters()
         return has_room

@@ -24,7 +24,7 @@ class _HostCluster:
 _clients: Final[dict[int, Client]] = {}
 
 
-def served_by(balancer: str, keyring: Keyring | None, place: str = "") -> None:
+def set_host_cluster(balancer: str, keyring: Keyring | None, place: str = "") -> None:
     """Set the cluster that `client` connects to."""
     _HostCluster.balancer = balancer
     _HostCluster.keyring = keyring

@@ -21,14 +21,14 @@ ROOM_BYTES: Final = 512 * KIB
 Headers = Sequence[tuple[str, str]]
 
 
-class Gone(ConnectionError):
+class ClientDisconnected(ConnectionError):
     """The client, or the HTTP process that forwarded its request, is gone. Nobody needs the response.
 
     This is an OSError because ASGI requires one, and frameworks recognize it as a disconnect.
     """
 
 
-class Exchange:
+class AppExchange:
     """One request to an app and its response. `body` is the whole request body unless `request.more` is set.
 
     `changed` is called, from any thread, when the node's loop has work to do for this exchange.
@@ -39,7 +39,7 @@ class Exchange:
         "_wake", "broken", "ended", "headers", "is_draining", "moved_at", "request", "status",
     )  # fmt: skip
 
-    def __init__(self, request: AppRequest, body: bytes, changed: "Callable[[Exchange], None]") -> None:
+    def __init__(self, request: AppRequest, body: bytes, changed: "Callable[[AppExchange], None]") -> None:
         self.request = request
         self.status = 0
         """The response status, or 0 until the response starts."""
@@ -117,7 +117,7 @@ class Exchange:
         self.broken = reason
         self._changed(self)
 
-    def answer(self, status: int, headers: Headers, body: bytes) -> None:
+    def respond(self, status: int, headers: Headers, body: bytes) -> None:
         """Send a complete response in one call. This is the fastest path."""
         self._check()
         self.headers = headers
@@ -140,7 +140,7 @@ class Exchange:
 
     def _check(self) -> None:
         if self._gone:
-            raise Gone("the client has disconnected")
+            raise ClientDisconnected("the client has disconnected")
 
     # -- the loop's side --------------------------------------------------------------------------
 

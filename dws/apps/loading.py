@@ -24,12 +24,12 @@ _EXAMPLE: Final = "expected MODULE:NAME, such as shop:app"
 _DEFAULT_NAMES: Final = ("app", "application")
 
 
-class App(NamedTuple):
+class LoadedApp(NamedTuple):
     call: Callable[..., Any]
     is_asgi: bool
 
 
-def load(target: str) -> App:
+def load(target: str) -> LoadedApp:
     """Load `module:name`, `module:factory()`, or a module that defines `app` or `application`. The module may
     also be given as a file path. The current directory is searched first."""
     source, _, expression = target.strip().partition(":")
@@ -130,7 +130,7 @@ def _attribute(owner: Any, name: str, module: ModuleType) -> Any:
     try:
         return getattr(owner, name)
     except AttributeError:
-        raise ConfigError(f"{_module_text(module)} has no attribute {name}{_suggestion(owner, name)}") from None
+        raise ConfigError(f"{_module_text(module)} has no member {name}{_suggestion(owner, name)}") from None
 
 
 def _default_app(module: ModuleType) -> Any:
@@ -157,7 +157,7 @@ def _suggestion(owner: Any, name: str) -> str:
     return f": did you mean {close[0]}?" if close else ""
 
 
-def _classify(found: Any, label: str) -> App:
+def _classify(found: Any, label: str) -> LoadedApp:
     if not callable(found):
         raise ConfigError(f"{label} is {_describe(found)}, not an app: expected a WSGI or ASGI callable")
     if inspect.isclass(found):
@@ -166,16 +166,16 @@ def _classify(found: Any, label: str) -> App:
                 raise ConfigError(f"{label} is a class: use an instance, such as app = {found.__name__}()")
             raise ConfigError(_asgi_2(label))
         # Its instances are either awaitable (ASGI) or iterate over the response body (PEP 3333).
-        return App(found, hasattr(found, "__await__"))
+        return LoadedApp(found, hasattr(found, "__await__"))
     is_coroutine = inspect.iscoroutinefunction(found) or inspect.iscoroutinefunction(
         getattr(found, "__call__", None)  # noqa: B004 - the method itself is wanted
     )
     if is_coroutine or (not _takes(found, 2) and _takes(found, 3)):
         if not _takes(found, 3):
             raise ConfigError(f"{label} is not an ASGI app: it cannot be called with scope, receive and send")
-        return App(found, True)
+        return LoadedApp(found, True)
     if _takes(found, 2):
-        return App(found, False)
+        return LoadedApp(found, False)
     if _takes(found, 0):
         raise ConfigError(f"{label} takes no arguments: if it is an app factory, use {label}()")
     if _takes(found, 1):

@@ -27,8 +27,8 @@ import zmq
 from msgspec import Struct
 
 from dws import messages
-from dws.apps.exchange import Exchange
-from dws.apps.executor import Running
+from dws.apps.exchange import AppExchange
+from dws.apps.running import Executor
 from dws.errors import BadRequest
 from dws.limits import FRAME_MAX_BYTES, KIB, MIB, RESPONSE_BOUNDS_S
 from dws.messages import (
@@ -132,7 +132,7 @@ class _Proxy:
         self.heard_at = 0.0
 
 
-class _AppCall(Exchange):
+class _AppCall(AppExchange):
     """A request in progress. `awaited` is what the HTTP process waits for: the response head or more data.
     `unacked` counts the body parts that are not acknowledged yet because the buffer was full."""
 
@@ -220,7 +220,7 @@ class AppNode:
             AppLeave: self._leave,
         }
 
-    def run(self, executor: Running) -> int:
+    def run(self, executor: Executor) -> int:
         """Serve requests with `executor` until the worker stops, and return the process's exit code."""
         self._executor = executor
         interrupts.take(lambda *_: self.stop())
@@ -479,7 +479,7 @@ class AppNode:
         if self._hello.draining or self._hello.ending:
             for visit in self._websockets:
                 visit.drain()
-        self._abandoned = self._executor.lost()
+        self._abandoned = self._executor.abandoned()
         if self._executor.is_stuck(now, timeout_s) and self._ends_at is None:
             _log.error("%s: exiting: the app has blocked all threads or its event loop", self._settings.name)
             self._exit_code = STUCK

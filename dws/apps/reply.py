@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 from urllib.parse import quote
 
-from dws.apps.exchange import Exchange, Gone, Headers
+from dws.apps.exchange import AppExchange, ClientDisconnected, Headers
 from dws.limits import KIB
 
 _log = logging.getLogger("dws.app")
@@ -32,7 +32,7 @@ _PLAIN, _LENGTH, _HOP = range(3)
 _kinds: dict[str, int] = {}
 _KINDS_MAX: Final = 1024
 #: A fallback timeout. Normally the HTTP process times out much earlier and notifies the worker.
-WAIT_MOST_S: Final = 600.0
+CLIENT_TIMEOUT_S: Final = 600.0
 
 #: How many chained exceptions are searched for a client disconnect.
 _CHAIN_MAX: Final = 20
@@ -55,7 +55,7 @@ _BAD: Final = _PAGE.format(
 ).encode()
 
 
-class BadAnswer(Exception):
+class InvalidResponse(Exception):
     """The app's response violates HTTP, WSGI or ASGI. The message is meant for the app's author."""
 
 
@@ -79,21 +79,21 @@ def checked_headers(headers: Iterable[tuple[str, str]]) -> tuple[list[tuple[str,
                 if kind == _HOP:
                     continue
                 if not value.isdecimal() or (length >= 0 and length != int(value)):
-                    raise BadAnswer(f"Content-Length {value!r} is invalid or conflicts with another one")
+                    raise InvalidResponse(f"Content-Length {value!r} is invalid or conflicts with another")
                 if length >= 0:
                     continue
                 length = int(value)
             checked.append((name, value))
     except (TypeError, ValueError):
-        raise BadAnswer("the response headers must be a list of (name, value) pairs") from None
+        raise InvalidResponse("the response headers must be a list of (name, value) pairs") from None
     return checked, length
 
 
 def _checked_name(name: Any) -> tuple[str, int]:
     if not isinstance(name, str):
-        raise BadAnswer(f"a header name must be a str, got {name!r}")
+        raise InvalidResponse(f"a header name must be a str, got {name!r}")
     if not _TOKEN.fullmatch(name):
-        raise BadAnswer(f"invalid header name {name!r}: use letters, digits and hyphens")
+        raise InvalidResponse(f"invalid header name {name!r}: use letters, digits and hyphens")
     name = str.__str__(name)
     low = name.lower()
     kind = _LENGTH if low == "content-length" else _HOP if low in _HOP_BY_HOP else _PLAIN
@@ -104,11 +104,11 @@ def _checked_name(name: Any) -> tuple[str, int]:
 
 def _checked_value(name: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise BadAnswer(f"the value of the header {name} must be a str, got {value!r}")
+        raise InvalidResponse(f"the value of the header {name} must be a str, got {value!r}")
     if found := _INVALID_CHARACTER.search(value):
         char = found[0]
         problem = "is not latin-1" if char > "\xff" else "is a control character"
-        raise BadAnswer(f"the header {name} contains {char!r}, which {problem}: encode or omit the value")
+        raise InvalidResponse(f"the header {name} contains {char!r}, which {problem}: encode or remove it")
     return str.__str__(value)
 
 
@@ -119,7 +119,7 @@ def as_bytes(part: Any) -> bytes:
     if isinstance(part, (bytearray, memoryview)):
         return bytes(part)
     hint = ": encode it" if isinstance(part, str) else ""
-    raise BadAnswer(f"the response body must consist of bytes, got {type(part).__name__}{hint}")
+    raise InvalidResponse(f"the response body must consist of bytes, got {type(part).__name__}{hint}")
 
 
 def cut(part: bytes) -> Iterable[bytes]:
@@ -132,7 +132,7 @@ def _pieces(part: bytes) -> Iterator[bytes]:
         yield part[begin : begin + PART_BYTES]
 
 
-class Reply:
+class ResponseWriter:
     """Writes one response: call `begin`, `send` for each part, then `finish`; or call `fail` at any time.
 
     The status and headers are sent with the first body bytes, and can be replaced until then.
@@ -149,7 +149,7 @@ class Reply:
         "status",
     )
 
-    def __init__(self, exchange: Exchange, app_name: str) -> None:
+    def __init__(self, exchange: AppExchange, app_name: str) -> None:
         self.exchange = exchange
         self.status = 0
         """The status that the app has set, or 0 if it has not set one yet."""
@@ -180,7 +180,7 @@ class Reply:
                 self.send(body)
             self.finish()
         else:
-            self.exchange.answer(self.status, self._headers, body)
+            self.exchange.respond(self.status, self._headers, body)
 
     def expect(self, size: int) -> None:
         """Declare the body size before any of it is sent. Raises InvalidResponse if it is too short.
@@ -204,7 +204,7 @@ class Reply:
                 self._drop(f"the body exceeds its Content-Length of {self._length:,} and was truncated")
             return True
         if self._is_bare:
-            exchange.answer(self.status, self._headers, b"")
+            exchange.respond(self.status, self._headers, b"")
             if exchange.request.method != "HEAD":
                 self._drop(f"a {self.status} response must not have a body: the body was discarded")
             self.is_over = True
@@ -215,7 +215,7 @@ class Reply:
             part = part[:-over_bytes]
             self._drop(f"the body exceeds its Content-Length of {self._length:,} and was truncated")
         if over_bytes >= 0 and not exchange.status:
-            exchange.answer(self.status, self._headers, part)
+            exchange.respond(self.status, self._headers, part)
             return True
         if not exchange.status:
             exchange.start(self.status, self._headers)
@@ -230,7 +230,7 @@ class Reply:
         if exchange.status:
             return
         if self._is_bare:
-            exchange.answer(self.status, self._headers, b"")
+            exchange.respond(self.status, self._headers, b"")
             self.is_over = True
         else:
             exchange.start(self.status, self._headers)
@@ -246,10 +246,10 @@ class Reply:
         if exchange.status:
             exchange.end()
         else:
-            exchange.answer(self.status, self._headers, b"")
+            exchange.respond(self.status, self._headers, b"")
 
-    def _too_short(self, size: int) -> BadAnswer:
-        return BadAnswer(f"Content-Length is {self._length:,}, but the body has {size:,} bytes")
+    def _too_short(self, size: int) -> InvalidResponse:
+        return InvalidResponse(f"Content-Length is {self._length:,}, but the body has {size:,} bytes")
 
     def _drop(self, reason: str) -> None:
         self.is_over = True
@@ -267,7 +267,7 @@ class Reply:
             ending = "aborting the response"
         else:
             ending = "sending an error page"
-        if isinstance(error, BadAnswer):
+        if isinstance(error, InvalidResponse):
             status, page = 502, _BAD
             _log.error("%s: invalid response (%s): %s", self.where, ending, error)
         else:
@@ -279,8 +279,8 @@ class Reply:
             exchange.fail("the app failed")
             return
         try:
-            exchange.answer(status, _PAGE_HEADERS, b"" if exchange.request.method == "HEAD" else page)
-        except Gone:
+            exchange.respond(status, _PAGE_HEADERS, b"" if exchange.request.method == "HEAD" else page)
+        except ClientDisconnected:
             pass
 
     @property
@@ -293,10 +293,10 @@ class Reply:
 def _is_disconnect(error: BaseException | None) -> bool:
     """Return True if `error` was caused by a client disconnect, even if a framework has wrapped it."""
     for _ in range(_CHAIN_MAX):
-        if error is None or isinstance(error, Gone):
+        if error is None or isinstance(error, ClientDisconnected):
             break
         if isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]
         else:
             error = error.__cause__ or error.__context__
-    return isinstance(error, Gone)
+    return isinstance(error, ClientDisconnected)

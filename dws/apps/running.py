@@ -8,29 +8,29 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final, Protocol
 
-from dws.apps.exchange import Exchange
+from dws.apps.exchange import AppExchange
 
 
-class Running(Protocol):
+class Executor(Protocol):
     """Runs an app's requests. The node's loop calls these methods, so none of them may block."""
 
     @property
-    def begin(self) -> Callable[[Exchange], None]: ...
+    def begin(self) -> Callable[[AppExchange], None]: ...
 
-    def lost(self) -> int:
+    def abandoned(self) -> int:
         """Return the number of abandoned requests that the app is still processing."""
 
     def is_stuck(self, now: float, timeout_s: float) -> bool:
         """Return True if the app has been unable to start any request for `timeout_s`."""
 
-    def where(self, exchange: Exchange) -> str:
+    def where(self, exchange: AppExchange) -> str:
         """Return a log suffix that shows what the app is doing for a request, or "" if that is unknown."""
 
 
 class RequestHandler(Protocol):
     """Calls the app for one request, in one of the app's threads."""
 
-    def answer(self, exchange: Exchange) -> None:
+    def handle(self, exchange: AppExchange) -> None:
         """Run the app and send its response. Never raises."""
 
 
@@ -39,30 +39,30 @@ class Threads:
 
     def __init__(self, handler: RequestHandler, threads: int) -> None:
         self._handler = handler
-        self._waiting: SimpleQueue[Exchange] = SimpleQueue()
+        self._waiting: SimpleQueue[AppExchange] = SimpleQueue()
         self.begin = self._waiting.put
-        self._busy: Final[dict[int, tuple[Exchange, float]]] = {}
+        self._busy: Final[dict[int, tuple[AppExchange, float]]] = {}
         self._threads = threads
         for number in range(threads):
             threading.Thread(target=self._work, name=f"app-{number}", daemon=True).start()
 
     def _work(self) -> None:
-        me, busy, take, answer = (
+        me, busy, take, handle = (
             threading.get_ident(),
             self._busy,
             self._waiting.get,
-            self._handler.answer,
+            self._handler.handle,
         )
         while True:
             exchange = take()
             if exchange.is_gone:
                 continue
             busy[me] = exchange, time.monotonic()
-            answer(exchange)
+            handle(exchange)
             # Drop the references, so that an idle thread does not keep the last request in memory.
             del busy[me], exchange
 
-    def lost(self) -> int:
+    def abandoned(self) -> int:
         return sum(exchange.is_gone for exchange, _ in list(self._busy.values()))
 
     def is_stuck(self, now: float, timeout_s: float) -> bool:
@@ -71,7 +71,7 @@ class Threads:
             exchange.is_gone and now - max(since, exchange.moved_at) >= timeout_s for exchange, since in busy
         )
 
-    def where(self, exchange: Exchange) -> str:
+    def where(self, exchange: AppExchange) -> str:
         ident = next((me for me, (each, _) in list(self._busy.items()) if each is exchange), None)
         frame = sys._current_frames().get(ident) if ident is not None else None
         if frame is None:
@@ -82,7 +82,7 @@ class Threads:
 class AppLoop(Protocol):
     """An app whose requests are tasks of its own event loop (asgi.py)."""
 
-    def begin(self, exchange: Exchange) -> None: ...
+    def begin(self, exchange: AppExchange) -> None: ...
 
     def soon(self, call: Callable[[], None]) -> None:
         """Schedule `call` on the app's event loop."""
@@ -96,7 +96,7 @@ class Tasks:
         self._soon = loop.soon
         self._pinged_at: float | None = None
 
-    def lost(self) -> int:
+    def abandoned(self) -> int:
         return 0
 
     def is_stuck(self, now: float, timeout_s: float) -> bool:
@@ -108,5 +108,5 @@ class Tasks:
     def _on_pong(self) -> None:
         self._pinged_at = None
 
-    def where(self, exchange: Exchange) -> str:
+    def where(self, exchange: AppExchange) -> str:
         return ""

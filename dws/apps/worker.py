@@ -8,8 +8,8 @@ import msgspec
 
 from dws.addresses import parts_of
 from dws.apps.asgi import Asgi
-from dws.apps.cluster import served_by
-from dws.apps.loading import App, load
+from dws.apps.cluster import set_host_cluster
+from dws.apps.loading import LoadedApp, load
 from dws.apps.node import STUCK, AppNode, AppNodeSettings
 from dws.apps.running import Tasks, Threads
 from dws.apps.wsgi import Wsgi
@@ -22,7 +22,7 @@ TASKS: Final = 256
 
 def run_worker(settings: AppNodeSettings) -> int:
     """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start."""
-    served_by(settings.balancer, keyring_of(settings.keys), settings.place)
+    set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
     loaded = load(settings.app)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
     node = AppNode(settings)
@@ -37,7 +37,7 @@ def run_worker(settings: AppNodeSettings) -> int:
     return code
 
 
-def _run(node: AppNode, loaded: App, settings: AppNodeSettings) -> int:
+def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
     host, port = parts_of(node.endpoint)
     server = host, int(port)
     if not loaded.is_asgi:

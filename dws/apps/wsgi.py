@@ -18,8 +18,8 @@ from typing import Any, Final, TypeVar
 from urllib.parse import unquote_to_bytes
 
 from dws.addresses import split_netloc
-from dws.apps.exchange import ROOM_BYTES, Exchange, Gone
-from dws.apps.reply import WAIT_MOST_S, BadAnswer, Reply, as_bytes, checked_headers, cut
+from dws.apps.exchange import ROOM_BYTES, AppExchange, ClientDisconnected
+from dws.apps.reply import CLIENT_TIMEOUT_S, InvalidResponse, ResponseWriter, as_bytes, checked_headers, cut
 from dws.limits import KIB
 from dws.messages import AppRequest
 
@@ -64,7 +64,7 @@ class Wsgi:
             "wsgi.input_terminated": True,
         }
 
-    def handle(self, exchange: Exchange) -> None:
+    def handle(self, exchange: AppExchange) -> None:
         call = _Call(exchange, self._name)
         parts: Any = None
         try:
@@ -181,13 +181,13 @@ def _status_number(status: Any) -> int:
     digits = status.partition(" ")[0] if isinstance(status, str) else ""
     # 1xx statuses are informational, and cannot be the final response.
     if not (len(digits) == 3 and digits.isascii() and digits.isdecimal() and digits >= "200"):
-        raise BadAnswer(f"the status must be a string such as '200 OK', got {status!r}")
+        raise InvalidResponse(f"the status must be a string such as '200 OK', got {status!r}")
     if len(_statuses) < _STATUSES_MAX:
         _statuses[status] = int(digits)
     return int(digits)
 
 
-class _Call(Reply):
+class _Call(ResponseWriter):
     """One call of a WSGI app: provides `start_response` and `write`, and blocks for a slow client."""
 
     _moved: Condition | None = None  # created lazily, because few requests need to wait
@@ -198,7 +198,7 @@ class _Call(Reply):
     ) -> Callable[[bytes], None]:
         if self.status:
             if exc_info is None:
-                raise BadAnswer("the app called start_response twice without exc_info")
+                raise InvalidResponse("the app called start_response twice without exc_info")
             if self.exchange.status:
                 try:
                     raise exc_info[1].with_traceback(exc_info[2])
@@ -235,13 +235,14 @@ class _Call(Reply):
 
     def send_parts(self, parts: Any) -> None:
         if isinstance(parts, (str, bytes)):
-            raise BadAnswer(
+            raise InvalidResponse(
                 f"the app returned {type(parts).__name__}: expected a list of bytes, such as [b'Hello']"
             )
         try:
             parts = iter(parts)
         except TypeError:
-            raise BadAnswer(f"the app returned {type(parts).__name__}, not an iterable of bytes") from None
+            text = f"the app returned {type(parts).__name__}: expected an iterable of bytes"
+            raise InvalidResponse(text) from None
         for part in parts:
             self.write(part)
             if self.is_over:
@@ -251,7 +252,7 @@ class _Call(Reply):
 
     def _check_begun(self) -> None:
         if not self.status:
-            raise BadAnswer("the app did not call start_response before returning its body")
+            raise InvalidResponse("the app did not call start_response before returning its body")
 
     def _has_space(self) -> bool | None:
         return self.exchange.has_room() or None
@@ -277,8 +278,8 @@ class _Call(Reply):
             if (found := poll()) is not None:
                 return found
             with moved:
-                if self._moves == moves and not moved.wait(WAIT_MOST_S):
-                    raise Gone(f"the client was inactive for {WAIT_MOST_S:g} s")
+                if self._moves == moves and not moved.wait(CLIENT_TIMEOUT_S):
+                    raise ClientDisconnected(f"the client was inactive for {CLIENT_TIMEOUT_S:g} s")
 
 
 class _Body(io.RawIOBase):

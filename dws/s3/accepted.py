@@ -10,7 +10,7 @@ from typing import Final
 from dws.s3.answers import OWNER_ID
 from dws.s3.checksums import CHECKSUM_PREFIX, checksum_fields
 from dws.s3.errors import S3Error
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.upload_checks import OBJECT_SIZE
 
 #: In the parameters of an operation: any parameter with a value is ignored, such as a cache buster.
@@ -23,7 +23,7 @@ _CONSTRAINTS: Final = frozenset({OBJECT_SIZE, "content-range", "x-amz-copy-sourc
 _EXPECTED_OWNERS: Final = ("x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner")
 
 
-def unknown_parameter(request: Request, parameters: Collection[str]) -> str:
+def unknown_parameter(request: S3Request, parameters: Collection[str]) -> str:
     """Return the name of a query parameter that is neither harmless nor one of `parameters`, or ""."""
     for name, value in request.query.items():
         is_known = name in parameters or name in ("", "versionId") or (value and ANY_WITH_VALUE in parameters)
@@ -32,7 +32,7 @@ def unknown_parameter(request: Request, parameters: Collection[str]) -> str:
     return ""
 
 
-def check_conditions(request: Request, enforced: Collection[str]) -> None:
+def check_conditions(request: S3Request, enforced: Collection[str]) -> None:
     """Raise S3Error if the request has a precondition that its operation would ignore.
 
     Args:

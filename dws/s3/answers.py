@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from dws.errors import DwsError
 from dws.s3.errors import S3Error, s3_error
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.xml import DECLARATION, element, fields, root
 
 #: dws has no user accounts, so all buckets and objects have the same owner.
@@ -18,26 +18,26 @@ _HEADERS: Final = [("content-type", "application/xml")]
 _KEEPALIVE_S: Final = 5.0
 
 
-def answer_xml(request: Request, name: str, *children: str) -> None:
-    request.answer(200, _HEADERS, (DECLARATION + root(name, *children)).encode())
+def respond_xml(request: S3Request, name: str, *children: str) -> None:
+    request.respond(200, _HEADERS, (DECLARATION + root(name, *children)).encode())
 
 
-async def answer_when_done(
-    request: Request, name: str, work: Coroutine[Any, Any, str], silence_s: float = _KEEPALIVE_S
+async def respond_when_done(
+    request: S3Request, name: str, work: Coroutine[Any, Any, str], keepalive_s: float = _KEEPALIVE_S
 ) -> None:
     """Respond with the XML elements that `work` returns. If `work` is slow, send 200 and then whitespace to
     keep the connection alive, as S3 does. Clients know that an error document may follow."""
     task = asyncio.create_task(work)
     try:
-        await asyncio.wait([task], timeout=silence_s)
+        await asyncio.wait([task], timeout=keepalive_s)
         if task.done():
-            answer_xml(request, name, task.result())
+            respond_xml(request, name, task.result())
             return
         stream = request.response_stream(200, _HEADERS)
         await stream.send_bytes(DECLARATION.encode())
         while not task.done():
             await stream.send_bytes(b" ")
-            await asyncio.wait([task], timeout=silence_s)
+            await asyncio.wait([task], timeout=keepalive_s)
         try:
             document = root(name, task.result()).encode()
         except S3Error as error:

@@ -7,7 +7,7 @@ from dws.limits import LIST_MAX_ENTRIES
 from dws.s3.errors import S3Error
 
 
-def whole_number(name: str, text: str) -> int:
+def parse_uint(name: str, text: str) -> int:
     text = text.strip()
     if not (text.isascii() and text.isdigit() and len(text) < 20):
         raise S3Error("InvalidArgument", f"{name} must be a non-negative integer, got {text[:40]!r}")
@@ -16,7 +16,7 @@ def whole_number(name: str, text: str) -> int:
 
 def limit_of(query: Mapping[str, str], name: str) -> int:
     """Return the maximum number of entries in one listing response, from the query parameter `name`."""
-    return min(whole_number(name, query[name]), LIST_MAX_ENTRIES) if query.get(name) else LIST_MAX_ENTRIES
+    return min(parse_uint(name, query[name]), LIST_MAX_ENTRIES) if query.get(name) else LIST_MAX_ENTRIES
 
 
 def key_encoder(query: Mapping[str, str]) -> Callable[[str], str]:

@@ -30,7 +30,7 @@ _CODES: Final = {
 }
 
 
-class Intake:
+class UploadLimits:
     """Limits that all request bodies in a process share. At most `streams` bodies larger than one chunk are
     read at once, and others wait up to `wait_s`. Buffered bodies may use `collected_bytes` in total."""
 
@@ -49,17 +49,17 @@ class Intake:
 class Body:
     """A request body that is read once and then closed. Reads raise S3Error, or TryAgain under overload."""
 
-    def __init__(self, exchange: Exchange, check: BodyCheck, intake: Intake) -> None:
+    def __init__(self, exchange: Exchange, check: BodyCheck, limits: UploadLimits) -> None:
         self.size = check.size
         """The body size without aws-chunked framing, or -1 if the client did not declare it."""
         self._check = check
-        self._intake = intake
+        self._limits = limits
         self._fields = exchange.headers
         self._reader = BodyReader(exchange, int(self._fields.get("content-length", -1)), _LIMITS)
-        self._collected = Claim(intake.collected)
+        self._collected = Claim(limits.collected)
         self._has_slot = False
         self._has_ended = False
-        intake.readers.add(self._reader)
+        limits.readers.add(self._reader)
 
     @property
     def md5(self) -> bytes:
@@ -84,17 +84,17 @@ class Body:
         if self._has_ended and len(first) <= CHUNK_BYTES:
             return first
         try:
-            async with asyncio.timeout(self._intake.wait_s):
-                self._has_slot = await self._intake.streams.acquire()
+            async with asyncio.timeout(self._limits.wait_s):
+                self._has_slot = await self._limits.streams.acquire()
         except TimeoutError:
             raise TryAgain(_BUSY) from None
         return SizedStream(self._stream(first), self.size)
 
     def close(self) -> None:
-        self._intake.readers.remove(self._reader)
+        self._limits.readers.remove(self._reader)
         self._collected.release()
         if self._has_slot:
-            self._intake.streams.release()
+            self._limits.streams.release()
 
     async def _collect(self, size_bytes: int) -> bytes:
         """Read until more than `size_bytes` have been decoded or the body ends."""

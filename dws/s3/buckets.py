@@ -1,14 +1,14 @@
 """S3 bucket operations. A bucket is a top-level folder of pages, or a marker page if it is empty."""
 
-from dws.s3.answers import OWNER, answer_xml
+from dws.s3.answers import OWNER, respond_xml
 from dws.s3.errors import S3Error
 from dws.s3.names import BUCKETS, PARTS, UPLOADS, check_new_bucket, is_bucket
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
 
 
-async def list_buckets(storage: Storage, request: Request) -> None:
+async def list_buckets(storage: Storage, request: S3Request) -> None:
     """List the buckets that the access key may read. Without a marker, a bucket's creation time is 0."""
     created = {folder: 0.0 async for folder in storage.folders("/")}
     created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
@@ -17,10 +17,10 @@ async def list_buckets(storage: Storage, request: Request) -> None:
         for name, at in sorted(created.items())
         if is_bucket(name) and name.startswith(request.query.get("prefix", "")) and request.may_read(name)
     ]
-    answer_xml(request, "ListAllMyBucketsResult", OWNER, element("Buckets", *buckets))
+    respond_xml(request, "ListAllMyBucketsResult", OWNER, element("Buckets", *buckets))
 
 
-async def create_bucket(storage: Storage, request: Request) -> None:
+async def create_bucket(storage: Storage, request: S3Request) -> None:
     """Create a bucket, ignoring the region. It may already exist: rclone creates it before writing."""
     if request.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
         raise S3Error("NotImplemented", "Object Lock is not supported")
@@ -32,15 +32,15 @@ async def create_bucket(storage: Storage, request: Request) -> None:
         if not await storage.has_pages(request.bucket):
             check_new_bucket(request.bucket)
         await storage.mark(request.bucket)
-    request.answer(200)
+    request.respond(200)
 
 
-async def head_bucket(storage: Storage, request: Request) -> None:
+async def head_bucket(storage: Storage, request: S3Request) -> None:
     await storage.require_bucket(request.bucket)
-    request.answer(200)
+    request.respond(200)
 
 
-async def delete_bucket(storage: Storage, request: Request) -> None:
+async def delete_bucket(storage: Storage, request: S3Request) -> None:
     """Delete an empty bucket and its incomplete multipart uploads."""
     bucket = request.bucket
     await storage.require_bucket(bucket)
@@ -49,4 +49,4 @@ async def delete_bucket(storage: Storage, request: Request) -> None:
     await storage.remove_below(f"{UPLOADS}{bucket}/")
     await storage.remove_below(f"{PARTS}{bucket}/")
     await storage.unmark(bucket)
-    request.answer(204)
+    request.respond(204)

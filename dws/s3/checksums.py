@@ -15,7 +15,7 @@ from awscrt import checksums
 from dws.limits import PAGE_MAX_BYTES
 from dws.s3.chunks import ChunkDecoder
 from dws.s3.errors import S3Error
-from dws.s3.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, Chain
+from dws.s3.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain
 
 CHECKSUM_PREFIX: Final = "x-amz-checksum-"
 #: Headers that have the checksum prefix but carry no checksum.
@@ -84,7 +84,7 @@ class BodyCheck:
     """
 
     def __init__(
-        self, fields: Mapping[str, str], payload: str, chain: Chain | None, *, is_object: bool = True
+        self, fields: Mapping[str, str], payload: str, chain: SignatureChain | None, *, is_object: bool = True
     ) -> None:
         self.decoded_bytes = 0
         self._hashes = {"md5": _ALGORITHMS["md5"]()}

@@ -10,7 +10,7 @@ from typing import Final
 
 from dws.limits import KIB
 from dws.s3.errors import S3Error
-from dws.s3.signatures import Chain
+from dws.s3.signatures import SignatureChain
 
 #: The maximum size of a chunk header, and of the trailer.
 _TEXT_MAX_BYTES: Final = 4 * KIB
@@ -20,7 +20,7 @@ _HEAD: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;chunk-signature=(\w*))?\r\n"
 class ChunkDecoder:
     """Removes aws-chunked framing and checks signatures unless `chain` is None. Raises S3Error."""
 
-    def __init__(self, chain: Chain | None) -> None:
+    def __init__(self, chain: SignatureChain | None) -> None:
         self._chain = chain
         self._text = b""
         self._left_bytes = 0

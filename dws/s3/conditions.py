@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from dws.http.serving import Asked, Shown, Verdict, judge, parse_http_date
 from dws.messages import ABSENT, Record
-from dws.s3.arguments import whole_number
+from dws.s3.arguments import parse_uint
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of
 
@@ -37,7 +37,7 @@ class WriteCondition(NamedTuple):
 UNCONDITIONAL: Final = WriteCondition()
 
 
-def judge_read(headers: Mapping[str, str], record: Record) -> Verdict:
+def evaluate_read(headers: Mapping[str, str], record: Record) -> Verdict:
     """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
     get = headers.get
     asked = Asked(
@@ -67,7 +67,7 @@ def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
     """Check a write's preconditions, and return the version that must still be current when it commits."""
     if_match, if_none_match, since, size_text, modified_text = condition
     _check_syntax((if_match, if_none_match), (since,))
-    size = None if size_text is None else whole_number("the size condition", size_text)
+    size = None if size_text is None else parse_uint("the size condition", size_text)
     modified = None if modified_text is None else _seconds(modified_text)
     if record is None:
         if if_match is not None:

@@ -6,13 +6,13 @@ from urllib.parse import unquote_to_bytes
 
 from dws.errors import SourceChanged
 from dws.messages import ANY, Record, Span
-from dws.s3.answers import answer_when_done
+from dws.s3.answers import respond_when_done
 from dws.s3.arguments import check_version
 from dws.s3.conditions import check_source
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata, checksums_of, etag_of, sent_metadata, stored_metadata
 from dws.s3.names import check_bucket, name_of
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.storage import Storage
 from dws.s3.xml import fields, timestamp
 
@@ -20,7 +20,7 @@ COPY_SOURCE: Final = "x-amz-copy-source"
 _RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
 
 
-async def copy_object(storage: Storage, request: Request) -> None:
+async def copy_object(storage: Storage, request: S3Request) -> None:
     name, metadata = name_of(request.bucket, request.key), sent_metadata(request.headers)
     directive = request.headers.get("x-amz-metadata-directive", "COPY").upper()
     if directive not in ("COPY", "REPLACE"):
@@ -34,11 +34,11 @@ async def copy_object(storage: Storage, request: Request) -> None:
     condition = await storage.condition(request, name)
     metadata = metadata.plus({ETAG: etag_of(source)} | checksums_of(source))
     work = copy(storage, request, name, whole(source), metadata, condition=condition)
-    await answer_when_done(request, "CopyObjectResult", work)
+    await respond_when_done(request, "CopyObjectResult", work)
 
 
 async def copy(
-    storage: Storage, request: Request, name: str, span: Span, metadata: Metadata, *, condition: int = ANY,
+    storage: Storage, request: S3Request, name: str, span: Span, metadata: Metadata, *, condition: int = ANY,
     expires: int = 0,
 ) -> str:  # fmt: skip
     """Copy `span` to the page `name`, and return the XML elements of the response."""
@@ -49,7 +49,7 @@ async def copy(
     return fields(ETag=f'"{metadata.pairs[ETAG]}"', LastModified=timestamp(at))
 
 
-async def source_of(storage: Storage, request: Request) -> Record:
+async def source_of(storage: Storage, request: S3Request) -> Record:
     """Return the record of a copy's source object, after checking read access and preconditions."""
     path, _, version = request.headers[COPY_SOURCE].partition("?versionId=")
     try:
@@ -68,7 +68,7 @@ def whole(record: Record) -> Span:
     return Span(record.name, record.version, 0, record.size)
 
 
-def asked_span(request: Request, source: Record) -> Span:
+def requested_span(request: S3Request, source: Record) -> Span:
     field = request.headers.get(f"{COPY_SOURCE}-range")
     if field is None:
         return whole(source)

@@ -18,9 +18,9 @@ from dws.http.outlet import ClientGone
 from dws.http.pages import RETRY_AFTER
 from dws.http.room import Claim, Room
 from dws.nodes.keyring import Keyring
-from dws.s3.bodies import Intake
+from dws.s3.bodies import UploadLimits
 from dws.s3.errors import S3Error, s3_error
-from dws.s3.request import READS, Request
+from dws.s3.request import READS, S3Request
 from dws.s3.xml import DECLARATION
 
 _log = logging.getLogger(__name__)
@@ -37,16 +37,16 @@ _PREFLIGHT: Final = [
 ]
 
 
-class Door:
+class S3Gateway:
     """The S3 request handler. `own_hosts` are the host names under which browsers may reach it."""
 
     def __init__(
-        self, operate: Callable[[Request], Awaitable[None]], keyring: Keyring | None, intake: Intake,
+        self, operate: Callable[[S3Request], Awaitable[None]], keyring: Keyring | None, limits: UploadLimits,
         own_hosts: frozenset[str] = frozenset(),
     ) -> None:  # fmt: skip
         self._operate = operate
         self._keyring = keyring
-        self._intake = intake
+        self._limits = limits
         self._own_hosts = own_hosts
         # Sent even without an Origin header: a browser may give a script the cached response of an <img>.
         self._common_headers = _CORS if keyring is not None else ()
@@ -79,7 +79,7 @@ class Door:
         if exchange.method == "OPTIONS":
             exchange.response_empty(200, _PREFLIGHT)
             return
-        request = Request(exchange, secrets, time.time(), self._intake, self._common_headers)
+        request = S3Request(exchange, secrets, time.time(), self._limits, self._common_headers)
         try:
             with Claim(self._requests, 1):
                 await self._operate(request)

@@ -12,7 +12,7 @@ from typing import Final
 from dws.addresses import host_name
 from dws.s3.errors import S3Error
 from dws.s3.names import is_dns_bucket
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.storage import Storage
 
 USE_PATH_STYLE: Final = (
@@ -33,7 +33,7 @@ class HostCheck:
         self._is_strict = bool(s3_hosts)
         self._own = frozenset(map(host_name, (*s3_hosts, advertise, "localhost")))
 
-    async def check(self, request: Request) -> None:
+    async def check(self, request: S3Request) -> None:
         """Raise S3Error unless the request can be read as path-style."""
         host = host_name(request.headers.get("host", ""))
         if host in self._own or "." not in host or _is_address(host):

@@ -19,13 +19,13 @@ from dws.nodes.lookups import Lookups
 from dws.s3.metadata import etag_of, stored_metadata
 from dws.s3.storage import Storage
 
-_KNOWN_MAX_BYTES: Final = 32 * MIB
+_CACHE_MAX_BYTES: Final = 32 * MIB
 #: Estimated memory of the Python objects of one entry, and of one header field, without their text.
 _ENTRY_BYTES: Final = KIB
 _FIELD_BYTES: Final = 200
 
 
-class Known(Struct, frozen=True):
+class CachedObject(Struct, frozen=True):
     """An object's record, and the headers of a response that contains the whole object."""
 
     record: Record
@@ -38,18 +38,18 @@ class Known(Struct, frozen=True):
         return _ENTRY_BYTES + 2 * sys.getsizeof(self.record.name) + len(self.record.packed_extra) + fields
 
 
-class KnownObjects:
+class ObjectCache:
     """A cache of object metadata, validated by leases. `balancer` is the balancer's client endpoint."""
 
     def __init__(self, storage: Storage, calls: LeaderCalls, balancer: str) -> None:
         self._storage = storage
-        self._entries: OrderedDict[tuple[str, str], Known] = OrderedDict()
+        self._entries: OrderedDict[tuple[str, str], CachedObject] = OrderedDict()
         self._cached_bytes = 0
         # No callbacks are needed: lookups update the lease keeper, which is consulted on every use.
         self._leases = Holding(calls, balancer, lambda names: None)
-        self._lookups = Lookups(calls.loop, calls, balancer, self._leases, lambda *answer: None)
+        self._lookups = Lookups(calls.loop, calls, balancer, self._leases, lambda *respond: None)
 
-    async def find(self, bucket: str, key: str) -> Known:
+    async def find(self, bucket: str, key: str) -> CachedObject:
         """Return the current metadata of an object. Raises S3Error if it does not exist."""
         cached = self._entries.get((bucket, key))
         if cached is not None:
@@ -63,9 +63,9 @@ class KnownObjects:
             return cached
         if replaced := self._entries.pop((bucket, key), None):
             self._cached_bytes -= replaced.memory_bytes
-        cached = self._entries[bucket, key] = Known(record, _fields_of(record))
+        cached = self._entries[bucket, key] = CachedObject(record, _fields_of(record))
         self._cached_bytes += cached.memory_bytes
-        while self._cached_bytes > _KNOWN_MAX_BYTES:
+        while self._cached_bytes > _CACHE_MAX_BYTES:
             self._cached_bytes -= self._entries.popitem(last=False)[1].memory_bytes
         return cached
 

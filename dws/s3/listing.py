@@ -6,12 +6,12 @@ from typing import Final
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Listing
 from dws.names import RELEASES_FOLDER, is_in_releases
-from dws.s3.answers import OWNER, answer_xml
+from dws.s3.answers import OWNER, respond_xml
 from dws.s3.arguments import key_encoder, limit_of
 from dws.s3.errors import S3Error
 from dws.s3.metadata import etag_of
 from dws.s3.names import key_of, span_of
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.storage import Storage
 from dws.s3.xml import element, escaped, fields, timestamp
 
@@ -19,7 +19,7 @@ from dws.s3.xml import element, escaped, fields, timestamp
 _SKIPPED_MAX: Final = 1_000
 
 
-async def list_objects(storage: Storage, request: Request) -> None:
+async def list_objects(storage: Storage, request: S3Request) -> None:
     query, encode = request.query, key_encoder(request.query)
     if query.get("list-type", "1") not in ("1", "2"):
         raise S3Error("InvalidArgument", "list-type must be 1 or 2")
@@ -37,10 +37,10 @@ async def list_objects(storage: Storage, request: Request) -> None:
         marker = query.get("marker", "")
         listing, last = await _page(storage, request, marker)
         own, owner = fields(Marker=encode(marker), NextMarker=last and encode(last)), OWNER
-    answer_xml(request, "ListBucketResult", own, *_entries(request, listing, "Contents", owner))
+    respond_xml(request, "ListBucketResult", own, *_entries(request, listing, "Contents", owner))
 
 
-async def list_versions(storage: Storage, request: Request) -> None:
+async def list_versions(storage: Storage, request: S3Request) -> None:
     """List objects as in an unversioned bucket. Some tools use this operation to empty a bucket."""
     marker, encode = request.query.get("key-marker", ""), key_encoder(request.query)
     listing, last = await _page(storage, request, marker)
@@ -48,7 +48,7 @@ async def list_versions(storage: Storage, request: Request) -> None:
         KeyMarker=encode(marker), NextKeyMarker=last and encode(last), NextVersionIdMarker=last and "null"
     )
     only = fields(VersionId="null", IsLatest=True)
-    answer_xml(request, "ListVersionsResult", own, *_entries(request, listing, "Version", only + OWNER))
+    respond_xml(request, "ListVersionsResult", own, *_entries(request, listing, "Version", only + OWNER))
 
 
 def _key_in(token: str) -> str:
@@ -58,7 +58,7 @@ def _key_in(token: str) -> str:
         raise S3Error("InvalidArgument", "invalid continuation token") from None
 
 
-async def _page(storage: Storage, request: Request, after: str) -> tuple[Listing, str | None]:
+async def _page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
     """Return one page of a listing and, if more results follow, its last key or folder."""
     query, bucket = request.query, request.bucket
     limit, delimiter = limit_of(query, "max-keys"), query.get("delimiter", "")
@@ -85,11 +85,11 @@ async def _without_releases(storage: Storage, prefix: str, after: str, delimiter
         site, is_inside, _rest = listing.last.partition(RELEASES_FOLDER)
         after = max(listing.last, f"{site}{RELEASES_FOLDER}\U0010ffff" if is_inside else "")
     raise S3Error(
-        "InvalidArgument", f"the listing would skip over {_SKIPPED_MAX:,} release folders: use a longer prefix"
+        "InvalidArgument", f"over {_SKIPPED_MAX:,} sites with releases match the prefix: use a longer one"
     )
 
 
-def _entries(request: Request, listing: Listing, tag: str, per_object: str) -> list[str]:
+def _entries(request: S3Request, listing: Listing, tag: str, per_object: str) -> list[str]:
     """Return the XML elements that all three listing operations share."""
     query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
     head = fields(

@@ -20,14 +20,14 @@ from blake3 import blake3
 from dws.errors import Conflict, SourceChanged
 from dws.messages import Record
 from dws.nodes.content_types import content_type
-from dws.s3.answers import ACCOUNT, OWNER, answer_when_done, answer_xml
-from dws.s3.arguments import key_encoder, limit_of, whole_number
+from dws.s3.answers import ACCOUNT, OWNER, respond_when_done, respond_xml
+from dws.s3.arguments import key_encoder, limit_of, parse_uint
 from dws.s3.checksums import CHECKSUM_PREFIX
-from dws.s3.copies import asked_span, copy, source_of, whole
+from dws.s3.copies import copy, requested_span, source_of, whole
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata, etag_of, sent_metadata, stored_metadata
 from dws.s3.names import PARTS, UPLOADS, name_of
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.storage import Storage
 from dws.s3.upload_checks import check_object, stated_values
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse, timestamp
@@ -45,7 +45,7 @@ _VERIFIED: Final = "verified"
 _UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER + fields(StorageClass="STANDARD")
 
 
-async def create_upload(storage: Storage, request: Request) -> None:
+async def create_upload(storage: Storage, request: S3Request) -> None:
     name, sent = name_of(request.bucket, request.key), sent_metadata(request.headers)
     await storage.require_bucket(request.bucket, for_writing=True)
     # Uploads of one key are listed by id, so ids must sort by start time.
@@ -54,30 +54,30 @@ async def create_upload(storage: Storage, request: Request) -> None:
     end = int(time.time()) + KEEP_S
     await storage.put(request, f"{UPLOADS}{request.bucket}/{upload_id}", b"", metadata, expires=end)
     details = fields(Bucket=request.bucket, Key=request.key, UploadId=upload_id)
-    answer_xml(request, "InitiateMultipartUploadResult", details)
+    respond_xml(request, "InitiateMultipartUploadResult", details)
 
 
-async def upload_part(storage: Storage, request: Request) -> None:
+async def upload_part(storage: Storage, request: S3Request) -> None:
     name = _part_name(request, _part_number(request.query.get("partNumber", "")))
     upload = await _upload(storage, request)
-    request.answer(200, await storage.put_body(request, name, Metadata("", {}), expires=upload.expires))
+    request.respond(200, await storage.put_body(request, name, Metadata("", {}), expires=upload.expires))
 
 
-async def copy_part(storage: Storage, request: Request) -> None:
+async def copy_part(storage: Storage, request: S3Request) -> None:
     name = _part_name(request, _part_number(request.query.get("partNumber", "")))
     upload, source = await _upload(storage, request), await source_of(storage, request)
-    span, etag = asked_span(request, source), etag_of(source)
+    span, etag = requested_span(request, source), etag_of(source)
     if span != whole(source) or "-" in etag:
         # An MD5 would require reading the bytes here. This hash also differs when the content differs.
         etag = blake3(b"%b%d-%d" % (source.digest, span.start, span.end)).hexdigest(16)
     work = copy(storage, request, name, span, Metadata("", {ETAG: etag}), expires=upload.expires)
-    await answer_when_done(request, "CopyPartResult", work)
+    await respond_when_done(request, "CopyPartResult", work)
 
 
-async def abort_upload(storage: Storage, request: Request) -> None:
+async def abort_upload(storage: Storage, request: S3Request) -> None:
     await _upload(storage, request)
     await _discard(storage, request)
-    request.answer(204)
+    request.respond(204)
 
 
 
@@ -89,10 +89,11 @@ class NamedPart(NamedTuple):
     checksums: dict[str, str]
 
 
-async def complete_upload(storage: Storage, request: Request) -> None:
+async def complete_upload(storage: Storage, request: S3Request) -> None:
     name = name_of(request.bucket, request.key)
     parts = named_parts(await request.body.whole(XML_MAX_BYTES))
-    await answer_when_done(request, "CompleteMultipartUploadResult", _complete(storage, request, name, parts))
+    work = _complete(storage, request, name, parts)
+    await respond_when_done(request, "CompleteMultipartUploadResult", work)
 
 
 def named_parts(body: bytes) -> dict[int, NamedPart]:
@@ -122,7 +123,7 @@ def _named_part(part: Element) -> NamedPart:
     return NamedPart(part.findtext("ETag", "").strip().strip('"').lower(), checksums)
 
 
-async def _complete(storage: Storage, request: Request, name: str, parts: dict[int, NamedPart]) -> str:
+async def _complete(storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart]) -> str:
     md5 = hashlib.md5(bytes.fromhex("".join(part.etag for part in parts.values())), usedforsecurity=False)
     marks = {ETAG: f"{md5.hexdigest()}-{len(parts)}", _UPLOAD: request.query["uploadId"]}
     if stated := stated_values(request.headers):
@@ -146,7 +147,7 @@ async def _complete(storage: Storage, request: Request, name: str, parts: dict[i
 
 
 async def _join(
-    storage: Storage, request: Request, name: str, parts: dict[int, NamedPart], marks: dict[str, str]
+    storage: Storage, request: S3Request, name: str, parts: dict[int, NamedPart], marks: dict[str, str]
 ) -> None:
     metadata = stored_metadata(await _upload(storage, request)).plus(marks)
     listed = storage.client.list(_parts_prefix(request))
@@ -170,9 +171,9 @@ def _invalid_part(number: int) -> S3Error:
 
 
 
-async def list_parts(storage: Storage, request: Request) -> None:
+async def list_parts(storage: Storage, request: S3Request) -> None:
     query, limit = request.query, limit_of(request.query, "max-parts")
-    marker = whole_number("part-number-marker", query.get("part-number-marker") or "0")
+    marker = parse_uint("part-number-marker", query.get("part-number-marker") or "0")
     await _upload(storage, request)
     after = _part_name(request, min(marker, PARTS_MAX))
     listing = await storage.client.listing(_parts_prefix(request), after=after, limit=limit or 1)
@@ -182,7 +183,7 @@ async def list_parts(storage: Storage, request: Request) -> None:
         NextPartNumberMarker=_number_of(records[-1]) if records else marker, MaxParts=limit,
         IsTruncated=bool(limit) and listing.more,
     )  # fmt: skip
-    answer_xml(request, "ListPartsResult", head, _UPLOAD_ELEMENTS, *map(_part_entry, records))
+    respond_xml(request, "ListPartsResult", head, _UPLOAD_ELEMENTS, *map(_part_entry, records))
 
 
 def _part_entry(part: Record) -> str:
@@ -190,7 +191,7 @@ def _part_entry(part: Record) -> str:
     return element("Part", fields(PartNumber=_number_of(part), LastModified=at, ETag=etag, Size=part.size))
 
 
-async def list_uploads(storage: Storage, request: Request) -> None:
+async def list_uploads(storage: Storage, request: S3Request) -> None:
     query, encode, limit = request.query, key_encoder(request.query), limit_of(request.query, "max-uploads")
     await storage.require_bucket(request.bucket)
     found = await _first_uploads(storage, request, limit + 1)
@@ -208,10 +209,10 @@ async def list_uploads(storage: Storage, request: Request) -> None:
         NextKeyMarker=encode(key), NextUploadIdMarker=upload_id, MaxUploads=limit,
         IsTruncated=0 < limit < len(found),
     )  # fmt: skip
-    answer_xml(request, "ListMultipartUploadsResult", head, *entries)
+    respond_xml(request, "ListMultipartUploadsResult", head, *entries)
 
 
-async def _first_uploads(storage: Storage, request: Request, count: int) -> list[tuple[str, str, float]]:
+async def _first_uploads(storage: Storage, request: S3Request, count: int) -> list[tuple[str, str, float]]:
     """Return the first uploads as sorted (key, upload id, start time). A folder has an empty id.
 
     All uploads of the bucket are scanned, because a page name is too short for both key and id.
@@ -233,20 +234,20 @@ async def _first_uploads(storage: Storage, request: Request, count: int) -> list
 
 
 
-async def _upload(storage: Storage, request: Request) -> Record:
+async def _upload(storage: Storage, request: S3Request) -> Record:
     record = await storage.record(UPLOADS + _path(request))
     if record is None or record.extra.get(_KEY) != request.key:
         raise _no_upload()
     return record
 
 
-async def _discard(storage: Storage, request: Request) -> None:
+async def _discard(storage: Storage, request: S3Request) -> None:
     # Remove the upload page first, so that no new parts start. A part in flight stays until it expires.
     await storage.client.remove([UPLOADS + _path(request)])
     await storage.remove_below(_parts_prefix(request))
 
 
-def _path(request: Request) -> str:
+def _path(request: S3Request) -> str:
     if not _ID.fullmatch(upload_id := request.query["uploadId"]):
         raise _no_upload()
     return f"{request.bucket}/{upload_id}"
@@ -256,11 +257,11 @@ def _no_upload() -> S3Error:
     return S3Error("NoSuchUpload", "no such upload for this key: completed, aborted, or expired after a week")
 
 
-def _parts_prefix(request: Request) -> str:
+def _parts_prefix(request: S3Request) -> str:
     return f"{PARTS}{_path(request)}/"
 
 
-def _part_name(request: Request, number: int) -> str:
+def _part_name(request: S3Request, number: int) -> str:
     return f"{_parts_prefix(request)}{number:05}"
 
 
@@ -269,7 +270,7 @@ def _number_of(part: Record) -> int:
 
 
 def _part_number(text: str) -> int:
-    number = whole_number("the part number", text)
+    number = parse_uint("the part number", text)
     if not 1 <= number <= PARTS_MAX:
         raise S3Error("InvalidArgument", f"the part number must be from 1 to {PARTS_MAX:,}, got {number:,}")
     return number

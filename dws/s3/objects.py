@@ -7,13 +7,13 @@ from typing import Final, NamedTuple
 
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import ANY
-from dws.s3.answers import answer_xml
+from dws.s3.answers import respond_xml
 from dws.s3.arguments import check_version
 from dws.s3.conditions import WriteCondition
 from dws.s3.errors import S3Error
 from dws.s3.metadata import sent_metadata
 from dws.s3.names import name_of
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.storage import Storage
 from dws.s3.xml import XML_MAX_BYTES, element, fields, malformed, parse
 
@@ -26,21 +26,21 @@ class _Deletion(NamedTuple):
     condition: WriteCondition
 
 
-async def put_object(storage: Storage, request: Request) -> None:
+async def put_object(storage: Storage, request: S3Request) -> None:
     name, metadata = name_of(request.bucket, request.key), sent_metadata(request.headers)
     await storage.require_bucket(request.bucket, for_writing=True)
     condition = await storage.condition(request, name)
-    request.answer(200, await storage.put_body(request, name, metadata, condition=condition))
+    request.respond(200, await storage.put_body(request, name, metadata, condition=condition))
 
 
-async def delete_object(storage: Storage, request: Request) -> None:
+async def delete_object(storage: Storage, request: S3Request) -> None:
     name = name_of(request.bucket, request.key)
     await storage.require_bucket(request.bucket, for_writing=True)
     await storage.remove(request, [name], {name: await storage.condition(request, name)})
-    request.answer(204)
+    request.respond(204)
 
 
-async def delete_objects(storage: Storage, request: Request) -> None:
+async def delete_objects(storage: Storage, request: S3Request) -> None:
     """Delete several objects in one commit. A rejected key is reported and does not block the others."""
     await storage.require_bucket(request.bucket, for_writing=True)
     deletions, is_quiet = _parse_deletions(await request.body.whole(XML_MAX_BYTES))
@@ -57,7 +57,7 @@ async def delete_objects(storage: Storage, request: Request) -> None:
             names.append(name)
             deleted.append(element("Deleted", fields(Key=key, VersionId=version)))
     await storage.remove(request, names, conditions)
-    answer_xml(request, "DeleteResult", *([] if is_quiet else deleted), *errors)
+    respond_xml(request, "DeleteResult", *([] if is_quiet else deleted), *errors)
 
 
 def _parse_deletions(body: bytes) -> tuple[list[_Deletion], bool]:

@@ -17,20 +17,20 @@ from dws.s3.checksums import CHECKSUM_PREFIX
 from dws.s3.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.s3.errors import S3Error
 from dws.s3.hosts import USE_PATH_STYLE, HostCheck
-from dws.s3.known import KnownObjects
+from dws.s3.known import ObjectCache
 from dws.s3.metadata import OVERRIDES
 from dws.s3.names import check_bucket
-from dws.s3.reading import Reading
-from dws.s3.request import READS, Request
+from dws.s3.reading import ObjectReader
+from dws.s3.request import READS, S3Request
 from dws.s3.storage import Storage
-from dws.s3.unsupported import UNSUPPORTED, answer_unsupported
+from dws.s3.unsupported import UNSUPPORTED, respond_unsupported
 from dws.s3.upload_checks import OBJECT_SIZE
 
 
 class _Operation(NamedTuple):
     """A handler, the query parameters that it takes besides its subresource, and the headers it enforces."""
 
-    handler: Callable[[Storage, Request], Awaitable[None]]
+    handler: Callable[[Storage, S3Request], Awaitable[None]]
     parameters: tuple[str, ...] = ()
     enforced: tuple[str, ...] = ()
 
@@ -89,14 +89,14 @@ class Operations:
     ) -> None:  # fmt: skip
         self._storage = Storage(AsyncClient(runner))
         self._hosts = HostCheck(self._storage, s3_hosts, advertise)
-        self._cache = KnownObjects(self._storage, calls, balancer)
-        self._reader = Reading(self._storage.client, self._cache, runner)
+        self._cache = ObjectCache(self._storage, calls, balancer)
+        self._reader = ObjectReader(self._storage.client, self._cache, runner)
 
     def ending(self) -> None:
         """Release the cache's lease at shutdown, before the server waits for responses to finish."""
         self._cache.release()
 
-    async def handle(self, request: Request) -> None:
+    async def handle(self, request: S3Request) -> None:
         """Run the operation for a request and respond. Raises S3Error, DwsError or ClientGone."""
         await self._hosts.check(request)
         method, target, subresource = request.method, _target(request), _subresource(request)
@@ -113,22 +113,22 @@ class Operations:
             raise S3Error("MethodNotAllowed", _NO_BUCKET)
         elif subresource not in _SUPPORTED:
             check_conditions(request, ())
-            await answer_unsupported(self._storage, request, subresource)
+            await respond_unsupported(self._storage, request, subresource)
         else:
             raise S3Error("MethodNotAllowed", f"the method {method} is not allowed for this resource")
 
 
-def _target(request: Request) -> str:
+def _target(request: S3Request) -> str:
     if not request.key:
         return "bucket" if request.bucket else "service"
     return "copy" if request.method == "PUT" and copies.COPY_SOURCE in request.headers else "object"
 
 
-def _subresource(request: Request) -> str:
+def _subresource(request: S3Request) -> str:
     return min(_SUBRESOURCES.intersection(request.query), default="")
 
 
-def _check_request(request: Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:
+def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:
     if name := unknown_parameter(request, parameters):
         if not request.bucket:
             raise S3Error("InvalidRequest", f"with the parameter {name[:40]!r}, {_NO_BUCKET}")

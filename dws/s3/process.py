@@ -27,8 +27,8 @@ from dws.nodes.keyring import keyring_of
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
 from dws.nodes.processes import AccessLogSettings
-from dws.s3.bodies import Intake
-from dws.s3.door import Door
+from dws.s3.bodies import UploadLimits
+from dws.s3.door import S3Gateway
 from dws.s3.operations import Operations
 from dws.s3.request import READS
 
@@ -65,7 +65,7 @@ class _Application:
         self.access_log = access_log
         self._settings = settings
         self._keyring = keyring_of(settings.keys)
-        self._intake = Intake()
+        self._limits = UploadLimits()
 
     def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
         settings, keyring = self._settings, self._keyring
@@ -77,7 +77,7 @@ class _Application:
         self._operations = Operations(
             self._runner, self._calls, settings.balancer, settings.s3_hosts, advertise
         )
-        self._gateway = Door(self._operations.handle, keyring, self._intake, hosts)
+        self._gateway = S3Gateway(self._operations.handle, keyring, self._limits, hosts)
 
     async def __rsgi__(self, exchange: Exchange, _: Exchange) -> None:
         if exchange.path not in (_LIVE, _READY) or exchange.method not in READS:
@@ -91,7 +91,7 @@ class _Application:
             exchange.response_str(503, [*TEXT_HEADERS, RETRY_AFTER], f"{error}\n")
 
     def ending(self) -> None:
-        self._intake.ending()
+        self._limits.ending()
         self._operations.ending()
 
     def __rsgi_del__(self, loop: asyncio.AbstractEventLoop) -> None:

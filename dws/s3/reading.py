@@ -19,11 +19,11 @@ from dws.messages import Record
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.fetching import Fetching
 from dws.nodes.loop_runner import LoopRunner
-from dws.s3.conditions import judge_read
+from dws.s3.conditions import evaluate_read
 from dws.s3.errors import S3Error
-from dws.s3.cached import Known, KnownObjects
+from dws.s3.known import CachedObject, ObjectCache
 from dws.s3.metadata import checksums_of, overrides_of
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
 _ATTEMPTS: Final = 16
@@ -34,8 +34,8 @@ _BODIES_MAX: Final = 65_536
 _IN_304: Final = ("etag", "last-modified", "cache-control", "expires")
 
 
-class Reading:
-    def __init__(self, client: AsyncClient, cached: KnownObjects, runner: LoopRunner) -> None:
+class ObjectReader:
+    def __init__(self, client: AsyncClient, cached: ObjectCache, runner: LoopRunner) -> None:
         self._client = client
         self._cache = cached
         self._runner = runner
@@ -44,21 +44,21 @@ class Reading:
         self._bodies: OrderedDict[bytes, bytes] = OrderedDict()
         self._bodies_bytes = 0
 
-    async def get_object(self, request: Request) -> None:
+    async def get_object(self, request: S3Request) -> None:
         if request.query.get("partNumber", "1") != "1":
             raise S3Error("InvalidPartNumber", "partNumber must be 1; use a Range header for partial reads")
         for _ in range(_ATTEMPTS):
             cached = await self._cache.find(request.bucket, request.key)
             record = cached.record
-            verdict = judge_read(request.headers, record)
+            verdict = evaluate_read(request.headers, record)
             headers = _headers(request, cached, verdict)
             if request.method == "HEAD" or verdict.start == verdict.end:
-                return request.answer(verdict.status, headers)
+                return request.respond(verdict.status, headers)
             if record.size > INLINE_MAX_BYTES:
                 if page := await self._locate(record):
                     return await self._stream(request, page, verdict, headers)
             elif body := self._bodies.get(record.digest) or await self._fetch(record):
-                return request.answer(verdict.status, headers, body[verdict.start : verdict.end])
+                return request.respond(verdict.status, headers, body[verdict.start : verdict.end])
         raise S3Error("SlowDown", "the object was repeatedly overwritten during the read; retry later")
 
     async def _fetch(self, record: Record) -> bytes | None:
@@ -85,7 +85,7 @@ class Reading:
             return None
         return page if page.digest == record.digest else None
 
-    async def _stream(self, request: Request, page: Page, verdict: Verdict, headers: Headers) -> None:
+    async def _stream(self, request: S3Request, page: Page, verdict: Verdict, headers: Headers) -> None:
         if self._streams >= _STREAMS_MAX:
             raise S3Error("SlowDown", f"too many concurrent large downloads (limit: {_STREAMS_MAX})")
         self._streams += 1
@@ -100,7 +100,7 @@ class Reading:
             self._streams -= 1
 
 
-def _headers(request: Request, cached: Known, verdict: Verdict) -> Headers:
+def _headers(request: S3Request, cached: CachedObject, verdict: Verdict) -> Headers:
     status, start, end = verdict
     fields = dict(cached.fields)
     if cached.record.modified > (now := time.time()):

@@ -15,22 +15,22 @@ from dws.http.heads import Fields
 from dws.nodes.keys import Secret
 from dws.s3 import access_keys
 from dws.s3.access_keys import EVERY_BUCKET, Rights
-from dws.s3.bodies import Body, Intake
+from dws.s3.bodies import Body, UploadLimits
 from dws.s3.checksums import BodyCheck
 from dws.s3.errors import S3Error
-from dws.s3.signatures import Chain, joined, signature_of
+from dws.s3.signatures import SignatureChain, joined, signature_of
 
 READS: Final = ("GET", "HEAD")
 
 _WITHOUT_KEYS: Final = Rights((EVERY_BUCKET,), (), math.inf)
 _PARAMETERS_MAX: Final = 200
 #: AWS's JavaScript SDK presigns uploads with the checksum of an empty body, which must be ignored.
-_EMPTY_BODY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
+_EMPTY_CHECKSUM: Final = ("x-amz-checksum-crc32", "AAAAAA==")
 
 _Headers = Sequence[tuple[str, str]]
 
 
-class Request:
+class S3Request:
     """A parsed S3 request. The constructor verifies the signature and bucket access, or raises S3Error.
 
     `secrets` are the valid cluster secrets, or None without keys. `common` are headers for every response.
@@ -38,7 +38,7 @@ class Request:
     """
 
     def __init__(
-        self, exchange: Exchange, secrets: tuple[Secret, ...] | None, now: float, intake: Intake,
+        self, exchange: Exchange, secrets: tuple[Secret, ...] | None, now: float, limits: UploadLimits,
         common: _Headers = (),
     ) -> None:  # fmt: skip
         self.exchange = exchange
@@ -48,7 +48,7 @@ class Request:
         self._rights, self._chain = _WITHOUT_KEYS, None
         if secrets is not None:
             self._rights, secret_key = access_keys.check(signature.access_key, secrets, now)
-            self._chain = Chain(signature, secret_key)
+            self._chain = SignatureChain(signature, secret_key)
             self._chain.check_head(self.method, exchange.raw_path, self.query, exchange.headers)
         if self.method not in READS:
             if not self._rights.may_write(self.bucket):
@@ -57,7 +57,7 @@ class Request:
             self.check_read(self.bucket)
         self.headers = _effective_headers(exchange.headers, self.query)
         self._payload = signature.payload
-        self._intake = intake
+        self._limits = limits
         self._common = common
         self._body: Body | None = None
 
@@ -73,10 +73,10 @@ class Request:
         if self._body is None:
             lists_parts = self.method == "POST" and "uploadId" in self.query
             check = BodyCheck(self.headers, self._payload, self._chain, is_object=not lists_parts)
-            self._body = Body(self.exchange, check, self._intake)
+            self._body = Body(self.exchange, check, self._limits)
         return self._body
 
-    def answer(self, status: int, headers: _Headers = (), body: bytes = b"") -> None:
+    def respond(self, status: int, headers: _Headers = (), body: bytes = b"") -> None:
         self.exchange.response_bytes(status, [*headers, *self._common], body)
 
     def response_stream(self, status: int, headers: _Headers) -> Stream:
@@ -108,7 +108,7 @@ def _effective_headers(fields: Fields, query: dict[str, str]) -> Fields:
     """Return the headers, adding those that presigning moved to the query and removing `aws-chunked`."""
     fields = joined(fields)
     for name, value in query.items():
-        if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _EMPTY_BODY_CHECKSUM:
+        if name.lower().startswith(("x-amz-", "if-", "content-md5")) and (name, value) != _EMPTY_CHECKSUM:
             if not (name.isascii() and (name + value).isprintable()):
                 raise S3Error("InvalidArgument", f"{name} contains a character not allowed in a header")
             fields.setdefault(name.lower(), value.encode().decode("latin-1"))

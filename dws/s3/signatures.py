@@ -46,7 +46,7 @@ class Signature(Struct, frozen=True):
     value: str
 
 
-class Chain:
+class SignatureChain:
     """Verifies a request's signature, then the chained signatures of its body chunks. Raises S3Error."""
 
     def __init__(self, signature: Signature, secret_key: str) -> None:

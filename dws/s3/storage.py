@@ -15,7 +15,7 @@ from dws.s3.conditions import DELETE_CONDITIONS, UNCONDITIONAL, WriteCondition, 
 from dws.s3.errors import S3Error
 from dws.s3.metadata import ETAG, Metadata
 from dws.s3.names import BUCKETS, name_of
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 
 #: Timeout for a write that makes no progress. Clients wait 60 s, so they still receive the error.
 _WRITE_S: Final = 45.0
@@ -87,7 +87,7 @@ class Storage:
                 yield folder[len(prefix) : -1]
             after, more = listing.last, listing.more
 
-    async def condition(self, request: Request, name: str) -> int:
+    async def condition(self, request: S3Request, name: str) -> int:
         """Return the version that a write must replace. Raises S3Error if a precondition header fails."""
         return await self.version_for(name, WriteCondition(*map(request.headers.get, DELETE_CONDITIONS)))
 
@@ -98,7 +98,7 @@ class Storage:
     # Writes abort if the client has disconnected, so an abandoned request cannot undo a later write.
 
     async def put(
-        self, request: Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
+        self, request: S3Request, name: str, source: Source, metadata: Metadata, *, condition: int = ANY,
         expires: int = 0, late_pairs: Callable[[], Mapping[str, str]] = dict,
     ) -> float:  # fmt: skip
         """Write a page and return its timestamp. `late_pairs` adds metadata once the source is read."""
@@ -118,7 +118,7 @@ class Storage:
         return now
 
     async def put_body(
-        self, request: Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0
+        self, request: S3Request, name: str, metadata: Metadata, *, condition: int = ANY, expires: int = 0
     ) -> list[tuple[str, str]]:
         """Store the request body as the page `name`, and return the response headers."""
         body = request.body
@@ -130,7 +130,7 @@ class Storage:
         await self.put(request, name, source, metadata, condition=condition, expires=expires, late_pairs=sums)
         return list(sums('"').items())
 
-    async def remove(self, request: Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
+    async def remove(self, request: S3Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
         is_wanted = request.exchange.is_awaited
         await self.client.remove(names, conditions=conditions, timeout_s=_WRITE_S, is_wanted=is_wanted)
 

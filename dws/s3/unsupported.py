@@ -6,9 +6,9 @@ Changing it returns NotImplemented, so that nobody relies on it.
 
 from typing import Final
 
-from dws.s3.answers import ACCOUNT, OWNER, answer_xml
+from dws.s3.answers import ACCOUNT, OWNER, respond_xml
 from dws.s3.errors import S3Error
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 from dws.s3.storage import Storage
 from dws.s3.xml import element, fields
 
@@ -48,7 +48,7 @@ UNSUPPORTED: Final = frozenset({
 })  # fmt: skip
 
 
-async def answer_unsupported(storage: Storage, request: Request, subresource: str) -> None:
+async def respond_unsupported(storage: Storage, request: S3Request, subresource: str) -> None:
     if request.key:
         await storage.require_object(request.bucket, request.key)
     else:
@@ -56,10 +56,10 @@ async def answer_unsupported(storage: Storage, request: Request, subresource: st
     defaults = _OBJECT_DEFAULTS if request.key else _BUCKET_DEFAULTS
     text = f"the S3 feature {subresource[:40]!r} is not supported"
     if request.method == "GET" and subresource in defaults:
-        answer_xml(request, *defaults[subresource])
+        respond_xml(request, *defaults[subresource])
     elif request.method == "GET" and subresource in _NOT_SET:
         raise S3Error(_NOT_SET[subresource], text)
     elif request.method == "DELETE" and subresource in _NOT_SET:
-        request.answer(204)
+        request.respond(204)
     else:
         raise S3Error("NotImplemented", text)

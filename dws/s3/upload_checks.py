@@ -11,7 +11,7 @@ from typing import Final
 from awscrt import checksums
 
 from dws.messages import Record
-from dws.s3.arguments import whole_number
+from dws.s3.arguments import parse_uint
 from dws.s3.checksums import CHECKSUM_PREFIX, checksum_fields, digest_of
 from dws.s3.errors import S3Error
 
@@ -33,7 +33,7 @@ def stated_values(headers: Mapping[str, str]) -> dict[str, str]:
 def check_object(headers: Mapping[str, str], parts: Sequence[Record]) -> None:
     """Raise S3Error unless the joined parts have the size and the checksums that the headers state."""
     size = sum(part.size for part in parts)
-    if OBJECT_SIZE in headers and whole_number(OBJECT_SIZE, headers[OBJECT_SIZE]) != size:
+    if OBJECT_SIZE in headers and parse_uint(OBJECT_SIZE, headers[OBJECT_SIZE]) != size:
         raise S3Error("InvalidRequest", f"{OBJECT_SIZE} does not match the parts, which have {size:,} bytes")
     for name in checksum_fields(headers):
         if headers[name] not in _valid_checksums(name, headers.get(_TYPE, "").upper(), parts):

@@ -101,7 +101,7 @@ class _Job:
 
 
 class _Worker:
-    __slots__ = ("jobs", "questions", "room", "tasks", "turn")
+    __slots__ = ("jobs", "requests", "room", "tasks", "turn")
 
     def __init__(self) -> None:
         self.tasks: frozenset[str] | None = None

@@ -139,9 +139,8 @@ async def _receive(
                 share.came(length, asked_at, now())
                 whole = pieces.came(offset, task.result())
                 if whole is not None:
-                    chunk_offset, chunk = whole
-                    arrived[chunk_offset] = chunk
-                    for ready in transfer.arrive(chunk_offset):
+                    arrived[whole[0]] = whole[1]
+                    for ready in transfer.arrive(whole[0]):
                         file.write(arrived.pop(ready))
     finally:
         for task in asked:

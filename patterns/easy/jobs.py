@@ -299,7 +299,7 @@ class _WorkerIO:
         self._tasks = tasks
         self._executor = crew
         self._links: Links
-        self._requested = 0
+        self._pending = 0
         self._running: set[bytes] = set()
         self._unreported: dict[bytes, bytes] = {}
         self._beat_at = inf
@@ -322,7 +322,7 @@ class _WorkerIO:
         """Do nothing: the queue reassigns this worker's jobs."""
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
-        self._requested = 0
+        self._pending = 0
         self._beat_at = time.monotonic() if stands else inf
         if stands:
             for job in self._unreported:
@@ -334,15 +334,15 @@ class _WorkerIO:
         self._links.ask(self._endpoint, body, reply, inf)
 
     def _ask_for_jobs(self) -> None:
-        while self._links.stands(self._endpoint) and self._requested + len(self._running) < self._executor.room:
-            self._requested += 1
+        while self._links.stands(self._endpoint) and self._pending + len(self._running) < self._executor.room:
+            self._pending += 1
             room = _ROOM.pack(min(self._executor.room, 0xFFFF))
             self._ask(_ASK + room + pack([self._tasks.names(), _WANTS_TRIES]), self._on_job)
 
     def _on_job(self, body: memoryview | None) -> None:
         if body is None:
             return
-        self._requested -= 1
+        self._pending -= 1
         job = bytes(body[:_JOB_BYTES])
         # The queue may reassign a job to this worker while it is still running here.
         if job and job not in self._running:

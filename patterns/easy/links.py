@@ -157,7 +157,7 @@ class _Link:
     endpoint: str
     log_at: float
     """The time at which to log that the connection is still down."""
-    handshake_timeout_s: float
+    handshake_s: float
     """The timeout for the next handshake, after which the peer is probed."""
     stands: bool = False
     is_reached: bool = False
@@ -196,8 +196,8 @@ class Links:
 
     def connect(self, endpoint: str) -> None:
         """Connect to an endpoint, and reconnect whenever the connection breaks."""
-        handshake_timeout_s = _HANDSHAKE_S if self._was_ever_up else _STALLED_S
-        self._links[endpoint] = link = _Link(endpoint, time.monotonic() + _NO_LISTENER_LOG_S, handshake_timeout_s)
+        handshake_s = _HANDSHAKE_S if self._was_ever_up else _STALLED_S
+        self._links[endpoint] = link = _Link(endpoint, time.monotonic() + _NO_LISTENER_LOG_S, handshake_s)
         self._dial(link)
 
     def stands(self, endpoint: str) -> bool:
@@ -293,7 +293,7 @@ class Links:
         now = time.monotonic()
         for event in monitor.events():
             if event == zmq.EVENT_CONNECTED:
-                link.probe_at = now + link.handshake_timeout_s
+                link.probe_at = now + link.handshake_s
                 if not link.is_reached:
                     link.is_reached, link.log_at = True, now + _NO_REPLY_LOG_S
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
@@ -327,7 +327,7 @@ class Links:
     def _probe(self, link: _Link) -> None:
         # Disconnect first: the peer may serve one connection at a time. If it is just slow, allow it longer.
         self._drop(link)
-        link.probe_at, link.handshake_timeout_s = inf, _HANDSHAKE_S
+        link.probe_at, link.handshake_s = inf, _HANDSHAKE_S
         link.probe = Probe(self._loop, link.endpoint)
 
     def _probed(self, link: _Link, said: bytes) -> None:

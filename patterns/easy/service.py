@@ -274,7 +274,7 @@ class _ClientIO:
             return TimeoutError(f"no service at {where} accepted the call within {call.timeout_s:g} s")
         if call.was_refused:
             return ConnectionRefusedError(f"the service at {where} rejected the call: its queue is full")
-        return ConnectionError(f"lost the connection to {where} during the call, which may have been executed")
+        return ConnectionError(f"lost the connection to {where} during the call; it may have been executed")
 
     def _fail(self, number: int, error: Exception) -> None:
         promise = self._calls.pop(number).promise

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dws.apps.exchange import Exchange
+from dws.apps.exchange import AppExchange
 from dws.messages import AppRequest
 
 
@@ -24,10 +24,10 @@ class Visitor:
     def __init__(self, asked: AppRequest | None = None, body: bytes = b"", *, is_slow: bool = False) -> None:
         self.parts: list[bytes] = []
         """As they came out."""
-        self.exchange = Exchange(asked or request(size=len(body)), body, self._changed)
+        self.exchange = AppExchange(asked or request(size=len(body)), body, self._changed)
         self._is_slow = is_slow
 
-    def _changed(self, exchange: Exchange) -> None:
+    def _changed(self, exchange: AppExchange) -> None:
         if not self._is_slow:
             self.take()
 

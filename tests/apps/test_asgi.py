@@ -93,7 +93,7 @@ def test_an_app_that_cannot_start_says_why(caplog: pytest.LogCaptureFixture) -> 
         await send({"type": "lifespan.startup.failed", "message": "Traceback:\n  …\nValueError: no database"})
 
     asgi = Asgi(app, "shop", ("127.0.0.1", 8080), threads=2)
-    with pytest.raises(ConfigError, match=r"^app shop: its startup failed: ValueError: no database$"):
+    with pytest.raises(ConfigError, match=r"^app shop: startup failed: ValueError: no database$"):
         asgi.start()
     assert "Traceback" in caplog.text
 
@@ -107,7 +107,7 @@ def test_an_app_that_fails_at_its_end_is_logged(caplog: pytest.LogCaptureFixture
 
     with started(app):
         pass
-    assert "app shop: its lifespan failed" in caplog.text
+    assert "app shop: the lifespan handler failed" in caplog.text
     assert "ValueError: cannot close" in caplog.text
 
 
@@ -142,7 +142,7 @@ def test_a_task_of_the_app_does_not_end_the_loop(caplog: pytest.LogCaptureFixtur
         await send(part(b"still there"))
 
     assert visit(app).body == b"still there"
-    assert "a task of its own ended with this" in caplog.text
+    assert "a background task raised an exit exception" in caplog.text
     assert isinstance(tasks[0].exception(), SystemExit)
 
 
@@ -349,16 +349,16 @@ def start(status: Any = 200, *headers: Any) -> Message:
 
 
 BAD = {
-    "nothing": (sending(), "returned without an answer: it sent no http.response.start"),
-    "no body": (sending(START), "returned before its answer ended"),
+    "nothing": (sending(), "returned without sending http.response.start"),
+    "no body": (sending(START), "returned without sending a final http.response.body"),
     "no start": (sending(part(b"a")), "sent http.response.body before http.response.start"),
-    "twice": (sending(START, START), "sent http.response.start again"),
-    "status": (sending(start("200 OK")), "its status is '200 OK': wanted a number like 200"),
-    "str": (sending(start(200, ("x-a", "a"))), "no list of pairs of bytes"),
-    "line end": (sending(start(200, (b"x-a", b"a\nb"))), "the header x-a has '\\n' in it"),
-    "str body": (sending(START, part("a")), "of type str, and not bytes: encode it"),  # type: ignore[arg-type]
-    "short": (sending(start(200, (b"content-length", b"9")), part(b"a")), "is 9, and its body has 1 bytes"),
-    "socket": (sending({"type": "websocket.accept"}), "sent websocket.accept, which is not supported"),
+    "twice": (sending(START, START), "sent http.response.start twice"),
+    "status": (sending(start("200 OK")), "must be an integer such as 200, got '200 OK'"),
+    "str": (sending(start(200, ("x-a", "a"))), "must be a list of (name, value) pairs of bytes"),
+    "line end": (sending(start(200, (b"x-a", b"a\nb"))), "the header x-a contains '\\n'"),
+    "str body": (sending(START, part("a")), "of bytes, got str: encode it"),  # type: ignore[arg-type]
+    "short": (sending(start(200, (b"content-length", b"9")), part(b"a")), "is 9, but the body has 1 bytes"),
+    "socket": (sending({"type": "websocket.accept"}), "sent the unsupported message type websocket.accept"),
 }
 
 
@@ -367,7 +367,7 @@ def test_a_bad_answer_is_502_and_its_author_is_told(case: str, caplog: pytest.Lo
     app, text = BAD[case]
     visitor = visit(app)
     assert visitor.status == 502
-    assert b"no proper answer" in visitor.body
+    assert b"sent an invalid response" in visitor.body
     [record] = caplog.records
     assert record.levelno == logging.ERROR
     assert record.getMessage().startswith("app shop: GET /shop/: ")
@@ -396,7 +396,7 @@ def test_an_answer_that_stays_behind_its_length_breaks_off(
     )
     assert visitor.parts == [b"one"]
     assert visitor.exchange.broken
-    assert "breaks off" in caplog.text
+    assert "aborting the response" in caplog.text
 
 
 def test_an_answer_is_cut_at_its_length(caplog: pytest.LogCaptureFixture) -> None:
@@ -405,7 +405,7 @@ def test_an_answer_is_cut_at_its_length(caplog: pytest.LogCaptureFixture) -> Non
         messages = (start(200, (b"content-length", b"3")), part(first, more=True), part(b"two", more=True))
         assert visit(sending(*messages, part(b""))).body == b"one"
         assert [record.getMessage() for record in caplog.records] == [
-            "app shop: GET /shop/: its body is longer than its Content-Length of 3: the rest is cut off"
+            "app shop: GET /shop/: the body exceeds its Content-Length of 3 and was truncated"
         ]
 
 
@@ -441,8 +441,8 @@ def test_a_visitor_who_leaves_ends_a_stream_but_not_what_follows_an_answer(
     assert sorted(done) == ["after", "stream"]
     records = [record for record in caplog.records if "lifespan" not in record.getMessage()]
     assert {(record.levelno, record.getMessage()) for record in records} == {
-        (logging.DEBUG, "app shop: GET /shop/stream: the visitor left before the end"),
-        (logging.DEBUG, "app shop: GET /shop/whole: the visitor left before the end"),
+        (logging.DEBUG, "app shop: GET /shop/stream: the client disconnected before the response ended"),
+        (logging.DEBUG, "app shop: GET /shop/whole: the client disconnected before the response ended"),
     }
 
 

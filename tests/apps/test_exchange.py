@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.apps.exchange import ROOM_BYTES, Exchange, Gone
+from dws.apps.exchange import ROOM_BYTES, AppExchange, ClientDisconnected
 from tests.apps.exchanges import request
 
 
@@ -13,8 +13,8 @@ class Told:
         self.loop = 0
         self.app = 0
 
-    def exchange(self, body: bytes = b"", more: bool = False) -> Exchange:
-        exchange = Exchange(request(size=-1, more=more), body, lambda _: self.count_loop())
+    def exchange(self, body: bytes = b"", more: bool = False) -> AppExchange:
+        exchange = AppExchange(request(size=-1, more=more), body, lambda _: self.count_loop())
         exchange.watch(self.count_app)
         return exchange
 
@@ -95,9 +95,9 @@ def test_who_has_left_is_noticed_by_all_that_the_app_calls_but_for_the_end() -> 
         exchange.has_room,
         lambda: exchange.start(200, []),
         lambda: exchange.send(b""),
-        lambda: exchange.answer(200, [], b""),
+        lambda: exchange.respond(200, [], b""),
     ):
-        with pytest.raises(Gone):
+        with pytest.raises(ClientDisconnected):
             call()
     exchange.end()
     exchange.fail("too late")

@@ -47,7 +47,7 @@ def test_bytes_become_messages_however_they_are_cut(data: bytes, messages: Any, 
 @pytest.mark.parametrize(
     ("before", "after", "then"),
     [
-        (b"", b"", closing(1011, "no answer to a ping in 20 s")),
+        (b"", b"", closing(1011, "no reply to a ping within 20 s")),
         (b"", frame(Opcode.PONG, b""), PING),
         (frame(Opcode.BINARY, bytes(ROOM_BYTES)), b"", PING),
     ],

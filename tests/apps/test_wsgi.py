@@ -29,7 +29,7 @@ def wsgi(app: APP) -> Wsgi:
 
 def visit(app: APP, visitor: Visitor | None = None) -> Visitor:
     visitor = visitor or Visitor()
-    wsgi(app).answer(visitor.exchange)
+    wsgi(app).handle(visitor.exchange)
     return visitor
 
 
@@ -376,41 +376,41 @@ def twice(environ: dict[str, Any], start: START) -> list[bytes]:
 
 
 BAD = {
-    "status None": (answering(None), "its status is None: wanted one like '200 OK'"),
-    "status 200": (answering(200), "its status is 200"),
-    "status OK": (answering("OK"), "its status is 'OK'"),
-    "status 101": (answering("101 Switching Protocols"), "its status is '101 Switching Protocols'"),
-    "no pairs": (answering(headers=["Content-Type"]), "its headers are no list of pairs"),
-    "headers None": (answering(headers=None), "its headers are no list of pairs"),
+    "status None": (answering(None), "the status must be a string such as '200 OK', got None"),
+    "status 200": (answering(200), "such as '200 OK', got 200"),
+    "status OK": (answering("OK"), "such as '200 OK', got 'OK'"),
+    "status 101": (answering("101 Switching Protocols"), "such as '200 OK', got '101 Switching Protocols'"),
+    "no pairs": (answering(headers=["Content-Type"]), "headers must be a list of (name, value) pairs"),
+    "headers None": (answering(headers=None), "headers must be a list of (name, value) pairs"),
     "line end": (
         answering(headers=[("X-A", "a\r\nSet-Cookie: b")]),
-        "X-A has '\\r' in it, which is a control",
+        "X-A contains '\\r', which is a control",
     ),
-    "beyond latin-1": (answering(headers=[("X-A", "a€")]), "X-A has '€' in it, which is beyond latin-1"),
-    "bytes": (answering(headers=[("X-A", b"a")]), "the header X-A is b'a': wanted a str"),
-    "number": (answering(headers=[("Content-Length", 5)]), "the header Content-Length is 5: wanted a str"),
-    "name": (answering(headers=[("X A", "a")]), "the name of a header is 'X A'"),
-    "name bytes": (answering(headers=[(b"X-A", "a")]), "the name of a header is b'X-A'"),
-    "length": (answering(headers=[("Content-Length", "-1")]), "its Content-Length '-1' is no length"),
+    "beyond latin-1": (answering(headers=[("X-A", "a€")]), "X-A contains '€', which is not latin-1"),
+    "bytes": (answering(headers=[("X-A", b"a")]), "the header X-A must be a str, got b'a'"),
+    "number": (answering(headers=[("Content-Length", 5)]), "header Content-Length must be a str, got 5"),
+    "name": (answering(headers=[("X A", "a")]), "invalid header name 'X A'"),
+    "name bytes": (answering(headers=[(b"X-A", "a")]), "a header name must be a str, got b'X-A'"),
+    "length": (answering(headers=[("Content-Length", "-1")]), "Content-Length '-1' is invalid"),
     "two lengths": (
         answering(headers=[("Content-Length", "5"), ("content-length", "6")]),
-        "or one of several",
+        "or conflicts with another",
     ),
-    "too short": (answering(headers=[("Content-Length", "9")]), "is 9, and its body has 5 bytes"),
+    "too short": (answering(headers=[("Content-Length", "9")]), "is 9, but the body has 5 bytes"),
     "nothing of it": (
         answering(headers=[("Content-Length", "9")], parts=iter(())),
-        "9, and its body has 0 bytes",
+        "9, but the body has 0 bytes",
     ),
-    "None": (answering(parts=None), "the app returned NoneType: wanted an iterable of bytes"),
-    "str": (answering(parts="hello"), "the app returned str: wanted a list of bytes"),
-    "bytes alone": (answering(parts=b"hello"), "the app returned bytes: wanted a list of bytes"),
-    "str parts": (answering(parts=["hello"]), "a part of its body is of type str, and not bytes: encode it"),
-    "str yielded": (answering(parts=iter(["hello"])), "a part of its body is of type str, and not bytes"),
-    "None in a list": (answering(parts=[b"a", None]), "a part of its body is of type NoneType"),
+    "None": (answering(parts=None), "the app returned NoneType: expected an iterable of bytes"),
+    "str": (answering(parts="hello"), "the app returned str: expected a list of bytes"),
+    "bytes alone": (answering(parts=b"hello"), "the app returned bytes: expected a list of bytes"),
+    "str parts": (answering(parts=["hello"]), "body must consist of bytes, got str: encode it"),
+    "str yielded": (answering(parts=iter(["hello"])), "body must consist of bytes, got str"),
+    "None in a list": (answering(parts=[b"a", None]), "body must consist of bytes, got NoneType"),
     "no start": (lambda environ, start: [b"hello"], "did not call start_response"),
     "no start, yielded": (lambda environ, start: iter([b"hello"]), "did not call start_response"),
     "no start, nothing": (lambda environ, start: iter([]), "did not call start_response"),
-    "twice": (twice, "it called start_response again, without exc_info"),
+    "twice": (twice, "called start_response twice without exc_info"),
 }
 
 
@@ -419,7 +419,7 @@ def test_a_bad_answer_is_502_and_its_author_is_told(case: str, caplog: pytest.Lo
     app, text = BAD[case]
     visitor = visit(app, Visitor(request(path="/a\nb")))
     assert visitor.status == 502
-    assert b"no proper answer" in visitor.body
+    assert b"sent an invalid response" in visitor.body
     [record] = caplog.records
     assert (record.name, record.levelno, record.exc_info) == ("dws.app", logging.ERROR, None)
     assert record.getMessage().startswith("app shop: GET /shop/a%0Ab: ")
@@ -448,7 +448,7 @@ def test_an_app_that_raises_is_500_with_its_traceback_in_the_log(
     assert visitor.status == 500
     assert b"This app failed" in visitor.body
     assert b"secret" not in visitor.body
-    assert "app shop: GET /shop/: the app failed, and the visitor is told so" in caplog.text
+    assert "app shop: GET /shop/: the app failed (sending an error page)" in caplog.text
     assert f"{type(error).__name__}" in caplog.text
 
 
@@ -456,8 +456,8 @@ def test_an_app_that_raises_is_500_with_its_traceback_in_the_log(
     ("more", "text"),
     [
         (ValueError("too late"), "ValueError: too late"),
-        ("two", "of type str"),
-        (None, "9, and its body has 3 bytes"),
+        ("two", "of bytes, got str"),
+        (None, "9, but the body has 3 bytes"),
     ],
 )
 def test_an_answer_that_fails_on_its_way_breaks_off(
@@ -481,7 +481,7 @@ def test_an_answer_that_fails_on_its_way_breaks_off(
     assert visitor.exchange.broken
     assert not visitor.exchange.ended
     assert closed
-    assert "breaks off" in caplog.text
+    assert "aborting the response" in caplog.text
     assert text in caplog.text
 
 
@@ -491,7 +491,7 @@ def test_an_answer_is_cut_at_its_length(parts: tuple[bytes, ...], caplog: pytest
         caplog.clear()
         visitor = visit(answering(headers=[("Content-Length", "5")], parts=kind(parts)))
         assert visitor.body == b"hello"
-        assert "longer than its Content-Length of 5: the rest is cut off" in caplog.text
+        assert "exceeds its Content-Length of 5 and was truncated" in caplog.text
         assert len(caplog.records) == 1
 
 
@@ -502,7 +502,7 @@ def test_an_app_goes_on_to_its_own_end_after_the_last_byte(caplog: pytest.LogCap
         raise ValueError("after all")
 
     assert visit(app).body == b"hello"
-    assert "the app failed, after its answer" in caplog.text
+    assert "the app failed (the response was already complete)" in caplog.text
 
 
 def test_a_close_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -512,7 +512,7 @@ def test_a_close_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
 
     parts = Parts(b"hello")
     assert visit(answering(parts=parts)).body == b"hello"
-    assert "app shop: GET /shop/: close() of its answer failed" in caplog.text
+    assert "app shop: GET /shop/: the response's close() method failed" in caplog.text
     io.BytesIO.close(parts)
 
 
@@ -538,7 +538,7 @@ def test_a_visitor_who_leaves_ends_the_answer(caplog: pytest.LogCaptureFixture) 
     [record] = caplog.records
     assert (record.levelno, record.getMessage()) == (
         logging.DEBUG,
-        "app shop: GET /shop/: the visitor left before the end",
+        "app shop: GET /shop/: the client disconnected before the response ended",
     )
 
 

@@ -113,7 +113,7 @@ def test_jobs_and_results_are_bounded() -> None:
     for number in (b"1", b"2"):
         jobs.add(number, ONE, 0)
     assert not jobs.has_room()
-    with pytest.raises(LocalError, match="2 jobs have not ended"):
+    with pytest.raises(LocalError, match=r"queue is full \(limit: 2 unfinished jobs\)"):
         jobs.add(b"3", ONE, 0)
     assert jobs.reported(b"A", b"1", DONE, 0) == [End(b"1", DONE)]
     assert jobs.reported(b"A", b"2", DONE, 0) == [End(b"2", DONE), Forget(b"1")]
@@ -179,7 +179,7 @@ def test_when_a_task_is_refused(
     if story == "its worker was killed":
         jobs.asks(b"B", 1, 0, KNOWS_TWO)
         jobs.gone(b"B", 0)
-    refusal = Refuse(b"2", "two", pack_error(LookupError("no task 'two'; there are: one")))
+    refusal = Refuse(b"2", "two", pack_error(LookupError("unknown task 'two'; available: one")))
     for after_s in (0, UNKNOWN_S - LOOK_S, UNKNOWN_S, ABSENT_S - LOOK_S, ABSENT_S):
         for worker, tasks in workers.items():
             jobs.heard(worker, LOOK_S + after_s, tasks)

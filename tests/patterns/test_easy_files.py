@@ -73,16 +73,16 @@ def test_nothing_else_is_sent(server: FileServer, shared: Path, tmp_path: Path) 
     (tmp_path / "secret").write_text("secret")
     (shared / "link").symlink_to(tmp_path / "secret")
     for name in ("../secret", str(tmp_path / "secret"), "link", "below", "nothing"):
-        with pytest.raises(HandlerError, match="FileNotFoundError: no file"):
+        with pytest.raises(HandlerError, match="FileNotFoundError: no such file"):
             fetch(server.endpoint, name, tmp_path / "here")
     (shared / "any").write_text("new")
-    with pytest.raises(ValueError, match="'any' was changed meanwhile"):
+    with pytest.raises(ValueError, match="'any' was modified during the download"):
         server.read("any", 1, 0, 3)
     assert not [*tmp_path.glob("here*")]
 
 
 def test_wrong_arguments_are_refused_where_they_are_given(tmp_path: Path) -> None:
-    with pytest.raises(NotADirectoryError, match="wanted a directory, not"):
+    with pytest.raises(NotADirectoryError, match="not a directory: "):
         FileServer(ANY_PORT, tmp_path / "nothing")
-    with pytest.raises(ValueError, match="wanted at least one endpoint"):
+    with pytest.raises(ValueError, match="at least one endpoint is required"):
         fetch([], "any", tmp_path / "here")

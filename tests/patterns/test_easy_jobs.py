@@ -77,7 +77,7 @@ def test_a_job_that_raises_is_tried_again_and_its_error_is_raised_in_the_end(
         assert producer.submit("third_time").result() == 2
         with pytest.raises(HandlerError, match="ValueError: never"):
             producer.submit("never").result()
-    assert "'never' raised ValueError: never; it is tried again" in caplog.messages
+    assert "'never' raised ValueError: never; the job will be retried" in caplog.messages
 
 
 def test_a_job_with_a_name_is_done_once(queue: JobQueue, producer: Producer) -> None:
@@ -101,7 +101,7 @@ def test_a_full_queue_lets_producers_wait() -> None:
     with JobQueue(ANY_PORT, jobs_max=2) as queue, Producer(queue.endpoint) as producer:
         jobs = [producer.submit("square", number) for number in range(2)]
         impatient = Producer(queue.endpoint, timeout_s=0.01)
-        with impatient, pytest.raises(TimeoutError, match=r"the queue at .* is not there, or was full"):
+        with impatient, pytest.raises(TimeoutError, match=r"the queue at .* was unreachable or full"):
             impatient.submit("square", 2)
         with pytest.raises(TimeoutError, match=r"no result within"):
             jobs[0].result(timeout_s=0.01)
@@ -117,7 +117,7 @@ def test_a_queue_with_a_file_goes_on_where_it_was(tmp_path: Path) -> None:
             assert producer.submit_as("done", "square", 2).result() == 4
         with Producer(queue.endpoint) as producer:
             producer.submit_as("to do", "square", 3)
-        with pytest.raises(OSError, match=r"jobs\.sqlite: it is open already"):
+        with pytest.raises(OSError, match=r"jobs\.sqlite: the file is already in use"):
             JobQueue(ANY_PORT, file).__enter__()
     with JobQueue(queue.endpoint, file) as queue, Producer(queue.endpoint) as producer:
         # Nobody works yet: this result was kept.
@@ -170,7 +170,7 @@ def test_asyncio_has_the_same(queue: JobQueue) -> None:
             jobs = await asyncio.gather(*(producer.submit("later", number) for number in range(50)))
             assert await asyncio.gather(*(job.result() for job in jobs)) == [*range(50)]
             assert [job async for job in producer.finished(jobs)] == jobs
-            with pytest.raises(HandlerError, match="there are: later"):
+            with pytest.raises(HandlerError, match="available: later"):
                 await (await producer.submit("sooner")).result()
             named = [await producer.submit_as("one", "later", 1) for _ in range(2)]
             assert [await job.result() for job in named] == [1, 1]
@@ -195,26 +195,26 @@ def test_files_of_others_are_refused(tmp_path: Path) -> None:
         pass
     (tmp_path / "letter").write_text("Dear Ada, " * 100)
     for name in ("updates.sqlite", "letter"):
-        with pytest.raises(ValueError, match=f"wanted the file of a job queue, or none, not .*{name}"):
+        with pytest.raises(ValueError, match=f"{name} exists but is not the journal of a job queue"):
             JobQueue(ANY_PORT, tmp_path / name).__enter__()
     with pytest.raises(OSError, match=r"nowhere/jobs\.sqlite: unable to open"):
         JobQueue(ANY_PORT, tmp_path / "nowhere" / "jobs.sqlite").__enter__()
 
 
 def test_wrong_arguments_are_refused_where_they_are_given(producer: Producer) -> None:
-    with pytest.raises(ValueError, match="wanted for tries_max a whole number of at least 1, not 0"):
+    with pytest.raises(ValueError, match="tries_max must be an integer of at least 1, got 0"):
         JobQueue(ANY_PORT, tries_max=0)
-    with pytest.raises(ValueError, match="wanted a name for the job, not ''"):
+    with pytest.raises(ValueError, match="the job name must be a non-empty string, got ''"):
         producer.submit_as("", "square", 1)
-    with pytest.raises(TypeError, match="wanted a name first, not <function"):
+    with pytest.raises(TypeError, match="or a named function, got <function"):
         producer.submit(lambda: 1)
     for tries in (0, 1 << 16):
-        with pytest.raises(ValueError, match=f"wanted for tries .*, not {tries}"):
+        with pytest.raises(ValueError, match=f"tries must be .*, got {tries}"):
             producer.submit(square, 1, tries=tries)
     for nowhere in (ANY_PORT, "tcp://127.0.0.1:86686", "tcp://127.0.0.1:0"):
-        with pytest.raises(ValueError, match="wanted an endpoint"):
+        with pytest.raises(ValueError, match="expected an endpoint"):
             Worker(nowhere)
-    with pytest.raises(ValueError, match="wanted an endpoint"):
+    with pytest.raises(ValueError, match="expected an endpoint"):
         JobQueue("tcp://127.0.0.1:86686")
 
 
@@ -291,7 +291,7 @@ def test_jobs_come_as_they_finish(queue: JobQueue, producer: Producer) -> None:
         slow, quick = producer.submit("wait", 60), producer.submit(square, 2)
         finished = producer.finished([slow, quick, quick])
         assert next(finished) is quick
-        with pytest.raises(TimeoutError, match="jobs that go on: 1"):
+        with pytest.raises(TimeoutError, match="unfinished jobs: 1"):
             list(producer.finished([slow, quick], timeout_s=0.01))
         may_end.set()
         assert list(finished) == [slow]

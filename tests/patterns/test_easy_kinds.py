@@ -61,17 +61,17 @@ def test_every_other_client_says_what_is_there(kind: Kind) -> None:
     with SERVERS[kind](ANY_PORT, key=KEY) as server:
         for name, wanted in WANTED.items():
             if (wanted, kind) == (Kind.SERVICE, Kind.FILES):
-                with pytest.raises(easy.HandlerError, match="no FileServer method 'abs'"):
+                with pytest.raises(easy.HandlerError, match="unknown FileServer method 'abs'"):
                     use(name, server.endpoint, KEY)
             elif wanted != kind:
                 with pytest.raises(WrongServer) as raised:
                     use(name, server.endpoint, KEY)
-                assert str(raised.value) == f"wanted a {wanted} at {server.endpoint}, but found a {kind}"
+                assert str(raised.value) == f"expected a {wanted} at {server.endpoint}, but found a {kind}"
 
 
 @pytest.mark.parametrize(
     ("servers", "clients", "found"),
-    [(KEY, None, "wants a key"), (None, KEY, "without a key"), (KEY, OTHER_KEY, "with another key")],
+    [(KEY, None, "requires a key"), (None, KEY, "without a key"), (KEY, OTHER_KEY, "with a different key")],
 )
 def test_keys_that_differ_are_told_by_each_call(servers: str | None, clients: str | None, found: str) -> None:
     with easy.Service(ANY_PORT, key=servers) as service, easy.Client(service.endpoint, key=clients) as client:
@@ -95,12 +95,12 @@ def test_an_http_server_of_one_thread_is_told() -> None:
 def test_silence_is_logged_and_waited_out(
     make: Callable[..., zmq.Socket[bytes]], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("patterns.easy.links._UNANSWERED_S", 0.0)
+    monkeypatch.setattr("patterns.easy.links._NO_REPLY_LOG_S", 0.0)
     silent = make(zmq.ROUTER)
     silent.bind(ANY_PORT)
     with closing(easy.Lock(silent.getsockopt_string(zmq.LAST_ENDPOINT), "door")) as lock:
-        until(lambda: "has not answered yet" in caplog.text, "it is logged")
-        with pytest.raises(TimeoutError, match="has not answered yet"):
+        until(lambda: "has not replied yet" in caplog.text, "it is logged")
+        with pytest.raises(TimeoutError, match="has not replied yet"):
             lock.acquire(0.01)
 
 
@@ -120,7 +120,7 @@ def test_a_client_goes_on_with_its_other_endpoint(caplog: pytest.LogCaptureFixtu
         (b"\1", {Kind.PUBLISHER, Kind.PRESENCE}, "a Publisher or a PresenceServer"),
         (b"", {Kind.LOCKS}, "a LockServer"),
         (b"\x93\xa5error\xabbad-request\xa0", set(), "a node of a dws cluster"),
-        (b"\x1b[2J", set(), r"a ZeroMQ server that answers b'\x1b[2J'"),
+        (b"\x1b[2J", set(), r"a ZeroMQ server that replies b'\x1b[2J'"),
     ],
 )
 def test_servers_that_do_not_know_the_question(answer: bytes, right: set[Kind], found: str) -> None:
@@ -134,10 +134,10 @@ def test_servers_that_do_not_know_the_question(answer: bytes, right: set[Kind], 
         (b"", "", 9, None),
         (b"\xff", "", 9, None),
         (b"\xff", "NULL", 2, None),
-        (b"\xff", "NULL", 3, "a ZeroMQ socket that takes no requests"),
-        (b"\xff", "PLAIN", 1, "a ZeroMQ server that wants the mechanism 'PLAIN'"),
+        (b"\xff", "NULL", 3, "a ZeroMQ socket that does not accept requests"),
+        (b"\xff", "PLAIN", 1, "a ZeroMQ server that requires the security mechanism 'PLAIN'"),
         (b"\x15\x03\x03", "", 1, "a TLS server"),
-        (b"SSH-2.0\r\n", "", 0, r"a server that says b'SSH-2.0\r\n'"),
+        (b"SSH-2.0\r\n", "", 0, r"a server that sends b'SSH-2.0\r\n'"),
     ],
 )
 def test_greetings(said: bytes, mechanism: str, hang_ups: int, found: str | None) -> None:
@@ -148,7 +148,7 @@ def test_a_key_is_the_same_however_it_is_given(tmp_path: Path) -> None:
     file = tmp_path / "key"
     file.write_text(f"{KEY}\r\n", "utf-8-sig")
     assert keys_of(file) == keys_of(KEY) == keys_of(KEY.encode()) != keys_of(OTHER_KEY)
-    for key, cause in [("", "at least 32"), (KEY[1:], "not 31"), (str(file), "as Path"), (True, "not bool")]:
+    for key, cause in [("", "at least 32"), (KEY[1:], "got 31"), (str(file), "as Path"), (True, "got bool")]:
         with pytest.raises(ValueError, match=cause):
             keys_of(key)
 

@@ -30,18 +30,18 @@ ANY_PORT = "tcp://127.0.0.1:*"
 def test_an_endpoint_where_nobody_listens_is_told(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("patterns.easy.links._AWAITED_S", 0.1)
+    monkeypatch.setattr("patterns.easy.links._NO_LISTENER_LOG_S", 0.1)
     with Service(ANY_PORT) as service:
         pass
     with Client(service.endpoint) as client:
         until(lambda: caplog.messages, "it is logged")
-        assert caplog.messages == [f"nobody listens at {service.endpoint}; waiting"]
-        with Service(service.endpoint), pytest.raises(HandlerError, match="there are: none"):
+        assert caplog.messages == [f"nothing is listening at {service.endpoint}; waiting"]
+        with Service(service.endpoint), pytest.raises(HandlerError, match="available: none"):
             client.call("anything")
 
 
 def call(server: Service) -> None:
-    with Client(server.endpoint) as client, pytest.raises(HandlerError, match="there are: none"):
+    with Client(server.endpoint) as client, pytest.raises(HandlerError, match="available: none"):
         client.call("anything")
 
 

@@ -46,11 +46,11 @@ def test_one_at_a_time_with_rising_numbers(server: LockServer) -> None:
     with other as number:
         assert number > numbers[-1]
     with pytest.raises(
-        TimeoutError, match=r"'door' .* within 0\.01 s: another thread of this process has it"
+        TimeoutError, match=r"'door' within 0\.01 s: another thread of this process holds it"
     ):
         shared.acquire(0.01)
     waiting = Lock(server.endpoint, "door")
-    until(lambda: _reason(waiting).startswith("somebody else has it"), "it is connected")
+    until(lambda: _reason(waiting).startswith("another client holds it"), "it is connected")
     shared.release()
     with waiting:
         waiting.release()
@@ -73,7 +73,7 @@ def test_a_lock_without_a_server_says_so() -> None:
     with LockServer(ANY_PORT) as gone:
         pass
     lock = Lock(gone.endpoint, "door")
-    assert _reason(lock) == f"nobody listens at {gone.endpoint}"
+    assert _reason(lock) == f"nothing is listening at {gone.endpoint}"
     lock.close()
 
 
@@ -100,7 +100,7 @@ def test_who_lost_the_lock_is_told() -> None:
         return False
 
     until(is_lost, "the lease is over")
-    with pytest.raises(LockLost, match="the lock 'door' is not held any more"):
+    with pytest.raises(LockLost, match="the lock 'door' is no longer held"):
         lock.release()
     again = LockServer(server.endpoint, lease_s=1)
     with again, pytest.raises(LockLost, match="the lock 'door'"), lock as higher:
@@ -125,7 +125,7 @@ def test_asyncio_has_the_same(server: LockServer) -> None:
         await asyncio.gather(*(enter(lock) for lock in locks * 5))
         assert numbers == sorted(set(numbers)) and len(numbers) == 10
         async with locks[0]:
-            with pytest.raises(TimeoutError, match="was not to be had"):
+            with pytest.raises(TimeoutError, match="could not acquire the lock"):
                 await locks[1].acquire(0.01)
             with pytest.raises(RuntimeError, match="the lock 'door' was not acquired"):
                 await locks[1].release()
@@ -137,7 +137,7 @@ def test_asyncio_has_the_same(server: LockServer) -> None:
 
 
 def test_wrong_arguments_are_refused_where_they_are_given() -> None:
-    with pytest.raises(ValueError, match="wanted the name of a lock, not ''"):
+    with pytest.raises(ValueError, match="the lock name must be a non-empty string, got ''"):
         Lock("tcp://127.0.0.1:5555", "")
-    with pytest.raises(ValueError, match=r"wanted 1 <= lease_s <= held_max_s, not 0\.1 and 3600\.0"):
+    with pytest.raises(ValueError, match=r"expected 1 <= lease_s <= held_max_s, got 0\.1 and 3600\.0"):
         LockServer(ANY_PORT, lease_s=0.1)

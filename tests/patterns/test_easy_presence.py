@@ -20,7 +20,7 @@ def server() -> Iterator[PresenceServer]:
 def test_everybody_is_told_who_comes_and_who_goes(server: PresenceServer) -> None:
     with Presence(server.endpoint) as looking:
         assert looking.who() == {}
-        with pytest.raises(TimeoutError, match=r"nobody came or went within 0\.01 s"):
+        with pytest.raises(TimeoutError, match=r"no membership change within 0\.01 s"):
             looking.get(0.01)
         with Presence(server.endpoint, "ada", {"room": 12}) as ada:
             assert looking.get(60) == ada.get(60) == Change("ada", True, {"room": 12})
@@ -68,7 +68,7 @@ def test_asyncio_has_the_same(server: PresenceServer) -> None:
 
 
 def test_wrong_arguments_are_refused_where_they_are_given() -> None:
-    with pytest.raises(ValueError, match="wanted a topic, not ''"):
+    with pytest.raises(ValueError, match="the topic must be a non-empty string, got ''"):
         Presence("tcp://127.0.0.1:5555", "")
-    with pytest.raises(ValueError, match="wanted what the member says of itself, not None"):
+    with pytest.raises(ValueError, match="a member's value must not be None"):
         Presence("tcp://127.0.0.1:5555", "ada", None)

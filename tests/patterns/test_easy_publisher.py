@@ -124,12 +124,12 @@ def test_asyncio_has_the_same(tmp_path: Path) -> None:
 
 
 def test_wrong_arguments_are_refused_where_they_are_given(publisher: Publisher, tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="wanted a topic, not ''"):
+    with pytest.raises(ValueError, match="the topic must be a non-empty string, got ''"):
         publisher.publish("", 1)
-    with pytest.raises(TypeError, match="wanted bytes or what json takes"):
+    with pytest.raises(TypeError, match="expected bytes or a JSON value"):
         publisher.publish("gold", object())
     (tmp_path / "letter").write_text("Dear Ada")
-    with pytest.raises(ValueError, match="wanted the file of a subscriber, or none"):
+    with pytest.raises(ValueError, match="is not a subscriber's position file"):
         Subscriber(publisher.endpoint, tmp_path / "letter")
     with pytest.raises(OSError, match="cannot listen"):
         Publisher(publisher.endpoint)
@@ -166,11 +166,11 @@ def test_initial_values_do_not_replace_what_a_file_has(tmp_path: Path) -> None:
 def test_who_gets_no_snapshot_is_told_why(publisher: Publisher, tmp_path: Path) -> None:
     with Subscriber(publisher.endpoint) as subscriber:
         assert subscriber.snapshot(60) == {}
-        with pytest.raises(RuntimeError, match="wanted one snapshot"):
+        with pytest.raises(RuntimeError, match="may be called only once"):
             subscriber.snapshot()
     with (
         Subscriber(publisher.endpoint, tmp_path / "seen") as subscriber,
-        pytest.raises(RuntimeError, match="with a file"),
+        pytest.raises(RuntimeError, match="with a position file"),
     ):
         subscriber.snapshot()
     publisher.close()

@@ -83,9 +83,9 @@ def test_an_exception_is_raised_at_the_client_and_the_service_goes_on(client: Cl
         client.call("divide", 1, 0)
     assert caught.value.kind == "ZeroDivisionError"
     for wrong, text in (
-        (("multiply", 1, 2), "LookupError: .*no method 'multiply'; there are: echo, same, divide"),
+        (("multiply", 1, 2), "LookupError: .*unknown method 'multiply'; available: echo, same, divide"),
         (("divide", 1), "TypeError: .*missing 1 required"),
-        (("unsendable",), "TypeError: wanted bytes or what json takes, not <object"),
+        (("unsendable",), "TypeError: expected bytes or a JSON value, got <object"),
     ):
         with pytest.raises(HandlerError, match=text):
             client.call(*wrong)
@@ -93,23 +93,23 @@ def test_an_exception_is_raised_at_the_client_and_the_service_goes_on(client: Cl
 
 
 def test_wrong_arguments_are_refused_where_they_are_given(client: Client) -> None:
-    with pytest.raises(TypeError, match=r"wanted bytes or what json takes, not {1}"):
+    with pytest.raises(TypeError, match=r"expected bytes or a JSON value, got {1}"):
         client.call("same", {1})
-    with pytest.raises(ValueError, match="more than one message has"):
+    with pytest.raises(ValueError, match="message too large"):
         client.call("same", bytes(MESSAGE_MAX_BYTES))
-    with pytest.raises(ValueError, match="wanted for timeout_s seconds, more than 0, not -1"):
+    with pytest.raises(ValueError, match="timeout_s must be a positive number of seconds, got -1"):
         client.call("same", 1, timeout_s=-1)
-    with pytest.raises(ValueError, match=r"wanted an endpoint such as tcp://127\.0\.0\.1:5555"):
+    with pytest.raises(ValueError, match=r"expected an endpoint such as tcp://127\.0\.0\.1:5555"):
         Client("tcp://*:5555")
-    with pytest.raises(ValueError, match="wanted at least one endpoint"):
+    with pytest.raises(ValueError, match="at least one endpoint is required"):
         Client()
-    with pytest.raises(ValueError, match=r"wanted an endpoint such as tcp://\*:5555"):
+    with pytest.raises(ValueError, match=r"expected an endpoint such as tcp://\*:5555"):
         Service("localhost:5555")
-    with pytest.raises(ValueError, match="wanted for threads a whole number of at least 1, not 0"):
+    with pytest.raises(ValueError, match="threads must be an integer of at least 1, got 0"):
         Service(ANY_PORT, threads=0)
-    with pytest.raises(TypeError, match="wanted a function that has a name"):
+    with pytest.raises(TypeError, match="a handler must be a named function"):
         Service(ANY_PORT).method(lambda: None)
-    with pytest.raises(ValueError, match="there is a method 'same' already"):
+    with pytest.raises(ValueError, match="the method 'same' is already registered"):
         serving(same)
 
 
@@ -127,7 +127,7 @@ def test_a_client_may_come_first_and_stays_when_the_service_is_started_again() -
             """Until the client has noticed that the service ended, a call is sent to it, and lost."""
             with pytest.raises((TimeoutError, ConnectionError)) as failed:
                 client.call("same", 0, timeout_s=0.01)
-            told = f"nobody at {endpoint} took the call within"
+            told = f"no service at {endpoint} accepted the call within"
             return failed.type is TimeoutError and told in str(failed.value)
 
         for life in range(3):
@@ -150,7 +150,7 @@ def test_a_call_that_dies_with_its_service_is_an_error_or_tried_elsewhere() -> N
             assert left_door.entered.acquire(timeout=60)
             others = [threads.submit(again.call, "enter") for _ in range(8)]
             left.close()
-            with pytest.raises(ConnectionError, match="ended while it had the call"):
+            with pytest.raises(ConnectionError, match=r"lost the connection to .* during the call"):
                 lost.result()
             assert [answer.result() for answer in others] == ["right"] * 8
         left_door.opened.set()
@@ -162,12 +162,12 @@ def test_a_full_service_refuses_and_a_closed_client_fails() -> None:
         with Client(service.endpoint) as first, Client(service.endpoint) as second:
             under_way = threads.submit(first.call, "enter")
             assert door.entered.acquire(timeout=60)
-            with pytest.raises(ConnectionRefusedError, match="too many calls wait"):
+            with pytest.raises(ConnectionRefusedError, match="rejected the call: its queue is full"):
                 second.call("enter")
             first.close()
             with pytest.raises(ConnectionError, match="the client was closed"):
                 under_way.result()
-            with pytest.raises(RuntimeError, match="it is closed"):
+            with pytest.raises(RuntimeError, match="this object is closed"):
                 first.call("same", 1)
         door.opened.set()
 
@@ -195,7 +195,7 @@ def test_a_handler_that_exits_ends_nothing_else() -> None:
 def test_a_forked_process_is_told_to_make_its_own(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as forked:
         forked.setattr("os.getpid", lambda: -1)
-        with pytest.raises(RuntimeError, match="wanted in the process that made it"):
+        with pytest.raises(RuntimeError, match="cannot use this object after a fork"):
             client.call("same", 1)
 
 
@@ -232,7 +232,7 @@ def test_asyncio_has_the_same() -> None:
 
             with pytest.raises(HandlerError, match="CancelledError"):
                 await client.call("cancelled")
-        with pytest.raises(RuntimeError, match="it is closed"):
+        with pytest.raises(RuntimeError, match="this object is closed"):
             await client.call("wait", 3)
 
     asyncio.run(main())

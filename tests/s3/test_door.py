@@ -23,10 +23,10 @@ from dws.http.parsing import RequestParser
 from dws.limits import MIB
 from dws.nodes.keys import ClusterKeys
 from dws.s3.access_keys import Rights, issue
-from dws.s3.bodies import Intake
-from dws.s3.door import Door
+from dws.s3.bodies import UploadLimits
+from dws.s3.door import S3Gateway
 from dws.s3.errors import S3Error, s3_error
-from dws.s3.request import Request
+from dws.s3.request import S3Request
 
 KEYS = ClusterKeys.new(datetime.now(UTC))
 RIGHTS = Rights(("own",), ("seen",), time.time() + 86_400)
@@ -99,20 +99,20 @@ def presigned(target: str = "/own/a", lasts_s: int = 3600) -> bytes:
 class Visit:
     """One request. code: the error's, or "". got: what its operation was given."""
 
-    def __init__(self, wire: bytes, secrets: Any = KEYS.secrets, intake: Intake | None = None) -> None:
+    def __init__(self, wire: bytes, secrets: Any = KEYS.secrets, limits: UploadLimits | None = None) -> None:
         self.got, self.answer = bytearray(), bytearray()
         keyring: Any = secrets and SimpleNamespace(secrets=lambda: secrets)
-        asyncio.run(self._play(Door(self._operate, keyring, intake or Intake()), wire))
+        asyncio.run(self._play(S3Gateway(self._operate, keyring, limits or UploadLimits()), wire))
         document = self.answer.rpartition(b"\r\n\r\n")[2]
         self.code = ElementTree.fromstring(document).findtext("Code") if document else ""
 
-    async def _play(self, door: Door, wire: bytes) -> None:
+    async def _play(self, door: S3Gateway, wire: bytes) -> None:
         service = SimpleNamespace(end_of_head=b"\r\n", access_log=None)
         channel: Any = SimpleNamespace(service=service, write=self.answer.extend, wake=lambda: None)
         parser = RequestParser(partial(Exchange, channel))
         head, end, body = wire.partition(b"\r\n\r\n")
         parser.feed(head + end)
-        task = asyncio.create_task(door.answer(exchange := parser.requests[0]))
+        task = asyncio.create_task(door.handle(exchange := parser.requests[0]))
         for at in range(0, len(body), READ_BYTES):
             await asyncio.sleep(0)
             # As a connection reads no more while bytes wait for their reader.
@@ -122,7 +122,7 @@ class Visit:
         parser.end()
         await task
 
-    async def _operate(self, request: Request) -> None:
+    async def _operate(self, request: S3Request) -> None:
         self.request = request
         source: Any = await (request.body.whole(9) if request.method == "POST" else request.body.source())
         if isinstance(source, bytes):
@@ -130,7 +130,7 @@ class Visit:
         else:
             async for block in source.stream:
                 self.got += block
-        request.answer(200)
+        request.respond(200)
 
 
 in_chunks = partial(signed, payload=CHUNKS)
@@ -233,16 +233,16 @@ def test_every_checksum_is_checked(name: str) -> None:
 # With the first two the bytes end within a block, and the trailer in the next.
 @pytest.mark.parametrize("size", [2 * MIB - 18, 2 * MIB - 21, 2 * MIB])
 def test_a_wrong_stream_never_gives_its_last_bytes_and_gives_its_turn_back(size: int) -> None:
-    body, intake = bytes(size), Intake(streams=1, wait_s=0)
-    wrong = Visit(with_trailer(body=body), intake=intake)
+    body, limits = bytes(size), UploadLimits(streams=1, wait_s=0)
+    wrong = Visit(with_trailer(body=body), limits=limits)
     assert wrong.code == "BadDigest" and len(wrong.got) < size
-    assert Visit(signed(body=body, payload=TRAILER), intake=intake).got == body
+    assert Visit(signed(body=body, payload=TRAILER), limits=limits).got == body
 
 
 def test_without_room_a_client_is_told_to_slow_down_before_it_sends() -> None:
-    assert Visit(signed(), intake=Intake(collected_bytes=8)).code == "SlowDown"
+    assert Visit(signed(), limits=UploadLimits(collected_bytes=8)).code == "SlowDown"
     wire = signed(fields={"expect": "100-continue"}, body=bytes(MIB + 1))
-    assert Visit(wire, intake=Intake(streams=0, wait_s=0)).answer.startswith(b"HTTP/1.1 503")
+    assert Visit(wire, limits=UploadLimits(streams=0, wait_s=0)).answer.startswith(b"HTTP/1.1 503")
 
 
 def test_an_empty_body_gets_its_100_continue() -> None:

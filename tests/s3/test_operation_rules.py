@@ -18,7 +18,7 @@ from dws.http.heads import Fields
 from dws.limits import MIB
 from dws.messages import Record
 from dws.s3 import known
-from dws.s3.answers import answer_when_done
+from dws.s3.answers import respond_when_done
 from dws.s3.checksums import digest_of
 from dws.s3.errors import S3Error
 from dws.s3.hosts import suspected_buckets
@@ -99,7 +99,7 @@ def test_the_longest_keys_can_be_deleted_in_one_request() -> None:
 
 
 def test_the_metadata_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(known, "_KNOWN_MAX_BYTES", MIB // 4)
+    monkeypatch.setattr(known, "_CACHE_MAX_BYTES", MIB // 4)
     extra = msgpack.encode({f"x-amz-meta-{number}": "ab" for number in range(150)})
 
     async def require_object(bucket: str, key: str) -> Record:
@@ -107,7 +107,7 @@ def test_the_metadata_cache_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch)
 
     async def cached_bytes() -> int:
         storage: Any = SimpleNamespace(require_object=require_object)
-        cache = known.KnownObjects(storage, Mock(), "")
+        cache = known.ObjectCache(storage, Mock(), "")
         before = tracemalloc.get_traced_memory()[0]
         for number in range(50):
             await cache.find("bucket", str(number))
@@ -231,5 +231,5 @@ def test_a_client_gets_white_space_until_long_work_ends(error: Exception | None,
             raise error
         return fields(ETag="done")
 
-    asyncio.run(answer_when_done(client, "Result", work(), silence_s=0))
+    asyncio.run(respond_when_done(client, "Result", work(), keepalive_s=0))
     assert client.document[0].text == told
