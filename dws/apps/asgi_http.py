@@ -99,8 +99,7 @@ class HttpCall(ResponseWriter):
             await asyncio.sleep(0)  # let other requests run, even if this client is fast
 
     def _ignore(self, part: bytes) -> None:
-        """Discard body data sent after the response ended: for HEAD, past its length, or after the last part.
-        """
+        """Discard body data that the app sends after the response has ended, as with HEAD."""
         if part:
             self.send(part)
         self._ignored += 1

@@ -25,7 +25,6 @@ _clients: Final[dict[int, Client]] = {}
 
 
 def set_host_cluster(balancer: str, keyring: Keyring | None, place: str = "") -> None:
-    """Set the cluster that `client` connects to."""
     _HostCluster.balancer = balancer
     _HostCluster.keyring = keyring
     _HostCluster.place = place

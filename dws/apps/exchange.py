@@ -22,10 +22,8 @@ Headers = Sequence[tuple[str, str]]
 
 
 class ClientDisconnected(ConnectionError):
-    """The client, or the HTTP process that forwarded its request, is gone. Nobody needs the response.
-
-    This is an OSError because ASGI requires one, and frameworks recognize it as a disconnect.
-    """
+    """The client, or the HTTP process that forwarded its request, has disconnected. This is an OSError
+    because ASGI requires one, and frameworks recognize it as a disconnect."""
 
 
 class AppExchange:
@@ -93,8 +91,7 @@ class AppExchange:
         self.status = status
 
     def send(self, part: bytes) -> bool:
-        """Queue a part of the response, even if the buffer is full. Return True if there is space for more.
-        """
+        """Queue a response part, even if the buffer is full. Return True if there is space for more."""
         with self._lock:
             self._check()
             self._parts.append(part)
@@ -108,7 +105,6 @@ class AppExchange:
         self._changed(self)
 
     def end(self) -> None:
-        """Mark the response as complete."""
         self.ended = True
         self._changed(self)
 
@@ -129,7 +125,6 @@ class AppExchange:
         self._changed(self)
 
     def has_room(self) -> bool:
-        """Return True if the response buffer has space for more data."""
         self._check()
         return self._parts_bytes < ROOM_BYTES
 

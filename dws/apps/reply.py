@@ -62,8 +62,7 @@ class InvalidResponse(Exception):
 def checked_headers(headers: Iterable[tuple[str, str]]) -> tuple[list[tuple[str, str]], int]:
     """Return the response headers to send and their Content-Length, or -1. Raises InvalidResponse.
 
-    Hop-by-hop headers are dropped rather than rejected: PEP 3333 forbids them, but many streaming apps set
-    one.
+    Hop-by-hop headers are dropped, not rejected: PEP 3333 forbids them, but many streaming apps set one.
     """
     checked = []
     length = -1
@@ -133,10 +132,8 @@ def _pieces(part: bytes) -> Iterator[bytes]:
 
 
 class ResponseWriter:
-    """Writes one response: call `begin`, `send` for each part, then `finish`; or call `fail` at any time.
-
-    The status and headers are sent with the first body bytes, and can be replaced until then.
-    """
+    """Writes one response: call `begin`, `send` for each part, then `finish`; or call `fail` at any time. The
+    status and headers are sent with the first body bytes, and can be replaced until then."""
 
     __slots__ = (
         "_app_name",

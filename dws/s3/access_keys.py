@@ -67,10 +67,8 @@ def issue(rights: Rights, secret: Secret) -> tuple[str, str]:
 
 
 def check(access_key: str, secrets: tuple[Secret, ...], now: float) -> tuple[Rights, str]:
-    """Return the rights and secret key for an access key. Raises S3Error if it is invalid or expired.
-
-    The rights are only a claim until the caller has verified a signature with the secret key.
-    """
+    """Return the rights and secret key for an access key, or raise S3Error if it is invalid or expired. The
+    rights are only a claim until the caller has verified a signature with the secret key."""
     rights, secret_key = _read(access_key, secrets)
     if now >= rights.until:
         raise _invalid("has expired")

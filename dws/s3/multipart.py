@@ -213,10 +213,8 @@ async def list_uploads(storage: Storage, request: S3Request) -> None:
 
 
 async def _first_uploads(storage: Storage, request: S3Request, count: int) -> list[tuple[str, str, float]]:
-    """Return the first uploads as sorted (key, upload id, start time). A folder has an empty id.
-
-    All uploads of the bucket are scanned, because a page name is too short for both key and id.
-    """
+    """Return the first uploads as sorted (key, upload id, start time); a folder has an empty id. All uploads
+    of the bucket are scanned, because a page name is too short for both key and id."""
     query = request.query
     prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
     after = (query.get("key-marker", ""), query.get("upload-id-marker") or "~")  # "~" sorts last

@@ -78,10 +78,8 @@ _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYL
 
 
 class Operations:
-    """Runs S3 operations on the runner's event loop. `calls` must be the one that the runner uses.
-
-    `balancer` is the balancer's client endpoint. See HostCheck for `s3_hosts` and `advertise`.
-    """
+    """Runs S3 operations on the runner's event loop. `calls` must be the runner's own, and `balancer` is the
+    balancer's client endpoint. See HostCheck for `s3_hosts` and `advertise`."""
 
     def __init__(
         self, runner: LoopRunner, calls: LeaderCalls, balancer: str, s3_hosts: tuple[str, ...] = (),

@@ -33,7 +33,6 @@ ABSENT_S: Final = 600.0
 LOOK_S: Final = 0.25
 #: How many task names are remembered as having been supported by a worker.
 _TASKS_MAX: Final = 10_000
-#: The maximum retry delay.
 _RETRY_MAX_S: Final = 300.0
 
 
@@ -161,10 +160,8 @@ class Backlog:
         return self._jobs[job].tries if job in self._jobs else None
 
     def add(self, job: bytes, call: bytes, now: float, tries: int | None = None) -> list[Effect]:
-        """Add a job, unless its id is already known. `tries` overrides `tries_max` for this job.
-
-        Raises LocalError if the queue is full, and RemoteError if `call` is malformed.
-        """
+        """Add a job, unless its id is already known. `tries` overrides `tries_max` for this job. Raises
+        LocalError if the queue is full, and RemoteError if `call` is malformed."""
         if job in self:
             return []
         if not self.has_room():

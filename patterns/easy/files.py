@@ -37,10 +37,8 @@ _RETRIES: Final = 10
 
 
 class FileServer(Service):
-    """Serves all files under `directory` to anyone who can connect, reading `threads` chunks at once.
-
-    With port `*`, the server binds a free port, and `endpoint` holds the address once it is running.
-    """
+    """Serves all files under `directory` to anyone who can connect, reading `threads` chunks at once. With
+    port `*`, it binds a free port, and `endpoint` holds the address once it is running."""
 
     _KIND = Kind.FILES
     _METHOD = "FileServer method"

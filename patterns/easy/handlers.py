@@ -132,7 +132,6 @@ class _Threads:
             Thread(target=self.work, name=f"handler-{number}", daemon=True).start()
 
     def work(self) -> None:
-        """Run calls until `stop` is called."""
         while (todo := self._todo.get()) is not None and not self._stopped:
             frame, done, optional = todo
             _deliver(self.loop, done, self._handlers.outcome(frame, optional))
@@ -145,8 +144,6 @@ class _Threads:
 
 
 class _Tasks:
-    """An executor that runs each call as an asyncio task."""
-
     def __init__(self, handlers: Handlers, room: int) -> None:
         self.room = room
         self.loop: Loop | None = None
@@ -170,10 +167,7 @@ class _Tasks:
 
 
 class ThreadHost(Threaded):
-    """A base class that runs handlers in threads. `run` also uses the caller's thread; `with` does not.
-
-    `work` creates the socket logic on each start.
-    """
+    """A base class that runs handlers in threads. `run` also uses the caller's thread; `with` does not."""
 
     def __init__(
         self, handlers: Handlers, threads: int, work: Callable[[Crew], Work], key: Key = None

@@ -109,10 +109,8 @@ class History:
         return found
 
     def page(self, part: int, after: str, bytes_max: int) -> tuple[list[bytes], bool]:
-        """Return the latest frames of a partition's topics after `after`, sorted, and True if none remain.
-
-        Raises RemoteError if the partition does not exist.
-        """
+        """Return the latest frames of a partition's topics that sort after `after`, and True if no more
+        follow. Raises RemoteError if the partition does not exist."""
         if not 0 <= part < PARTS:
             raise RemoteError(f"invalid partition number {part}")
         found: list[bytes] = []

@@ -95,7 +95,6 @@ _JOB_BYTES: Final = 16
 
 #: The limit on deferred replies: awaited results plus workers' job requests. Further requests get _NO.
 _DEFERRED_MAX: Final = 1 << 20
-#: The interval between a worker's heartbeats.
 _BEAT_S: Final = 0.5
 #: The delay before a producer retries a full queue.
 _RESUBMIT_S: Final = 0.2
@@ -526,10 +525,8 @@ def _settle(promises: list[Promise], result: object) -> None:
 
 
 class Producer:
-    """Submits jobs to the queue at `endpoint`. Thread-safe.
-
-    `timeout_s` is how long `submit` waits while the queue is unreachable or full.
-    """
+    """A thread-safe client that submits jobs to the queue at `endpoint`. `timeout_s` is how long `submit`
+    waits while the queue is unreachable or full."""
 
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         self._timeout_s = seconds("timeout_s", timeout_s)

@@ -13,10 +13,8 @@ FEED_BYTES: Final = 8
 
 
 class _File:
-    """A SQLite journal, used by one thread at a time. `whose` names its owner in error messages.
-
-    Raises OSError if the file cannot be opened, and ValueError if it is another kind of file.
-    """
+    """A SQLite journal file, used by one thread at a time. The constructor raises OSError if the file cannot
+    be opened, and ValueError if it is another kind of file."""
 
     whose: str
     schema: str

@@ -21,8 +21,7 @@ class Kind(StrEnum):
 
 
 #: The identification request that opens each connection. Older servers also reply to it, without side
-#: effects: an older publisher reads it as a request for the topics of partition 0 after the highest
-#: character.
+#: effects: an older publisher reads it as a request for an empty range of topics.
 QUESTION: Final = "?\0\U0010ffff".encode()
 #: The replies of older servers, distinguished by their length or by their single byte.
 _EARLIER: Final[dict[bytes | int, tuple[Kind, ...]]] = {

@@ -58,10 +58,8 @@ Reply = Callable[[memoryview | None], object]
 
 
 def bound(loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind) -> Service:
-    """Bind a ROUTER socket that passes requests to `answer`. Raises OSError if binding fails.
-
-    `owed_max` limits the total number of deferred replies. Beyond it, `defer` raises RemoteError.
-    """
+    """Bind a ROUTER socket that passes requests to `answer`, or raise OSError. `owed_max` limits the total
+    number of deferred replies; beyond it, `defer` raises RemoteError."""
     socket = make_socket(loop.context, zmq.ROUTER, frame_max_bytes=_FRAME_MAX_BYTES, hwm=_HWM)
     if loop.keys is not None:
         handler = ZapHandler(loop.context, loop.keys.admit)
@@ -91,10 +89,8 @@ def _ignore(_peer: bytes, _frame: bytes, _reason: str) -> None:
 
 
 class Absences:
-    """Detects disconnected peers of a ROUTER socket by noticing that messages to them are unroutable.
-
-    `peers` returns the peers to check. `gone` is called for each lost peer, possibly more than once.
-    """
+    """Detects disconnected peers of a ROUTER socket by noticing that messages to them are unroutable. `peers`
+    returns the peers to check, and `gone` is called for each lost peer, possibly more than once."""
 
     def __init__(
         self,

@@ -188,8 +188,6 @@ class LockServer(Server):
 
 
 class _LockIO:
-    """The I/O layer of a lock client."""
-
     def __init__(self, endpoint: str, name: str) -> None:
         self._endpoint = endpoint
         self._client = secrets.token_bytes(_CLIENT_BYTES)
@@ -275,10 +273,8 @@ class _LockIO:
 
 
 class Lock:
-    """A client for the lock `name` on the LockServer at `endpoint`. Threads that share it exclude each other.
-
-    `timeout_s` is the default timeout of `acquire`.
-    """
+    """A client for the lock `name` on the LockServer at `endpoint`. Threads that share the client also
+    exclude each other. `timeout_s` is the default timeout of `acquire`."""
 
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)

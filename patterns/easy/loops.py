@@ -67,8 +67,7 @@ def _closed(failure: BaseException | None) -> Exception:
 
 
 class ThreadLoop:
-    """A socket loop in a daemon thread, which does not delay program exit. Calls `on_end` there at the end.
-    """
+    """A socket loop in a daemon thread, so it never delays exit. The thread calls `on_end` when it ends."""
 
     def __init__(
         self, work: Work, name: str, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None
@@ -164,8 +163,7 @@ class ThreadLoop:
 
 
 class AsyncioLoop:
-    """A socket loop inside the running asyncio loop, the only place where it may be used. `on_end` is called
-    when it ends."""
+    """A socket loop that runs in, and may only be used from, the current asyncio loop."""
 
     def __init__(
         self, work: Work, on_end: Callable[[], object] = lambda: None, *, keys: Keys | None = None

@@ -257,8 +257,8 @@ class Presence:
             return dict(self._roster.there)
 
     def get(self, timeout_s: float | None = None) -> Change:
-        """Return the next change, starting with one for each existing member. Raises TimeoutError, or
-        EOFError after `close`."""
+        """Return the next membership change. The first changes list the existing members. Raises TimeoutError
+        if none arrives in time, or EOFError after `close`."""
         limit = None if timeout_s is None else seconds("timeout_s", timeout_s)
         with self._updated:
             self._updated.wait_for(lambda: self._roster.changes or self._roster.is_closed, limit)
@@ -336,7 +336,7 @@ class AsyncPresence:
         return dict(self._roster.there)
 
     async def get(self) -> Change:
-        """Return the next change, starting with one for each member. Raises EOFError after `close`."""
+        """Return the next membership change. See `Presence.get`."""
         while (change := self._roster.take()) is None:
             if self._roster.is_closed:
                 self._work.check()

@@ -547,10 +547,8 @@ class Subscriber(Generic[Value]):
         return update
 
     def snapshot(self, timeout_s: float = 30.0) -> dict[str, Value]:
-        """Return a consistent snapshot of all topics, from which updates continue. Raises TimeoutError.
-
-        Raises RuntimeError if the subscriber has a position file or has already returned data.
-        """
+        """Return a consistent snapshot of all topics, from which updates continue. Raises TimeoutError, or
+        RuntimeError if the subscriber has a position file or has already returned data."""
         deadline = time.monotonic() + seconds("timeout_s", timeout_s)
         while (values := self._inbox.snapshot()) is None:
             if not self._receive(deadline):
@@ -629,7 +627,6 @@ class AsyncSubscriber(Generic[Value]):
         return values
 
     async def _receive(self) -> None:
-        """Wait for one delivery."""
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, lambda: self._deliveries.put_nowait(None), keys=self._keys)
         delivery = await self._deliveries.get()

@@ -9,7 +9,6 @@ from typing import Final, Generic, cast
 from patterns.easy.arguments import seconds
 from patterns.easy.values import Value, unpack_outcome
 
-#: The default timeout for a job's result.
 RESULT_S: Final = 3600.0
 
 

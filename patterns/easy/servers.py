@@ -16,8 +16,7 @@ class Bound(Work, Protocol):
 
 
 class Threaded(ABC):
-    """Adds asyncio support to a server that runs in its own threads. Once started, it never blocks the loop.
-    """
+    """A base class that lets asyncio programs run a threaded server without blocking their event loop."""
 
     _loop: ThreadLoop | None
 

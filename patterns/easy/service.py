@@ -67,8 +67,6 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class _ServiceIO:
-    """The I/O layer of a service."""
-
     def __init__(
         self, endpoint: str, kind: Kind, waiting_max: int, on_bound: Callable[[str], object], crew: Crew
     ) -> None:
@@ -320,8 +318,7 @@ class Client:
     def call(
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
-        """Call a remote method and return its result. Raises HandlerError, TimeoutError or ConnectionError.
-        """
+        """Call a remote method and return its result. The module docstring lists the possible errors."""
         frame = pack_call(method, arguments, keywords)
         future: Future[Any] = Future()
         call = _Call(frame, self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s), future)
@@ -381,8 +378,7 @@ class AsyncClient:
     async def call(
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
-        """Call a remote method and return its result. Raises HandlerError, TimeoutError or ConnectionError.
-        """
+        """Call a remote method and return its result. The module docstring lists the possible errors."""
         frame = pack_call(method, arguments, keywords)
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, keys=self._keys)
