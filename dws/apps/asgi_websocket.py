@@ -67,7 +67,7 @@ class WebSocketCall(HttpCall):
             "type": "websocket",
             "asgi": {"version": "3.0", "spec_version": "2.4"},
             "scheme": "wss" if http_scope["scheme"] == "https" else "ws",
-            # Socket.IO looks for these two.
+            # Socket.IO requires the Upgrade and Connection headers.
             "headers": [*http_scope["headers"], (b"upgrade", b"websocket"), (b"connection", b"Upgrade")],
             "subprotocols": self._field("protocol").replace(",", " ").split(),
             "extensions": {_DENIAL: {}},

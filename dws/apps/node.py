@@ -328,7 +328,7 @@ class AppNode:
         if visit is not None:
             self._drop(visit)
 
-    # -- answers -------------------------------------------------------------------------------------
+    # -- responses -----------------------------------------------------------------------------------
 
     def _changed(self, visit: Any) -> None:
         """Queue a changed request for the loop, and wake the loop. Safe to call from any thread."""

@@ -103,7 +103,7 @@ class Wsgi:
         query = request.query
         environ["QUERY_STRING"] = query if query.isascii() else _native(query)
         if raw_path := request.raw_path:
-            # The first is gunicorn's name, the second that of uWSGI and mod_wsgi.
+            # gunicorn sets RAW_URI; uWSGI and mod_wsgi set REQUEST_URI.
             environ["RAW_URI"] = environ["REQUEST_URI"] = f"{raw_path}?{query}" if query else raw_path
         environ["wsgi.url_scheme"] = scheme = request.scheme
         address, _, port = request.client.rpartition(":")

@@ -176,7 +176,7 @@ class Backlog:
         """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full."""
         if outcome is None:
             self.add(job, call, now, tries)
-            # Its worker may have died together with the queue.
+            # Allow time for a worker with this task to restart: it may have died together with the queue.
             self._once_known.add(self._jobs[job].task)
         else:
             self._outcomes[job] = outcome
