@@ -1,14 +1,14 @@
-"""A directory of backups: the bytes of pages by their digest, and a manifest of each backup.
+"""A backup directory: content-addressed page data, and one manifest per backup.
 
-    DIR/manifests/20261219T205047Z.jsonl    one page a line, between a head and an end
-    DIR/objects/3f/3fa9…                    bytes whose BLAKE3 digest is the name
+    DIR/manifests/20261219T205047Z.jsonl    one page per line, between a header and a footer
+    DIR/objects/3f/3fa9…                    page content, named by its BLAKE3 digest
     DIR/baseline                            the name of the last accepted backup (backup_baseline.py)
 
-- A file below `objects` has its name only once its bytes are on disk, a manifest only once all
-  that it lists is. So each manifest that is there is whole, after a crash or a power loss too.
-- Equal bytes are kept once, for all backups.
-- One process writes at a time; others get an error at once.
-- Manifests are for people too: text that `less`, `grep`, `diff` and `jq` understand.
+- An object gets its final name only after it is synced, and a manifest only after all its objects are. Every
+  manifest that exists is therefore complete, even after a crash or power loss.
+- Identical content is stored once across all backups.
+- Only one process may write at a time. Others fail immediately.
+- Manifests are plain text, so they work with `less`, `grep`, `diff` and `jq`.
 """
 
 import fcntl
@@ -30,9 +30,9 @@ from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.limits import MIB
 
 FORMAT: Final = 1
-#: A backup's name: when it was taken. Names sort as times do.
+#: A backup is named after its time, so names sort chronologically.
 _NAME: Final = "%Y%m%dT%H%M%SZ"
-#: Files that wait for their names, to be synced together: eight at a time take a tenth as long as one by one.
+#: New objects are synced in groups. Eight parallel syncs take a tenth of the time of sequential ones.
 _WAITING_MAX: Final = 1000
 _SYNCS: Final = 8
 _WAITING_BYTES_MAX: Final = 256 * MIB
@@ -42,15 +42,15 @@ _Line = TypeVar("_Line")
 
 
 class Head(Struct):
-    """The first line. cluster: its id, in hex."""
+    """The first line of a backup manifest: the format version, and the cluster id in hex."""
 
     dws_backup: int
     cluster: str
 
 
 class Entry(Struct, omit_defaults=True):
-    """A page. version: what `dws stat` shows; copies: what its put asked for, 0 is the cluster's number;
-    expires: its end in seconds since 1970, if it has one."""
+    """One page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the requested
+    replica count (0: the cluster default). `expires` is a Unix time (0: never)."""
 
     name: str
     version: str
@@ -64,7 +64,7 @@ class Entry(Struct, omit_defaults=True):
 
 
 class End(Struct):
-    """The last line. one_moment: all these pages were visible at one time."""
+    """The last line of a backup manifest. `one_moment` is True if the backup is a consistent snapshot."""
 
     pages: int
     bytes: int
@@ -72,7 +72,7 @@ class End(Struct):
 
 
 class Archive:
-    """Backups to read."""
+    """A read-only view of a backup directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -80,16 +80,14 @@ class Archive:
         self._objects = directory / "objects"
         self._baseline = directory / "baseline"
 
-    # -- backups ---------------------------------------------------------------------------
-
     def backups(self) -> list[str]:
-        """Their names, the oldest first. Raises ConfigError if this is no directory of backups."""
+        """Return the backup names, oldest first. Raises ConfigError if this is not a backup directory."""
         if not self._manifests.is_dir():
             raise ConfigError(f"{self.directory} is no directory of backups: `dws backup` makes one")
         return sorted(path.stem for path in self._manifests.glob("[0-9]*.jsonl"))
 
     def chosen(self, at: str = "") -> str:
-        """The newest backup, or the newest that was taken by then. Raises ConfigError."""
+        """Return the newest backup, or the newest taken at or before the time `at`. Raises ConfigError."""
         backups = self.backups()
         if not backups:
             raise ConfigError(f"{self.directory} has no backup yet")
@@ -102,7 +100,7 @@ class Archive:
         return by_then[-1]
 
     def entries(self, backup: str) -> Iterator[Entry]:
-        """The pages of a backup. DwsError where its manifest is not whole."""
+        """Yield the pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
         decode = msgspec.json.Decoder(Entry).decode
         with self._manifest(backup).open("rb") as file:
             _check_head(file)
@@ -119,7 +117,7 @@ class Archive:
                 )
 
     def end(self, backup: str) -> End:
-        """What a manifest's last line says."""
+        """Return the footer of a backup's manifest."""
         with self._manifest(backup).open("rb") as file:
             _check_head(file)
             file.seek(max(file.tell(), file.seek(0, os.SEEK_END) - _END_MAX_BYTES))
@@ -133,8 +131,6 @@ class Archive:
     def _manifest(self, backup: str) -> Path:
         return self._manifests / f"{backup}.jsonl"
 
-    # -- objects -----------------------------------------------------------------------------
-
     def has(self, digest: str) -> bool:
         return self.path(digest).exists()
 
@@ -142,7 +138,8 @@ class Archive:
         return self._objects / digest[:2] / digest
 
     def check(self, digest: str) -> Path:
-        """The object's file, once all its bytes are found to be right. Raises IntegrityError."""
+        """Verify an object's digest and return its path. Raises IntegrityError if it is missing or damaged.
+        """
         path = self.path(digest)
         try:
             right = blake3().update_mmap(path).hexdigest() == digest
@@ -158,7 +155,7 @@ class Archive:
 
 
 class WritableArchive(Archive):
-    """Backups to add to, by one process; `writable` makes one."""
+    """A backup directory that this process has locked for writing. Create one with `writable`."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -174,7 +171,7 @@ class WritableArchive(Archive):
         return self._waiting[digest].read_bytes() if digest in self._waiting else super().read(digest)
 
     def add(self, data: bytes) -> None:
-        """Keep these bytes."""
+        """Store `data` as an object, unless the archive already has it."""
         digest: str = blake3(data).hexdigest()
         if not self.has(digest):
             path = self.new_path()
@@ -182,11 +179,11 @@ class WritableArchive(Archive):
             self.take(path, digest, len(data))
 
     def new_path(self) -> Path:
-        """Where bytes of any length may be written, for `take`."""
+        """Return a new temporary path. Write an object of any size there, then pass it to `take`."""
         return self._incoming / secrets.token_hex(8)
 
     def take(self, path: Path, digest: str, size: int) -> None:
-        """Keep a file at a `new_path`, whose bytes have this digest."""
+        """Store the file at `path`, which came from `new_path`, as the object with this digest."""
         if self.has(digest):
             path.unlink()
             return
@@ -197,7 +194,7 @@ class WritableArchive(Archive):
             self._settle()
 
     def _settle(self) -> None:
-        """Have all that waits on disk, then give it its names, and these on disk, too."""
+        """Sync the pending objects, rename them to their final names, and sync their directories."""
         _sync(self._waiting.values())
         folders = set()
         for digest, path in self._waiting.items():
@@ -210,7 +207,7 @@ class WritableArchive(Archive):
         self._waiting_bytes = 0
 
     def write_manifest(self, cluster: str, entries: Iterator[Entry]) -> tuple[Path, End]:
-        """A manifest without a name yet, for `finish`."""
+        """Write a manifest without its footer to a temporary file. Pass both results to `finish`."""
         encode = msgspec.json.Encoder().encode
         path = self.new_path()
         end = End(0, 0, False)
@@ -223,7 +220,7 @@ class WritableArchive(Archive):
         return path, end
 
     def finish(self, manifest: Path, end: End) -> str:
-        """Name the manifest, after all that it lists; returns the backup's name."""
+        """Make the pending objects durable, then publish the manifest. Return the new backup's name."""
         with manifest.open("ab") as file:
             file.write(msgspec.json.encode(end) + b"\n")
         self._settle()
@@ -245,7 +242,7 @@ class WritableArchive(Archive):
         _sync([self.directory])
 
     def keep(self, count: int) -> int:
-        """Delete all backups but the newest, then the objects that none needs; returns how many backups."""
+        """Keep the newest `count` backups and the objects they use. Return the number of backups deleted."""
         backups = self.backups()
         old = backups[:-count]
         if not old:
@@ -255,14 +252,14 @@ class WritableArchive(Archive):
         }
         for backup in old:
             self._manifest(backup).unlink()
-        _sync([self._manifests])  # none may come back that lacks objects
+        _sync([self._manifests])  # so that a crash cannot bring back a manifest whose objects are gone
         for digest in self.digests():
             if bytes.fromhex(digest) not in needed:
                 self.path(digest).unlink()
         return len(old)
 
     def set_aside(self, digest: str) -> Path:
-        """Move a damaged object away, so that its bytes can be added again."""
+        """Move a damaged object to `damaged/`, so that a good copy can be added. Return its new path."""
         aside = self.directory / "damaged" / digest
         aside.parent.mkdir(exist_ok=True)
         return self.path(digest).replace(aside)
@@ -275,7 +272,7 @@ class WritableArchive(Archive):
 
 @contextmanager
 def writable(directory: Path) -> Iterator[WritableArchive]:
-    """The directory, made if it is not there. ConfigError if it holds anything else, or is in use."""
+    """Lock a backup directory, creating it if needed. Raises ConfigError if in use or it has other files."""
     manifests = directory / "manifests"
     if not manifests.is_dir() and directory.exists() and any(directory.iterdir()):
         raise ConfigError(f"{directory} holds something else than backups: name a new or an empty directory")
@@ -286,14 +283,14 @@ def writable(directory: Path) -> Iterator[WritableArchive]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise ConfigError(f"another `dws backup` writes to {directory}") from None
-        # What a backup left that did not come to its end.
+        # Delete the leftovers of an interrupted backup.
         shutil.rmtree(directory / "incoming")
         (directory / "incoming").mkdir()
         yield WritableArchive(directory)
 
 
 def _sync(paths: Iterable[Path]) -> None:
-    """Return once these files and directories are on disk."""
+    """Fsync these files and directories in parallel."""
     with ThreadPoolExecutor(_SYNCS) as pool:
         list(pool.map(_fsync, paths))
 
@@ -320,8 +317,7 @@ def _decoded(decode: Callable[[bytes], _Line], line: bytes, where: str) -> _Line
 
 
 def _until(text: str) -> str:
-    """The name of the last backup that could have been taken by then: at a time, in UTC unless it says
-    otherwise, or on a day."""
+    """Convert a time (UTC by default) or a date (its last second) into the format of backup names."""
     try:
         moment = datetime.fromisoformat(text.strip())
     except ValueError:

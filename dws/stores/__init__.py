@@ -1,8 +1,8 @@
-"""What lies on disks: the catalog of a balancer, the pages of a web server.
+"""On-disk storage: a balancer's catalog, a web server's pages, and backups.
 
-Start with interface.py: what a store promises, whatever it is built on. The machines
-know that alone; catalog_store.py and page_store.py keep it on files and LMDB, and
-dws/sim/disks.py in memory, with faults.
+Start with interface.py, which states the guarantees of each store. The state machines depend only on those
+interfaces. catalog_store.py and page_store.py implement them on files and LMDB. The simulator implements them
+in memory, with fault injection.
 """
 
 from dws.stores.interface import CatalogStore, PageChecker, PageStore

@@ -1,9 +1,7 @@
-"""Making a catalog anew from servers' records, and putting it in the place of another.
+"""Build a new catalog from the web servers' records, and swap it in for the old one.
 
-What lives here: that. What must not: which records it should name (dws/balancer/rebuild.py).
-
-A catalog that was closed is one file, CATALOG_NAME, in a locked directory. Another one takes its place by one
-rename: a crash leaves the old one or the new one.
+A closed catalog is a single file, CATALOG_NAME, in a locked directory. It is replaced by one rename, so a
+crash leaves either the old catalog or the new one.
 """
 
 import itertools
@@ -50,13 +48,13 @@ def write_rebuilt(
     starts: Iterable[tuple[int, int]] = (),
     map_bytes: int = MAP_BYTES,
 ) -> Path | None:
-    """Put a new catalog in the place of the one in `path`, if there is one, which is kept: returns its path.
+    """Replace the catalog in `path` with a new one. Return the path of the old catalog's backup, if any.
 
-    epoch: of the new catalog's first start; opening it makes the next. records: one for each name.
-    decision, starts: the highest decision number and the (epoch, nonce) pairs that servers were told last;
-    servers refuse a catalog that is behind their number or lacks their start.
+    `epoch` is that of the new catalog's first start; opening the catalog increments it. `records` has one
+    record per name. `decision` and `starts` are the highest decision number and the (epoch, nonce) pairs that
+    the servers know. A server rejects a catalog that is behind its decision number or lacks its start.
 
-    Raises Refused if the directory is in use; and Full, which like any error leaves the old catalog.
+    Raises Refused if the directory is in use, or Full. After any error the old catalog is unchanged.
     """
     make_directory(path)
     with ExitStack() as undo:
@@ -84,7 +82,7 @@ def write_rebuilt(
 
 
 def _swap(path: Path) -> Path | None:
-    """Give the rebuilt catalog the old one's name, and the old one another; returns that."""
+    """Keep the old catalog under a backup name and install the rebuilt one. Return the backup's path."""
     current, kept = path / CATALOG_NAME, None
     if current.exists():
         numbers = itertools.count(1)
@@ -97,15 +95,15 @@ def _swap(path: Path) -> Path | None:
 
 
 def put_in_place(path: Path, made: Path) -> None:
-    """Give a whole, synced catalog the name of the one in this directory, which nobody has open."""
-    # LMDB's lock file is of the old catalog; it makes one for the new.
+    """Rename a complete, synced catalog file over the directory's catalog, which must not be open."""
+    # The lock file belongs to the old catalog. LMDB creates a new one.
     (path / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)
     made.rename(path / CATALOG_NAME)
     sync_directory(path)
 
 
 def clear_rebuilding(path: Path) -> None:
-    """Delete what a rebuild that did not end has left: its file, and a second name of the catalog."""
+    """Delete the leftovers of an interrupted rebuild: its temporary file and its hard link to the catalog."""
     for kept in path.glob(f"{CATALOG_NAME}.before-rebuild-*"):
         if (path / CATALOG_NAME).exists() and kept.samefile(path / CATALOG_NAME):
             kept.unlink()

@@ -1,13 +1,8 @@
-"""The catalog on disk (interface.py's CatalogStore), on LMDB and a journal.
+"""A CatalogStore implemented with LMDB and a write-ahead journal.
 
-What lives here: starts and decisions. What must not: the layout on disk
-(catalog_tables.py, journal.py), what a decision means (dws/balancer/batches.py), and
-making a catalog anew (catalog_rebuild.py).
-
-A commit of LMDB writes some ten pages here and there, and syncs twice. So decisions are
-durable in a journal first, and LMDB takes in many together: when nothing else is to be
-written, when the journal is full, and at the end. Opening the catalog after a crash
-replays the journal.
+An LMDB commit writes about ten scattered disk pages and syncs twice. Decisions are therefore made durable in
+the journal first, and checkpointed to LMDB in bulk: when the writer is idle, when the journal is full, and on
+close. Opening the catalog after a crash replays the journal.
 """
 
 import os
@@ -60,20 +55,20 @@ from dws.stores.store_directory import (
     sync_directory,
 )
 
-#: Forgotten batches that a commit deletes at most, for each of its decisions; it remembers one for each.
+#: The maximum number of expired batch ids that a commit deletes per decision. Each decision adds one id.
 FORGET_FACTOR: Final = 4
-#: Decisions that LMDB does not have yet.
+#: The file that holds decisions not yet checkpointed to LMDB.
 JOURNAL_NAME: Final = "catalog.journal"
-#: More at once are a transaction of LMDB by themselves.
+#: A larger commit bypasses the journal and gets its own LMDB transaction.
 _NOTED_MAX_BYTES: Final = 64 * KIB
-#: LMDB takes them in when nothing was decided for so long.
+#: The journal is checkpointed to LMDB after this long without a commit.
 _REST_S: Final = 0.05
 
 _decode_batch = msgspec.msgpack.Decoder(RememberedBatch).decode
 
 
 class Decided(Struct, array_like=True):
-    """What was decided together, and when, by the wall clock."""
+    """Decisions that were committed together, and the wall-clock time of the commit."""
 
     at: float
     decisions: list[Decision]
@@ -87,7 +82,7 @@ def _remembered(decision: Decision, decided_at: float) -> RememberedBatch:
 
 
 class _Newer:
-    """What is in the journal alone. Replaced, never emptied, for readers that do not wait."""
+    """Decisions that are only in the journal. Replaced rather than cleared, because readers take no lock."""
 
     def __init__(self) -> None:
         self.steps: list[Decided] = []
@@ -95,12 +90,10 @@ class _Newer:
 
 
 class LmdbCatalogStore:
-    """A directory with a catalog. Opening it takes its lock and fsyncs a new start.
+    """A catalog stored in a directory. Opening it locks the directory and fsyncs a new start.
 
-    leaves_peers: it may have followed the log that several balancers share, and does not any more.
-
-    Reading methods may be called from any thread while another one commits. `commit` belongs to one
-    thread, the writer.
+    `leaves_peers` allows a catalog that was used in HA mode to be opened by a single balancer. Only the
+    writer thread may call `commit`. Any thread may read concurrently.
     """
 
     head: CatalogHead
@@ -114,7 +107,8 @@ class LmdbCatalogStore:
         map_bytes: int = MAP_BYTES,
         leaves_peers: bool = False,
     ) -> None:
-        """Raises Refused (in use, no catalog, no epoch left), ConfigError (map), OSError, lmdb.Error."""
+        """Open or create the catalog. Raises Refused (in use, not a catalog, or out of epochs), ConfigError
+        (`map_bytes` is too large), OSError or lmdb.Error."""
         self._leaves_peers = leaves_peers
         self.path = path
         self._wall_clock = wall_clock
@@ -138,11 +132,10 @@ class LmdbCatalogStore:
 
     @staticmethod
     def exists(path: Path) -> bool:
-        """Whether there is a catalog in this directory."""
         return (path / CATALOG_NAME).exists()
 
     def close(self) -> None:
-        """Close everything and give the directory back. Call it when the other threads are done."""
+        """Close the catalog and unlock its directory. Call this after the other threads have stopped."""
         try:
             journal, self._journal = self._journal, None
             if journal is not None:
@@ -151,10 +144,8 @@ class LmdbCatalogStore:
             self._environment.close()
             self._lock.close()
 
-    # -- reading -----------------------------------------------------------------------
-
     def load(self) -> Iterator[Record]:
-        """All records, in no order that means anything, as they are when the first is taken."""
+        """Yield all records in arbitrary order, from a snapshot taken when iteration starts."""
         with self._writing_down:
             steps, txn = list(self._newer.steps), self._environment.begin()
         newer: dict[str, Record | None] = {}
@@ -170,7 +161,7 @@ class LmdbCatalogStore:
         yield from (each for each in newer.values() if each is not None)
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
-        """The decision on a batch, until its forget_at."""
+        """Return the result of a committed batch, or None if the batch is unknown or past its `forget_at`."""
         remembered = self._newer.outcomes.get(batch)
         if remembered is None:
             with self._environment.begin() as txn:
@@ -181,18 +172,16 @@ class LmdbCatalogStore:
         return remembered if remembered.forget_at > self._wall_clock() else None
 
     def knows_start(self, epoch: int, nonce: int) -> bool:
-        """Whether this catalog, or the one that it was rebuilt from, was started so."""
+        """Return True if this catalog, or the one that it was rebuilt from, had this balancer start."""
         with self._environment.begin() as txn:
             return txn.get(start_key(epoch, nonce), db=self._tables.starts) is not None
 
-    # -- writing -----------------------------------------------------------------------
-
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Make decisions durable, in order, all or none.
+        """Durably apply the decisions in order, either all or none.
 
-        Raises Stale if a later start than `epoch` is in the catalog, Full if the disk or the map is full;
-        then nothing was done. Raises lmdb.Error if the disk fails, and from then on Refused: what is on
-        the disk has to be looked at again, by opening it.
+        Raises Stale if the catalog has a later start than `epoch`, or Full if the disk or the LMDB map is
+        full. Nothing is written in either case. Raises lmdb.Error if the disk fails, and then Refused on
+        every later call until the catalog is reopened.
         """
         step = Decided(self._wall_clock(), list(decisions))
         if self._failure is None and self._note(step, epoch):
@@ -203,8 +192,8 @@ class LmdbCatalogStore:
             self._decide(txn, step)
 
     def rest(self) -> float | None:
-        """There is nothing to commit. Returns after how many seconds to call it again if that lasts; None: no
-        more before the next commit. Raises as `commit` does."""
+        """Checkpoint the journal if the writer has been idle long enough. Return the seconds until the next
+        call, or None if no call is needed before the next commit. Raises the same errors as `commit`."""
         if not self._newer.steps or self._failure is not None:
             return None
         wait_s = self._committed_at + _REST_S - time.monotonic()
@@ -216,12 +205,11 @@ class LmdbCatalogStore:
     # -- the journal ---------------------------------------------------------------------
 
     def _note(self, step: Decided, epoch: int) -> bool:
-        """Whether the journal has it now."""
+        """Append the decisions to the journal. Return False if they do not fit or there is no journal."""
         text = encode(step)
         if self._journal is None or len(text) > _NOTED_MAX_BYTES:
             return False
-        # Nothing is written there, but holding LMDB's write lock, as drills do, holds up a
-        # commit.
+        # This transaction writes nothing. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as txn:
             self._check_epoch(txn, epoch)
             try:
@@ -238,7 +226,7 @@ class LmdbCatalogStore:
         return True
 
     def _write_down(self) -> None:
-        """Have LMDB take in what only the journal has."""
+        """Copy the journal's decisions to LMDB and rewind the journal."""
         if self._journal is not None and self._newer.steps:
             self._take_in_newer(self._journal)
             self._journal.begin_again()
@@ -249,7 +237,7 @@ class LmdbCatalogStore:
             self._newer = _Newer()
 
     def _take_in(self, steps: Sequence[Decided], number: int, head: Fixed | None = None) -> None:
-        """number: of the last one in the journal. head: what the catalog says of itself from now on."""
+        """Write decisions to LMDB, with the last journal record's `number` and an optional new header."""
         with self._writing([decision for step in steps for decision in step.decisions]) as txn:
             for step in steps:
                 self._decide(txn, step)
@@ -258,7 +246,7 @@ class LmdbCatalogStore:
                 txn.put(b"head", encode(head), db=self._tables.meta)
 
     def _take_in_journal(self) -> None:
-        """What a balancer that was killed has left, if there is any."""
+        """Apply and delete the journal that a killed balancer left behind, if there is one."""
         path = self.path / JOURNAL_NAME
         with self._environment.begin() as txn:
             last = read_fixed(txn, self._tables)
@@ -271,7 +259,7 @@ class LmdbCatalogStore:
         path.unlink(missing_ok=True)
 
     def _end_journal(self, journal: Journal) -> None:
-        """Leave a catalog that is whole without it; where that has no room, the next opening does it."""
+        """Checkpoint and delete the journal. If the disk is full, the next open replays it instead."""
         journal.close()
         if self._failure is not None:
             return
@@ -284,7 +272,7 @@ class LmdbCatalogStore:
 
     @contextmanager
     def _writing(self, decisions: Sequence[Decision]) -> "Iterator[lmdb.Transaction[bytes]]":
-        """One transaction for decisions; with them go batches that are past their time."""
+        """Open a write transaction for these decisions. It also deletes some expired batch ids."""
         if self._failure is not None:
             raise Refused(f"{self.path}: a commit failed ({self._failure}); open the catalog again")
         try:
@@ -325,21 +313,22 @@ class LmdbCatalogStore:
                 txn.put(b"decision", number_key(decision.number), db=tables.meta)
 
     def _forget(self, txn: "lmdb.Transaction[bytes]", limit: int) -> None:
-        """Delete batches past their time, the oldest first, at most `limit`."""
+        """Delete up to `limit` expired batch ids, oldest first."""
         now = self._wall_clock()
         cursor = txn.cursor(db=self._tables.forget)
         cursor.first()
         # At the end of the table the cursor's key is empty.
         while limit and (key := cursor.key()) and int.from_bytes(key[:8]) < now:
             raw = txn.get(key[8:], db=self._tables.batches)
-            # It may have been remembered anew, until later.
+            # The id may have been stored again with a later expiry.
             if raw is not None and _decode_batch(raw).forget_at < now:
                 txn.delete(key[8:], db=self._tables.batches)
-            cursor.delete()  # which moves on to the next
+            cursor.delete()  # also advances the cursor
             limit -= 1
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
-        """Write a new start, durably; the first makes the cluster's id."""
+        """Durably record a new start and return the catalog's metadata. The first start creates the cluster
+        id."""
         tables = self._tables
         with self._environment.begin(write=True) as txn:
             if txn.get(POSITION, db=tables.meta) is not None and not self._leaves_peers:

@@ -1,16 +1,13 @@
-"""The tables of a catalog: which LMDB database holds what, under which keys.
-
-What lives here: the layout on disk. What must not: transactions, which catalog_store.py and
-shared_catalog_store.py make.
+"""The catalog's on-disk layout: its LMDB databases, keys and values.
 
 | database | key | value |
 | --- | --- | --- |
-| meta | `head` | Fixed: format, cluster id, epoch of the last start, and whether it was rebuilt |
+| meta | `head` | StoredHead: format, cluster id, epoch of the last start, and whether it was rebuilt |
 | meta | `read-since` | the first release that reads this format |
 | meta | `decision` | number of the last decision (8 bytes, big endian) |
-| meta | `last-number` | the highest number that a server was given (8 bytes, big endian) |
-| meta | `journal` | with JOURNAL_FORMAT: the last step of the journal that is in here (8 bytes, big endian) |
-| meta | `place` | Position in the log that several balancers share; with it the format is SHARED_FORMAT |
+| meta | `last-number` | the highest server number ever assigned (8 bytes, big endian) |
+| meta | `journal` | number of the last checkpointed journal record (8 bytes, big endian; JOURNAL_FORMAT) |
+| meta | `place` | Position in the shared log of HA mode (SHARED_FORMAT) |
 | pages | page key (16 bytes) | Record of the visible version |
 | batches | batch id | RememberedBatch |
 | forget | forget_at in seconds, rounded up (8 bytes, big endian), batch id | empty |
@@ -35,12 +32,13 @@ from dws.stores.interface import CatalogHead, KnownServer
 from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
 
 FORMAT: Final = 1
-#: Of the catalog of one of several balancers: a release that knows nothing of their log would decide alone.
+#: The format in HA mode. It locks out older releases, which would ignore the shared log and write alone.
 SHARED_FORMAT: Final = 2
-#: While decisions may be in a journal alone: a release that knows nothing of it would miss them.
+#: The format while a journal is in use. It locks out older releases, which would miss its decisions.
 JOURNAL_FORMAT: Final = 3
 FORMAT_SINCE: Final = b"0.1.0"
-#: Address space, and the bound of the file: at some 400 bytes a page, room for a hundred million pages.
+#: The LMDB map size, which limits the file: enough for 100 million pages at about 400 bytes each. Beyond it,
+#: commits fail with Full and the balancer exits.
 MAP_BYTES: Final = 64 * GIB
 POSITION: Final = b"place"
 JOURNAL: Final = b"journal"
@@ -51,7 +49,7 @@ RandomBytes = Callable[[int], bytes]
 
 
 class Fixed(Struct):
-    """What a catalog says of itself, on disk."""
+    """The catalog header as stored on disk."""
 
     format: int
     cluster: bytes
@@ -60,18 +58,18 @@ class Fixed(Struct):
 
 
 def of_one(cluster: bytes, epoch: int, *, rebuilt: bool = False) -> Fixed:
-    """What the catalog of a balancer that is the only one says of itself."""
+    """Return the catalog header for a single balancer (not in HA mode)."""
     return Fixed(FORMAT, cluster, epoch, rebuilt)
 
 
 class _Format(Struct):
-    """What of it is read first, since the rest of another format may be anything."""
+    """The header's format field. It is decoded first, because the other fields depend on the format."""
 
     format: int
 
 
 class Tables(NamedTuple):
-    """Handles of the databases."""
+    """Handles of the catalog's LMDB databases."""
 
     meta: Any
     pages: Any
@@ -87,7 +85,7 @@ _decode_server = msgspec.msgpack.Decoder(KnownServer).decode
 
 
 def open_catalog(file: Path, map_bytes: int) -> tuple[lmdb.Environment, Tables]:
-    """Raises Refused for a format that this program does not know; then nothing was written."""
+    """Open or create the catalog file. Raises Refused, without writing, if its format is unknown."""
     environment = open_environment(file, map_bytes=map_bytes, databases=8, readahead=True)
     try:
         with environment.begin(write=True) as txn:
@@ -132,7 +130,7 @@ def new_nonce(random_bytes: RandomBytes) -> int:
 
 
 def write_start(txn: "lmdb.Transaction[bytes]", tables: Tables, fixed: Fixed, nonce: int) -> None:
-    """Put the catalog's head with a start of its epoch."""
+    """Write the catalog header and record a balancer start for its epoch."""
     if fixed.epoch >= 1 << EPOCH_BITS:
         raise Refused(f"the catalog's epochs are used up: {fixed.epoch} would not fit in {EPOCH_BITS} bits")
     txn.put(b"head", encode(fixed), db=tables.meta)
@@ -141,7 +139,7 @@ def write_start(txn: "lmdb.Transaction[bytes]", tables: Tables, fixed: Fixed, no
 
 def put_records(txn: "lmdb.Transaction[bytes]", tables: Tables, records: Sequence[Record]) -> None:
     by_key = {page_key(record.name): encode(record) for record in records}
-    # In the order of keys the cursor finds most keys on the leaf where it stands.
+    # With sorted keys, the cursor is usually already on the right B-tree leaf.
     txn.cursor(db=tables.pages).putmulti(sorted(by_key.items()))
 
 
@@ -160,11 +158,11 @@ def start_key(epoch: int, nonce: int) -> bytes:
 
 
 def forget_key(forget_at: float, batch: bytes) -> bytes:
-    # Rounded up: what is past by its key is past.
+    # Round up, so that a key never expires before its batch does.
     return number_key(max(0, math.ceil(forget_at))) + batch
 
 
 def last_nonce(txn: "lmdb.Transaction[bytes]", tables: Tables) -> int:
-    """Of the last start; 0: there was none."""
+    """Return the nonce of the last balancer start, or 0 if there was none."""
     cursor = txn.cursor(db=tables.starts)
     return int.from_bytes(cursor.key()[8:]) if cursor.last() else 0

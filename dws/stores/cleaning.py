@@ -1,11 +1,7 @@
-"""Segments give their space back: the live pages of those with the most waste are appended anew.
+"""Segment compaction: reclaim space by copying live pages out of the segments with the most garbage.
 
-What lives here: which segment is next, and which of its pages move. What must not: when that is done, and
-deleting (page_store.py).
-
-A segment whose pages were all dropped is deleted as it is. Of others WASTE_SHARE may be waste; beyond that,
-pages move, as many bytes at a time as the caller allows. Pages that a store of format 2 has within LMDB move,
-too.
+A segment without live pages is simply deleted. Once garbage exceeds WASTE_SHARE, pages are moved in steps
+whose size the caller chooses. Pages that a format 2 store keeps inside LMDB are moved to segments too.
 """
 
 from collections.abc import Iterator
@@ -16,28 +12,31 @@ from dws.stores.page_index import Edits, Live
 from dws.stores.page_log import Entry, Lying, pages_in
 from dws.stores.segments import Draft, Segments, unpack_extent
 
-#: Of all bytes of the segments.
+#: The tolerated fraction of garbage in all segments together.
 WASTE_SHARE: Final = 1 / 3
-#: What it costs to look at a page that is wanted no more, in bytes.
+#: The cost, in bytes of the move budget, of examining one page even if it is not moved.
 _LOOK_BYTES: Final = 256
 
 
 class Cleaner:
-    """For the writer thread, but for `waste`. has_inline: whether LMDB may have bytes of pages."""
+    """The compactor of a page store's segments. Only `waste` may be called outside the writer thread.
+
+    `has_inline` is True if LMDB may still hold page content (format 2).
+    """
 
     def __init__(self, of: Segments, live: Live, *, has_inline: bool) -> None:
         self._segments = of
         self._live = live
         self._has_inline = has_inline
-        # Up to this key, pages within LMDB were looked at.
+        # The key at which the scan of pages inside LMDB continues.
         self._inline_after = b""
         self._victim = 0
         self._left: Iterator[Lying] | None = None
-        # Something in them cannot be read, and so cannot move.
+        # Segments that cannot be emptied because part of them is unreadable.
         self._stuck: set[int] = set()
 
     def waste(self) -> int:
-        """Bytes that could be given back."""
+        """Return the number of bytes that compaction could reclaim."""
         return max(0, self._segments.bytes - self._live.bytes)
 
     def is_wanted(self, *, all_waste: bool = False) -> bool:
@@ -46,20 +45,20 @@ class Cleaner:
         )
 
     def ends_in_waste(self) -> bool:
-        """Whether pages of the last segment could move, if it were not the last."""
+        """Return True if the active segment has enough garbage to be compacted once it is closed."""
         last = self._segments.end.segment
         size_bytes = self._segments.sizes.get(last, 0)
         return self._live.by_segment.get(last, 0) < size_bytes * (1 - WASTE_SHARE / 2)
 
     def start_anew(self) -> None:
-        """What was moved last was not: its transaction came to nothing."""
+        """Restart the scan, because the transaction with the last moves was aborted."""
         self._left = None
         self._inline_after = b""
 
     def move(
         self, edits: Edits, draft: Draft, entry: Entry, bytes_max: int, *, all_waste: bool = False
     ) -> None:
-        """Put pages at the end of a frame."""
+        """Copy about `bytes_max` bytes of live pages into the frame that is being built."""
         left_bytes = bytes_max
         while left_bytes > 0:
             if self._left is None:
@@ -102,8 +101,10 @@ class Cleaner:
         entry.moved.append((key, len(data)))
 
     def _choose(self, edits: Edits | None, *, all_waste: bool) -> int | None:
-        """The segment with the largest share of waste; None if there is little in all of them. edits: what
-        moves already."""
+        """Return the segment with the highest fraction of garbage, or None if compaction is not worthwhile.
+
+        Segments that the transaction `edits` has already emptied are skipped.
+        """
         if self.waste() <= (0 if all_waste else self._segments.bytes * WASTE_SHARE + segments.SEGMENT_BYTES):
             return None
         sizes, last = self._segments.sizes, self._segments.end.segment
@@ -120,7 +121,7 @@ class Cleaner:
             yield from pages_in(frame)
 
     def _read(self, extent: bytes) -> bytes | None:
-        """None if it is not to be read as a whole: then it stays."""
+        """Return a page's content, or None if it cannot be read completely and so cannot be moved."""
         try:
             segment, offset, size = unpack_extent(extent)
             data = self._segments.read(segment, offset, size)

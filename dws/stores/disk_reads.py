@@ -1,10 +1,7 @@
-"""Bytes of files as the disk has them, not as memory does: for finding damage.
+"""File reads that bypass the kernel's page cache, to detect corruption on the disk itself.
 
-What lives here: reading past the kernel's cache. What must not: which bytes are wanted, and what is right.
-
-Reads are direct (O_DIRECT). Nothing else gets at the disk below a page that a process has mapped: fadvise
-drops no such page, and madvise drops none that a second process has mapped, too. And what readers want in
-memory stays there.
+Reads use O_DIRECT, the only way to reach the disk under mapped memory: fadvise evicts no mapped page, and
+madvise evicts none that a second process has mapped. Direct reads also leave readers' cached data in place.
 """
 
 import errno
@@ -16,23 +13,23 @@ from typing import Final, Self
 
 _log = logging.getLogger("dws.store")
 
-#: Where a direct read begins, how long it is, and where its buffer lies: multiples of a disk's block.
+#: The offset, length and buffer address of a direct read must be multiples of the disk's block size.
 _BLOCK_BYTES: Final = 4096
 _PROBE_BYTES: Final = 4096
 
 
 class Doubts:
-    """Of a file system, whether it reads from a disk at all. It is said once if it does not."""
+    """A one-time check that direct reads really reach a disk. It logs a warning if they do not."""
 
     def __init__(self) -> None:
         self.are_settled = False
 
     def before(self) -> int:
-        """To be handed to `after` with a direct read in between."""
+        """Return this thread's disk read counter, to be passed to `after` following a direct read."""
         return -1 if self.are_settled else _read_from_disks()
 
     def after(self, path: Path, before: int) -> None:
-        """A direct read has brought something."""
+        """Warn if a successful direct read did not increase this thread's disk read counter."""
         if before >= 0 and _read_from_disks() == before:
             self.tell(path, "answers from memory, or from another machine")
         self.are_settled = True
@@ -47,10 +44,10 @@ class Doubts:
 
 
 class DiskReads:
-    """For one thread, and a few reads: each file stays open until another one is read, since to open and
-    close it for each page would take longer from the thread that serves than to read it.
+    """A single-threaded reader for a short series of direct reads.
 
-    Where a file system has no direct reads, or answers them from memory, it reads what the kernel gives.
+    It keeps the last file open, because reopening it for each page would delay the serving thread more than
+    the read itself. If the file system does not support direct reads, the data may come from the cache.
     """
 
     def __init__(self, doubts: Doubts) -> None:
@@ -67,7 +64,7 @@ class DiskReads:
         self._close()
 
     def read(self, path: Path, offset: int, size: int) -> memoryview:
-        """Short only at the end of the file. Good until the next call. Raises OSError."""
+        """Return `size` bytes (fewer at end of file), valid until the next call. Raises OSError."""
         if not size:
             return memoryview(b"")
         if path != self._path:
@@ -94,7 +91,7 @@ class DiskReads:
         self._descriptor, self._path = -1, None
 
     def _fill(self, path: Path, buffer: memoryview, offset: int) -> int:
-        """Read from `offset` on; how many bytes there were."""
+        """Fill `buffer` from `offset` and return the number of bytes read."""
         if not self._is_direct:
             os.posix_fadvise(self._descriptor, offset, len(buffer), os.POSIX_FADV_DONTNEED)
         before = self._doubts.before()
@@ -110,8 +107,7 @@ class DiskReads:
 
 
 def put_out_of_memory(path: Path) -> None:
-    """Have the next readers get a file from the disk, as far as it is written and nobody has it mapped.
-    Raises OSError."""
+    """Evict a file from the kernel's page cache, except for dirty or mapped parts. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -120,17 +116,19 @@ def put_out_of_memory(path: Path) -> None:
 
 
 class DiskProbe:
-    """Reads a little of a file from its disk, past the kernel's cache where the file system can. It keeps the
-    file open, since a process that has run out of descriptors has no broken disk."""
+    """A disk health probe that reads one block of a file, bypassing the cache where possible.
+
+    It keeps the file open, so that running out of file descriptors is not mistaken for a disk failure.
+    """
 
     def __init__(self, path: Path, doubts: Doubts) -> None:
         self._path = path
         self._doubts = doubts
         self._descriptor = -1
-        self._buffer = mmap.mmap(-1, _PROBE_BYTES)  # aligned, as a direct read wants it
+        self._buffer = mmap.mmap(-1, _PROBE_BYTES)  # aligned, as O_DIRECT requires
 
     def read(self) -> None:
-        """Raises OSError. For one thread at a time."""
+        """Read the file's first block. Not thread-safe. Raises OSError."""
         if self._descriptor < 0:
             self._descriptor, is_direct = _open_direct(self._path)
             if not is_direct:
@@ -147,18 +145,18 @@ class DiskProbe:
 
 
 def _open_direct(path: Path) -> tuple[int, bool]:
-    """For reading, and whether that is direct. Raises OSError."""
+    """Open a file for reading. Return its descriptor and whether O_DIRECT is in effect. Raises OSError."""
     try:
         return os.open(path, os.O_RDONLY | os.O_DIRECT), True
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
-        # A file system in memory, say: there is no disk to ask.
+        # For example, an in-memory file system has no disk to read from.
         return os.open(path, os.O_RDONLY), False
 
 
 def _read_from_disks() -> int:
-    """Bytes that this thread has had read from disks; -1 if this kernel does not tell."""
+    """Return the number of bytes that this thread has read from disks, or -1 if the kernel does not say."""
     try:
         told = Path("/proc/thread-self/io").read_text("ascii")
     except OSError:

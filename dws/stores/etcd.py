@@ -1,20 +1,18 @@
-"""etcd as the store that balancers share: what `SharedStore` promises, by etcd's JSON gateway.
+"""A `SharedStore` implemented on etcd's JSON gateway.
 
-What lives here: where etcd is (`etcd://h1:2379,h2:2379,h3:2379/PREFIX`), which of its members is asked, and
-what its errors come to. What must not: what the keys mean. All of them lie below PREFIX/.
+The address has the form `etcd://h1:2379,h2:2379,h3:2379/PREFIX`. All keys are stored under PREFIX/.
 
-The member on this machine is asked first, if there is one, else the one that answered last; but one that owes
-an answer is passed over, so the next request goes to another one. A machine that died sends nothing back, not
-even a refusal, so each member has its share of the time to connect. Once it is connected it has all of it:
-an answer takes as long as the disks and lines of most members do. Time counts only while nothing passes, so
-that megabytes may take theirs on a slow line.
+Requests go to the member on this host if there is one, otherwise to the member that last responded. A member
+with outstanding requests is skipped in favour of a less busy one. A dead host does not even refuse
+connections, so each member gets only a share of the timeout to connect. Once connected, it gets all the
+remaining time, because a response depends on the disks and links of a majority. The timeout counts only idle
+time, so large transfers can complete on a slow link.
 
-What only reads is asked of the next member if one fails; what changes something is not, once it was sent: it
-may have taken effect, or will yet, and its caller knows how to ask again. Names of hosts are looked up
-whenever a connection is made, which may take longer than the time given where no name server answers:
-addresses, or names in /etc/hosts, do not.
+A failed read is retried on the next member. A write is not retried once it was sent, because it may still
+take effect; the caller handles that case. Host names are resolved on every connect, which can exceed the
+timeout if DNS is down. IP addresses and /etc/hosts entries avoid this.
 
-The library is loaded by the first `Etcd`, since it takes a while.
+The client library is slow to import, so it is imported when the first `Etcd` is created.
 """
 
 import re
@@ -44,7 +42,7 @@ if TYPE_CHECKING:
 EXAMPLE: Final = "etcd://192.0.2.11:2379,192.0.2.12:2379,192.0.2.13:2379"
 PORT: Final = 2379
 PREFIX: Final = "dws"
-#: In the place of where etcd is: a balancer that had peers is to go on alone.
+#: The --peers value that makes a former HA balancer run alone.
 NO_PEERS: Final = "none"
 
 _ADDRESS: Final = re.compile(r"(etcds?)://([^/?#]*)(?:/([^?#]*))?(?:\?([^#]*))?")
@@ -52,21 +50,21 @@ _MEMBER: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(?::([0-9]{1,5
 _PREFIX: Final = re.compile(r"[A-Za-z0-9._-]+(/[A-Za-z0-9._-]+)*", re.ASCII)
 _FILES: Final = ("ca", "cert", "key")
 
-#: To one member, that are kept for the next questions.
+#: The maximum number of pooled connections per member.
 _CONNECTIONS_MAX: Final = 16
 
-#: How long until the member on this machine is tried again after it was silent, and how long that may take.
+#: The interval between probes of the local member after it failed, and the timeout of each probe.
 _HOME_AGAIN_S: Final = 10.0
 _HOME_WITHIN_S: Final = 0.1
 
-#: Codes of gRPC by which etcd says that it cannot now: cancelled, unknown, deadline exceeded, resource
-#: exhausted, internal, unavailable. All others mean that it will not.
+#: The gRPC codes of temporary failures: cancelled, unknown, deadline exceeded, resource exhausted, internal
+#: and unavailable. All other codes are permanent errors.
 _CANNOT_NOW: Final = (1, 2, 4, 8, 13, 14)
 _COMPACTED: Final = "has been compacted"
 
 
 class EtcdAddress(Struct, frozen=True):
-    """Where etcd is, and below which prefix. ca, cert, key: for TLS, in PEM."""
+    """The members and key prefix of an etcd cluster. `ca`, `cert` and `key` are PEM files for TLS."""
 
     members: tuple[tuple[str, int], ...]
     prefix: str = PREFIX
@@ -81,7 +79,7 @@ def how_to_install() -> str:
 
 
 def address_of(text: str) -> EtcdAddress:
-    """What `etcd://HOST:PORT,…/PREFIX` says, or `etcds://…?ca=FILE&cert=FILE&key=FILE`."""
+    """Parse `etcd://HOST:PORT,…/PREFIX` or `etcds://…?ca=FILE&cert=FILE&key=FILE`. Raises ConfigError."""
     address = _ADDRESS.fullmatch(text)
     if address is None:
         raise ConfigError(
@@ -151,7 +149,7 @@ class _Header(Struct, frozen=True):
 
 
 class _Answer(Struct, frozen=True):
-    """What the gateway says, without what nobody here asks for. It leaves out what is empty or false."""
+    """The fields of an etcd response that dws uses. etcd omits fields that are empty or false."""
 
     header: _Header
     succeeded: bool = False
@@ -172,11 +170,11 @@ class _Member:
         self.session = session
         self.is_here = _is_here(host)
         self.owed = 0
-        """Questions that it has not answered yet."""
+        """The number of requests in flight to this member."""
 
 
 class Etcd:
-    """A `SharedStore`. Connects when it is first asked."""
+    """A `SharedStore` backed by etcd. It connects on the first request."""
 
     def __init__(self, address: EtcdAddress) -> None:
         try:
@@ -185,7 +183,7 @@ class Etcd:
         except ImportError:
             raise ConfigError(f"several balancers need the package etcd3gw: {how_to_install()}") from None
 
-        # Not from the environment: a proxy between balancers and etcd was never meant.
+        # Ignore proxy settings in the environment, which are not meant for traffic to etcd.
         self._session = requests.Session()
         self._session.trust_env = False
         self._session.max_redirects = 0
@@ -197,9 +195,9 @@ class Etcd:
             self._session.cert = address.cert, address.key
         protocol = "https" if address.is_secure else "http"
         self._guard = threading.Lock()
-        """Of the members' order, and of what they owe."""
+        """Protects the order of the members and their in-flight counts."""
         self._members = [_Member(host, port, protocol, self._session) for host, port in address.members]
-        # The next to ask is the first. One that was silent becomes the last.
+        # Members are in order of preference. A member that fails moves to the end.
         self._members.sort(key=lambda member: not member.is_here)
         self._home = self._members[0] if self._members[0].is_here else None
         self._home_at = 0.0
@@ -217,7 +215,7 @@ class Etcd:
             for steps in (transaction.then, transaction.otherwise)
         )
         if not (then or otherwise or may_lag):
-            # Where nothing is read, etcd compares with what this member has heard, be it the latest or not.
+            # Without a read, etcd would compare against this member's possibly stale data.
             otherwise = [{"request_range": {"key": self._key(""), "count_only": True}}]
         asked = {
             "compare": [self._condition(condition) for condition in transaction.conditions],
@@ -240,8 +238,6 @@ class Etcd:
 
     def close(self) -> None:
         self._session.close()
-
-    # -- which member ---------------------------------------------------------------------------
 
     def _ask(self, path: str, asked: dict[str, Any], timeout_s: float, *, may_repeat: bool) -> _Answer:
         until = time.monotonic() + timeout_s
@@ -277,7 +273,7 @@ class Etcd:
                 self._home_at = time.monotonic() + _HOME_AGAIN_S
 
     def _go_home(self, timeout_s: float) -> None:
-        """Back to the member on this machine, once that is in touch with the others again."""
+        """Prefer the member on this host again, once a probe shows that it can reach the other members."""
         with self._guard:
             if self._home is None or self._members[0] is self._home or time.monotonic() < self._home_at:
                 return
@@ -291,7 +287,7 @@ class Etcd:
             self._members.remove(self._home)
             self._members.insert(0, self._home)
 
-    # -- as etcd has it -------------------------------------------------------------------------
+    # -- etcd's JSON encoding -------------------------------------------------------------------
 
     def _key(self, key: str) -> str:
         return _base64((self._prefix + key).encode())
@@ -319,7 +315,7 @@ class Etcd:
 
 
 class _Silent(Exception):
-    """A member that did not answer, or cannot now. was_sent: whether it may have heard the request."""
+    """An etcd member did not respond or failed temporarily. If `was_sent`, it may have got the request."""
 
     def __init__(self, text: str, was_sent: bool = True) -> None:
         super().__init__(text)
@@ -327,7 +323,7 @@ class _Silent(Exception):
 
 
 def _post(member: _Member, path: str, asked: dict[str, Any], connect_s: float, answer_s: float) -> _Answer:
-    """Raises _Silent, Full or Refused."""
+    """Send one request to a member and return its response. Raises _Unavailable, Full or Refused."""
     from etcd3gw import Etcd3Client
     from etcd3gw.exceptions import Etcd3Exception
     from requests import RequestException
@@ -338,7 +334,7 @@ def _post(member: _Member, path: str, asked: dict[str, Any], connect_s: float, a
         member.host, member.port, member.protocol, timeout=timeout, api_path="/v3/", session=member.session
     )
     try:
-        # From a file it is sent in parts, each of which has the time to connect; bytes have it as a whole.
+        # A file is sent in blocks, and the connect timeout applies per block instead of to the whole body.
         told = client.post(client.get_url(path), data=BytesIO(msgspec.json.encode(asked)))
         return msgspec.convert(told, _Answer, strict=False)
     except Etcd3Exception as error:
@@ -350,7 +346,7 @@ def _post(member: _Member, path: str, asked: dict[str, Any], connect_s: float, a
 
 
 def _silence(cause: Exception, connect_s: float, answer_s: float) -> _Silent:
-    """cause: what `requests` raised."""
+    """Convert an exception from `requests` into an _Unavailable error with a readable message."""
     from requests import ConnectTimeout, Timeout
     from urllib3.exceptions import NewConnectionError
 
@@ -358,19 +354,19 @@ def _silence(cause: Exception, connect_s: float, answer_s: float) -> _Silent:
         return _Silent(f"no connection in {connect_s:.2g} s", was_sent=False)
     if isinstance(cause, Timeout):
         return _Silent(f"no answer in {answer_s:.2g} s")
-    # Libraries wrap what the system says, each in its own way.
+    # Find the underlying OS error, which each library wraps differently.
     chain: list[Any] = [cause]
     while inner := [each for each in (*chain[-1].args, chain[-1].__cause__) if isinstance(each, Exception)]:
         chain.append(inner[0])
     text = getattr(chain[-1], "strerror", None) or str(chain[-1])
     if isinstance(chain[-1], ssl.SSLEOFError | ConnectionResetError | BrokenPipeError):
-        # Which of them a closed connection raises is a race, and what etcd said before may be lost.
+        # Which of these a closed connection raises depends on timing, and etcd's own error may be lost.
         text = "it closed the connection: it has stopped, or wants TLS, or another certificate"
     return _Silent(text, was_sent=not any(isinstance(each, NewConnectionError) for each in chain))
 
 
 def _refusal(detail: str) -> Exception:
-    """What the body of an answer that is no success comes to."""
+    """Convert the body of an etcd error response into an exception."""
     try:
         told = msgspec.json.decode(detail, type=_Refusal)
     except msgspec.DecodeError:
@@ -386,7 +382,7 @@ def _refusal(detail: str) -> Exception:
 
 
 def _is_here(host: str) -> bool:
-    """Whether this is an address of this machine: only there can it be bound."""
+    """Return True if `host` is a local address, which is tested by binding a socket to it."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:

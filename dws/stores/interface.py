@@ -1,15 +1,9 @@
-"""What a page store and a catalog store must do.
+"""The interfaces of the page store and the catalog store, and the operations that they accept.
 
-What lives here: the interfaces through which the pure machines and the
-writer threads reach disks, the operations handed to a page store, and the
-promises that come with them. What must not: a disk. page_store.py and
-catalog_store.py keep these promises on LMDB; a simulator keeps (and breaks) them
-in memory. tests/stores/test_catalog_contract.py and test_page_store_contract.py
-hold every engine to them.
+tests/stores/test_catalog_contract.py and test_page_store_contract.py check every engine against them.
 
-Three threads use a page store: the socket loop calls the reading methods, which
-never wait for an fsync; one writer thread calls `commit`; one checker thread reads
-pages back.
+Three threads use a page store. The socket loop calls the read methods, which never wait for an fsync. One
+writer thread calls `commit`, and one checker thread verifies stored pages.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,18 +15,18 @@ from dws.messages import Change, Dropped, Record
 
 
 class Identity(Struct, frozen=True):
-    """A server's ids, and the last start and decision that it was told of; all of it durable."""
+    """A web server's durable ids, and the latest balancer start and decision number that it knows of."""
 
-    server: bytes  # 16 random bytes, made with the store
-    incarnation: int  # start counter << 32 | nonce, raised and fsynced at each open
-    cluster: bytes = b""  # empty until the first welcome
+    server: bytes  # 16 random bytes, generated when the store is created
+    incarnation: int  # start counter << 32 | nonce, incremented and fsynced at each open
+    cluster: bytes = b""  # empty until the server first registers with a balancer
     start_epoch: int = 0
     start_nonce: int = 0
     decision: int = 0
 
 
 class Blob(Struct):
-    """The bytes of one record to store: `data` if they lie in the store, else a staged file's handle."""
+    """A page to store: its record, and either its content (`data`) or a staged file's handle (`staged`)."""
 
     record: Record
     data: bytes | memoryview | None = None
@@ -40,12 +34,12 @@ class Blob(Struct):
     digest_list: bytes = b""
 
 
-# -- operations of a page store, executed by its writer thread ---------------------------
+# -- page store operations, executed by the writer thread --------------------------------
 
 
 class StoreBatch(Struct):
-    """Store all blobs in one transaction, as one change. Refused (Stale) unless the store still has
-    this incarnation and start epoch, so that nothing of an earlier time is stored late."""
+    """An operation that stores all blobs in one transaction, as one change. It fails with Stale unless the
+    store still has this incarnation and start epoch, so that a delayed write is never applied."""
 
     blobs: list[Blob]
     incarnation: int
@@ -54,7 +48,7 @@ class StoreBatch(Struct):
 
 
 class DropRecords(Struct):
-    """Delete records in one transaction, as one change; those not held are passed over."""
+    """An operation that deletes records in one transaction, as one change. Unknown records are skipped."""
 
     records: list[Dropped]
     incarnation: int
@@ -63,7 +57,7 @@ class DropRecords(Struct):
 
 
 class Remember(Struct):
-    """Keep the last truth told: cluster, start and decision number."""
+    """An operation that persists the cluster id, start and decision number last received from a balancer."""
 
     cluster: bytes
     start_epoch: int
@@ -72,7 +66,7 @@ class Remember(Struct):
 
 
 class WriteStaged(Struct):
-    """Append bytes at `offset` of a staged file; made on first use. Not yet durable."""
+    """An operation that writes at `offset` of a staged file, creating the file if needed. Not yet durable."""
 
     handle: int
     offset: int
@@ -80,8 +74,8 @@ class WriteStaged(Struct):
 
 
 class LinkStaged(Struct):
-    """Read back a part of a page that has a file of its own; after the last part that file is also the staged
-    file `handle`, which takes no writes. Refused if the part is not GOOD, or no link can be made."""
+    """An operation that verifies part of a page file and, after the last part, hard-links it as the read-only
+    staged file `handle`. It fails if the part is not GOOD or the link cannot be created."""
 
     handle: int
     part: "Part"
@@ -89,13 +83,13 @@ class LinkStaged(Struct):
 
 
 class DiscardStaged(Struct):
-    """Delete staged files; unknown handles are passed over."""
+    """An operation that deletes staged files. Unknown handles are skipped."""
 
     handles: list[int]
 
 
 class Damaged(Struct):
-    """A page whose bytes were found wrong: in this chunk, for this reason."""
+    """A page that failed verification, with the index of the bad chunk and the reason."""
 
     name: str
     version: int
@@ -104,16 +98,18 @@ class Damaged(Struct):
 
 
 class SetAside(Struct):
-    """Damaged pages leave the records, in one transaction, as one change; their bytes are kept apart, with
-    the reason. Each chunk is read once more first: a page whose bytes are right stays."""
+    """An operation that quarantines damaged pages and removes their records, as one change.
+
+    Each bad chunk is verified once more first. A page that passes this check stays in the store.
+    """
 
     pages: list[Damaged]
 
 
 class KeepCursor(Struct):
-    """Keep how far the scrubber has got (webserver/readback.py); no change. A small durable write."""
+    """An operation that durably saves the scrubber's position. It adds nothing to the change log."""
 
-    cursor: bytes = field(name="place")  # as recordings have it
+    cursor: bytes = field(name="place")  # recordings use the old field name
 
 
 PageStoreOp = (
@@ -122,7 +118,7 @@ PageStoreOp = (
 
 
 class OpResult(Struct):
-    """What became of one operation: the change it made, or a wire error code and text."""
+    """The result of one store operation: the change that it made, or a wire error code and message."""
 
     change: Change | None = None
     code: str = ""
@@ -130,14 +126,13 @@ class OpResult(Struct):
 
 
 class PageStore(Protocol):
-    """Pages by (name, version). A version never overwrites another.
+    """A store of pages, keyed by (name, version). One version never overwrites another.
 
-    `commit` executes operations in order and returns one result for each; those
-    that succeed are durable (records, files and their directories fsynced) when
-    it returns. Operations that write records share one transaction; one that is
-    refused (Stale, Full) leaves no trace and the others stand. StoreBatch of
-    records that are all held already succeeds with the change number of now and
-    changes nothing. A failed fsync raises: the process must end (rule 8).
+    `commit` executes operations in order and returns one result for each. When it returns, the successful
+    ones are durable: records, files and directories are fsynced. Operations that write records share one
+    transaction. A rejected operation (Stale, Full) leaves no trace and does not affect the others. A
+    StoreBatch whose records are all stored already succeeds without changing anything. A failed fsync raises,
+    and the process must exit because the state of the disk is unknown.
     """
 
     @property
@@ -145,53 +140,57 @@ class PageStore(Protocol):
 
     @property
     def number(self) -> int:
-        """Of the last durable change."""
+        """The sequence number of the last durable change."""
 
     def get(self, name: str, version: int) -> bytes | None:
-        """The whole page, up to GET_MAX_BYTES, copied out; None if not held."""
+        """Return a copy of a whole page of up to GET_MAX_BYTES, or None if it is not stored here."""
 
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
-        """What `get` returns of each, read as it is asked for, all of one moment. What is raised ends it."""
+        """Lazily yield the `get` result for each page, from one snapshot. An exception ends the iteration."""
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
-        """Up to `length` bytes from `offset`, short only at the end of the page; None if not held."""
+        """Return `length` bytes from `offset` (fewer at the page's end), or None if it is not stored here."""
 
     def record(self, name: str, version: int) -> Record | None: ...
 
     def digest_list(self, name: str, version: int) -> bytes | None:
-        """The 32-byte digests of the page's chunks, joined; empty for a page of one chunk."""
+        """Return the concatenated 32-byte digests of the page's chunks, or b"" for a single-chunk page."""
 
     def summary(self) -> tuple[int, list[int]]:
-        """(change number, 256 bucket sums as of it: see names.record_hash), both of one moment."""
+        """Return the change number and the 256 bucket checksums (see names.record_hash) at that change."""
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
-        """Records of a bucket after a 24-byte cursor (version, big endian, + key), and the next
-        cursor, which is empty at the end."""
+        """Return a bucket's records after the cursor `after`, and the next cursor (empty at the end).
+
+        A cursor has 24 bytes: the big-endian version, followed by the page key.
+        """
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
-        """Changes numbered since+1 …, at most `limit`; None if the log no longer reaches back."""
+        """Return up to `limit` changes after number `since`, or None if they were trimmed from the log."""
 
     def usage(self) -> tuple[int, int, int]:
-        """(pages, bytes stored, bytes free): free is the less of the quota's rest and the disk's."""
+        """Return the number of pages, their total size, and the free space."""
 
     def place(self) -> bytes:
-        """The scrubber's cursor, of the last KeepCursor; empty at first. Recordings hold this name."""
+        """Return the saved scrubber cursor (empty at first). Recordings depend on this method's name."""
 
     def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]: ...
 
     def close(self) -> None: ...
 
 
-# -- reading back ---------------------------------------------------------------------------
+# -- page verification ----------------------------------------------------------------------
 
-#: What was found of a part of a page: its bytes are right; wrong, cut off or gone; not read, which may
-#: pass; or the page is not held, or this process lacked what it takes to look.
+#: Verdicts for part of a page. WRONG: corrupt, truncated or missing. UNREADABLE: a read error, which may be
+#: temporary. NOT_THERE: the page is not stored here, or this process lacked the resources to check it.
 GOOD, WRONG, UNREADABLE, NOT_THERE = range(4)
 
 
 class Part(Struct):
-    """So many chunks of a page from `chunk` on. doubted: readers met wrong bytes, which may be in memory
-    alone, so what they get must be right, too."""
+    """A range of `chunks` chunks of a page to verify, starting at index `chunk`.
+
+    `doubted` means that a reader saw corrupt data, so the cached copy in memory is verified too.
+    """
 
     name: str
     version: int
@@ -201,21 +200,22 @@ class Part(Struct):
 
 
 class PageChecker(Protocol):
-    """A page store once more, as a thread of its own reads it back: every byte of what is asked, from the
-    disk as far as the system lets it, against the digests of the page's record. May take long."""
+    """The checker thread's interface to a page store. It reads every requested byte, bypassing the OS cache
+    where possible, and compares digests with the page's record. Calls may be slow."""
 
     def check(self, parts: Sequence[Part]) -> list[int]:
-        """Of each part, what was found. Never raises for what a disk does."""
+        """Verify the parts and return a verdict for each. Disk errors become verdicts and are not raised."""
 
     def read_back(self) -> None:
-        """Read a little from the disk, not from memory. Raises OSError."""
+        """Test the disk with a small read that bypasses the OS cache. Raises OSError."""
 
 
-# -- the catalog's store -------------------------------------------------------------------
+# -- the catalog store ------------------------------------------------------------------
 
 
 class KnownServer(Struct, frozen=True):
-    """draining: an operator wants everything copied off it. place: its whole place; empty: not known."""
+    """A web server as recorded in the catalog. `draining` means that an operator wants all pages moved off
+    it. `place` is its full failure domain, or empty if unknown."""
 
     number: int
     server: bytes
@@ -225,14 +225,13 @@ class KnownServer(Struct, frozen=True):
 
 
 class Decision(Struct):
-    """One step of the catalog: a batch made visible, a removal, or what is known of a server.
+    """One atomic update of the catalog: a batch made visible, a removal, or a change to the server list.
 
-    puts: one of the version that is visible already gives it another end.
-    server: to be known from now on, or known otherwise; forget: a number to be known no more, nor to be
-    given again.
+    A record in `puts` whose version is already visible only changes that page's expiry. `server` adds or
+    updates a server. `forget` is the number of a server to remove; that number is never reused.
     """
 
-    number: int  # the decision number after it
+    number: int  # the catalog's decision number after this update
     batch: bytes
     version: int
     puts: list[Record]
@@ -243,10 +242,10 @@ class Decision(Struct):
 
 
 class Entry(Struct, array_like=True):
-    """A piece of the log that several balancers share: decisions of one start of one of them, which are
-    durable together; without any, that start itself.
+    """An entry of the log that balancers share in HA mode: decisions of one leader that commit together.
 
-    previous: digest of the entry before, so that two logs are never taken for one.
+    An entry without decisions marks the start of a leader's epoch. `previous` is the digest of the previous
+    entry, so that two different logs are never confused.
     """
 
     previous: bytes
@@ -257,7 +256,7 @@ class Entry(Struct, array_like=True):
 
 
 class Position(Struct, frozen=True):
-    """How far a catalog has taken in a shared log. log: its id; empty: it follows none."""
+    """A catalog's position in the shared log. `log` is the log's id, or empty if it follows no log."""
 
     log: bytes = b""
     number: int = 0  # of the last entry
@@ -265,7 +264,7 @@ class Position(Struct, frozen=True):
 
 
 class Step(Struct, frozen=True):
-    """An entry, and where a catalog is with it."""
+    """A shared log entry, together with the catalog's position after applying it."""
 
     position: Position
     entry: Entry
@@ -274,68 +273,70 @@ class Step(Struct, frozen=True):
 
 class RememberedBatch(Struct):
     version: int
-    forget_at: float  # by the wall clock, which outlives a process
+    forget_at: float  # wall-clock time, so that it stays valid across restarts
 
 
 class CatalogHead(Struct):
-    """What a catalog says of itself, as of its last start. last_number: the highest that a server had."""
+    """A catalog's metadata as of its last start. `last_number` is the highest server number ever used."""
 
     cluster: bytes
     epoch: int
     nonce: int
     decision: int
     servers: list[KnownServer]
-    rebuilt: bool  # made by --rebuild: absent servers' records are dropped only where superseded
+    rebuilt: bool  # created by --rebuild: records of absent servers are dropped only if superseded
     last_number: int = 0
 
 
 class CatalogStore(Protocol):
-    """Which version of which page is visible; the one durable truth of the balancer.
+    """A durable store of the visible version of each page. It is the balancer's only source of truth.
 
-    Opening writes a start (epoch + 1, a random nonce), fsynced, before it
-    returns. `commit` makes all decisions durable in one transaction, or raises;
-    it refuses (Stale) an epoch that is not that of the last start, so that of
-    two balancers on one catalog only the later decides.
+    Opening it records and fsyncs a new start (epoch + 1 and a random nonce). `commit` makes all decisions
+    durable in one transaction, or raises. It raises Stale for any epoch but that of the last start, so if two
+    balancers use one catalog, only the later one can write.
 
-    One thread calls `commit` and `rest`; another one reads meanwhile. An engine on files refuses (Refused) a
-    second process.
+    One thread calls `commit` and `rest` while another reads. A file-based engine raises Refused if a second
+    process opens it.
 
-    That is all that a single balancer calls. `--rebuild` also makes a catalog from records
-    (catalog_rebuild.py), and `--peers` takes a SharedCatalogStore.
+    A single balancer needs only these methods. `--rebuild` also creates a catalog from records
+    (catalog_rebuild.py), and `--peers` requires a SharedCatalogStore.
     """
 
     head: CatalogHead
 
     def load(self) -> Iterator[Record]:
-        """The record of each visible page, in any order, all of one moment."""
+        """Yield the record of each visible page from one snapshot, in any order."""
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
-        """The decision on a batch, while it is remembered; read without waiting for an fsync."""
+        """Return the result of a committed batch, or None if it is not remembered. Never waits for fsync."""
 
     def knows_start(self, epoch: int, nonce: int) -> bool:
-        """Whether this is one of its starts. A server that knows another one has seen a newer catalog."""
+        """Return True if this balancer start is recorded. A server that knows an unrecorded start has seen a
+        newer catalog."""
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Apply decisions, whose numbers rise one by one. After Stale or Full nothing has changed."""
+        """Durably apply consecutively numbered decisions. If Stale or Full is raised, nothing changed."""
 
     def rest(self) -> float | None:
-        """Called when there is nothing to commit, for upkeep that changes no answer. Returns after how many
-        seconds to call it again; None: not before the next commit."""
+        """Do idle-time maintenance that does not affect reads. Return the seconds until the next call, or
+        None if no call is needed before the next commit."""
 
     def close(self) -> None:
-        """Called once the other threads are done. Durability must not depend on it."""
+        """Close the store after the other threads have stopped. Durability must not depend on this call."""
 
 
 class SharedCatalogStore(CatalogStore, Protocol):
-    """The catalog of one of several balancers. Opening it writes no start: starts are in the log."""
+    """A balancer's catalog in HA mode. Opening it records no start, because the shared log holds them."""
 
     @property
     def position(self) -> Position: ...
 
     def coming(self, steps: Sequence[Step]) -> None:
-        """These entries are in the log, and so durable, and will be taken in: `outcome` knows them from now
-        on."""
+        """Let `outcome` report the batches of entries that are durable in the log but not yet applied."""
 
     def take_in(self, steps: Sequence[Step]) -> None:
-        """Make entries durable, in order, with the new position; all, or it raises. Refused, if the first
-        does not follow the last that was taken in. `head` is as of the last start among them."""
+        """Durably apply all entries in order and save the new position, or raise and apply none.
+
+        Raises Refused if the first entry does not follow the last applied one. Afterwards `head` reflects the
+        last start among the entries.
+        """

@@ -1,18 +1,17 @@
-"""A write-ahead journal: a store's latest steps are durable here until it applies many at once.
+"""A write-ahead journal that keeps a store's latest updates durable until the store applies them in bulk.
 
-What it promises: what was appended is durable on return, after one sync, of a file that does not grow. Read
-after any crash, it gives all of that in order, and at most one step more, whose writer was never answered.
-What lives elsewhere: what a step says, and which the store has taken in.
+An append is durable on return and costs one sync of a preallocated file. After a crash, `read` returns all
+appended records in order, plus at most one record whose append never returned.
 
-    numbers of steps begin with 1 in each file, and go on when it is written from its beginning again
+Records are numbered from 1 in each file. The numbering continues when the file is rewound.
 
-| of a step | bytes |
+| record field | bytes |
 | --- | --- |
-| BLAKE3 of the file's key, the step's number and its text | 16 |
-| length of the text | 4 |
-| the text | |
+| BLAKE3 of the file's key, the record number and the payload | 16 |
+| payload length | 4 |
+| payload | |
 
-So whatever is left behind the last step, of an earlier round or another file, is never taken for a step.
+Because of this digest, data left from before a rewind or from another file is never mistaken for a record.
 """
 
 import errno
@@ -26,18 +25,19 @@ from blake3 import blake3
 from dws.limits import MIB
 from dws.stores.store_directory import sync_directory, sync_file
 
+#: The fixed file size. When the journal is full, the store applies its records and rewinds it.
 JOURNAL_BYTES: Final = MIB
 _DIGEST_BYTES: Final = 16
 _HEAD_BYTES: Final = _DIGEST_BYTES + 4
 
 
 class Journal:
-    """A new one, in the place of any that is there. For one thread. key: of this file alone."""
+    """A single-threaded journal writer. It replaces any file at `path`. `key` must be unique to the file."""
 
     def __init__(self, path: Path, key: bytes) -> None:
-        """Raises OSError, SyncFailed."""
+        """Create and preallocate the journal file. Raises OSError or SyncFailed."""
         self.number = 0
-        """Of the last step."""
+        """The number of the last record."""
         self._path = path
         self._key = key
         self._end = 0
@@ -51,7 +51,10 @@ class Journal:
             raise
 
     def append(self, text: bytes) -> bool:
-        """Whether there was room. Raises SyncFailed or OSError: then nobody knows whether it is there."""
+        """Durably append a record, or return False if it does not fit.
+
+        Raises SyncFailed or OSError, in which case the record may or may not have been written.
+        """
         step = _framed(self._key, self.number + 1, text)
         if self._end + len(step) > JOURNAL_BYTES:
             return False
@@ -62,7 +65,7 @@ class Journal:
         return True
 
     def begin_again(self) -> None:
-        """The store has taken in all steps, and knows the number of the last one, durably."""
+        """Reuse the file from its start. The store must have durably saved all records and `number` first."""
         self._end = 0
 
     def close(self) -> None:
@@ -74,8 +77,8 @@ class Journal:
 
 
 def read(path: Path, key: bytes, after: int) -> Iterator[bytes]:
-    """What a writer that was killed has appended since that step, with which the file began again; nothing if
-    there is no such file."""
+    """Yield the payloads in a crashed writer's journal, if the file exists. `after` is the number of the last
+    record before the most recent rewind."""
     try:
         data = path.read_bytes()
     except FileNotFoundError:

@@ -1,13 +1,9 @@
-"""Pages too large for the segments: a file each, and the staged files they grow in.
+"""Files for pages that are too large for segments, and the staged files that receive their uploads.
 
-What lives here: `StagedFiles`, bytes on their way in, which the writer thread
-alone uses; `PageFiles`, whole pages, which the writer thread adds and removes
-while other threads read. What must not: records. Which file should exist is the
-page store's knowledge; names of files come from record keys, never from page
-names.
+File names are derived from record keys, never from page names.
 
-    staging/<handle>                            bytes that are no page yet, gone at the next open
-    pages/<bucket, 2 hex>/<key, 32 hex>-<version, 16 hex>   one page, never changed once it is here
+    staging/<handle>                            an unfinished upload, deleted when the store is next opened
+    pages/<bucket, 2 hex>/<key, 32 hex>-<version, 16 hex>   one immutable page
 """
 
 import os
@@ -22,18 +18,18 @@ from dws.limits import MIB
 from dws.stores.disk_reads import put_out_of_memory
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
-OPEN_FILES_MAX: Final = 64  # of each class; a file is opened again when it is wanted again
-# A staged file is synced as it grows, so that storing it waits for this much at the most.
+OPEN_FILES_MAX: Final = 64  # for staged files and page files each; others are reopened on demand
+# A staged file is synced as it grows, so that its commit has at most this much left to sync.
 SYNC_EVERY_BYTES: Final = 16 * MIB
 _FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16})")
 
 
 class Gap(Exception):
-    """Bytes were offered that do not join what a staged file has."""
+    """A write cannot be applied to a staged file: it would leave a gap, or the file is a read-only link."""
 
 
 class _Staged:
-    """One staged file: its length, and how much of it no sync has covered."""
+    """A staged file, with its size and the number of bytes not yet synced."""
 
     __slots__ = ("descriptor", "is_link", "path", "size", "unsynced")
 
@@ -61,10 +57,10 @@ class _Staged:
 
 
 class StagedFiles:
-    """Files that grow until they are stored or discarded. For the writer thread alone."""
+    """Temporary files that receive uploads until they are committed or discarded. Writer thread only."""
 
     def __init__(self, directory: Path) -> None:
-        """Makes the directory, or empties it: what a last life staged is no page of this one."""
+        """Create the staging directory, or delete the files that a previous run left in it."""
         self.directory = directory
         self.bytes = 0  # of all staged files
         self._files: dict[int, _Staged] = {}
@@ -74,7 +70,7 @@ class StagedFiles:
             os.unlink(entry.path)
 
     def size(self, handle: int) -> int | None:
-        """How many bytes a staged file has; None if there is no such file."""
+        """Return the size of a staged file, or None if it does not exist."""
         staged = self._files.get(handle)
         return None if staged is None else staged.size
 
@@ -82,9 +78,9 @@ class StagedFiles:
         return self._files[handle].path
 
     def write(self, handle: int, offset: int, data: bytes | memoryview) -> None:
-        """Write at `offset`, which may go back but not past the end. Not durable on return.
+        """Write `data` at `offset`, which must not be past the end of the file. The write is not yet durable.
 
-        Raises Gap, OSError (ENOSPC among others), SyncFailed.
+        Raises Gap, OSError (including ENOSPC) or SyncFailed.
         """
         staged = self._files.get(handle)
         size = 0 if staged is None else staged.size
@@ -107,17 +103,17 @@ class StagedFiles:
             staged.sync()
 
     def link(self, handle: int, page: Path, size_bytes: int) -> None:
-        """Make a new staged file that is a hard link to a page's. Raises OSError."""
+        """Create a staged file as a hard link to a stored page's file. Raises OSError."""
         staged = _Staged(self.directory / str(handle))
         os.link(page, staged.path)
         staged.is_link = True
-        # Its bytes are durable, but its count of links has yet to be synced.
+        # The content is already durable, but the new link count still needs a sync.
         staged.size = staged.unsynced = size_bytes
         self._files[handle] = staged
         self.bytes += size_bytes
 
     def read(self, handle: int) -> bytes:
-        """All bytes of a staged file that is small enough to lie in a segment."""
+        """Return the content of a staged file that is small enough to be stored in a segment."""
         staged = self._files[handle]
         self._opened(handle, staged)
         return os.pread(staged.descriptor, staged.size, 0)
@@ -126,7 +122,7 @@ class StagedFiles:
         self._files[handle].sync()
 
     def discard(self, handle: int, *, moved: bool = False) -> None:
-        """Forget a staged file, if there is one; it is deleted unless it was `moved` to be a page."""
+        """Stop tracking a staged file, if it exists. Delete it unless it was `moved` into the page store."""
         staged = self._files.pop(handle, None)
         if staged is None:
             return
@@ -141,8 +137,8 @@ class StagedFiles:
             staged.close()
 
     def _opened(self, handle: int, staged: _Staged) -> None:
-        """Open it. The one longest unused is synced and closed if there are too many: a descriptor
-        closed before its sync could take the news of a failed write with it."""
+        """Open a staged file, closing the least recently used one if too many are open. That file is synced
+        first, because closing an unsynced descriptor could lose a write error."""
         staged.open()
         self._open[handle] = staged
         self._open.move_to_end(handle)
@@ -153,7 +149,7 @@ class StagedFiles:
 
 
 class _Open:
-    """An open page file, and how many threads are reading from it now."""
+    """An open page file, with the number of threads that are reading it."""
 
     __slots__ = ("descriptor", "dropped", "readers")
 
@@ -164,11 +160,10 @@ class _Open:
 
 
 class PageFiles:
-    """Whole pages by record key. One thread adds and removes; any thread reads."""
+    """The files of large pages, by record key. One thread adds and removes files; any thread may read."""
 
     def __init__(self, directory: Path, *, make: bool = True) -> None:
-        """Makes the directory and those in it, durably, where they are missing: but for a second process
-        that only reads."""
+        """Durably create any missing directories. Read-only processes pass `make=False` to skip this."""
         self.directory = directory
         self._fanout = [directory / f"{number:02x}" for number in range(256)]
         self._lock = threading.Lock()
@@ -186,8 +181,10 @@ class PageFiles:
         return self._fanout[key[0]] / f"{key[9:].hex()}-{key[1:9].hex()}"
 
     def settle(self, number: int, held: set[bytes]) -> set[bytes]:
-        """Delete the files in directory `number` that are none of the pages `held`, which a crash
-        left behind; return the held ones that have no file."""
+        """Delete the files in bucket `number` that a crash left without a record in `held`.
+
+        Return the keys in `held` whose files are missing.
+        """
         missing = {self.path(key).name: key for key in held}
         for entry in os.scandir(self._fanout[number]):
             if missing.pop(entry.name, None) is None:
@@ -195,26 +192,27 @@ class PageFiles:
         return set(missing.values())
 
     def add(self, key: bytes, staged: Path) -> None:
-        """Make a synced staged file the page's file. Its name is durable after `sync_names`."""
+        """Rename a synced staged file into place as the page's file. `sync_names` makes the rename durable.
+        """
         staged.rename(self.path(key))
 
     def take_out(self, key: bytes, staged: Path) -> None:
-        """Undo `add`."""
+        """Move a page's file back to its staging path, undoing `add`."""
         self.path(key).rename(staged)
 
     def sync_names(self, keys: Iterable[bytes]) -> None:
-        """Make the names of added files durable."""
+        """Sync the directories of the added files, so that their names are durable."""
         for number in {key[0] for key in keys}:
             sync_directory(self._fanout[number])
 
     def remove(self, key: bytes) -> None:
-        """Delete a page's file. A thread that is reading from it finishes first."""
-        # In this order: a reader that opened the file before the unlink has also listed it before `_forget`.
+        """Delete a page's file. Reads in progress still complete."""
+        # Unlink first: any reader that opened the file earlier has then registered it before `_forget`.
         self.path(key).unlink(missing_ok=True)
         self._forget(key)
 
     def read(self, key: bytes, offset: int, length: int) -> bytes:
-        """Bytes of a page, short only at the end of its file. Raises OSError (ENOENT among others)."""
+        """Return `length` bytes of a page (fewer at end of file). Raises OSError, including ENOENT."""
         opened = self._borrow(key)
         try:
             return os.pread(opened.descriptor, length, offset)
@@ -222,7 +220,7 @@ class PageFiles:
             self._give_back(opened)
 
     def size(self, key: bytes) -> int:
-        """Bytes of a page's file. Raises OSError."""
+        """Return the size of a page's file. Raises OSError."""
         return os.stat(self.path(key)).st_size
 
     def links_to(self, key: bytes) -> Iterator[bytes]:
@@ -242,7 +240,7 @@ class PageFiles:
                     yield bytes([number]) + bytes.fromhex(parts["version"] + parts["page"])
 
     def forget(self, key: bytes) -> None:
-        """Have a page leave memory. Raises OSError."""
+        """Evict a page's file from the kernel's page cache. Raises OSError."""
         put_out_of_memory(self.path(key))
 
     def close(self) -> None:
@@ -280,8 +278,8 @@ class PageFiles:
             self._drop(opened)
 
     def _drop(self, opened: _Open) -> None:
-        """Close a file that is no longer listed, or leave that to its last reader. Outside the lock:
-        closing a large file that was deleted takes as long as freeing it."""
+        """Close a file that left the descriptor cache, or let its last reader close it. The close runs
+        outside the lock, because closing a large deleted file blocks until its space is freed."""
         with self._lock:
             opened.dropped = True
             idle = not opened.readers

@@ -1,13 +1,11 @@
-"""The index of a page store: what LMDB has of it, and what is newer, in memory.
+"""The index of a page store: a checkpoint in LMDB, plus newer updates in memory.
 
-What lives here: what a transaction changes and counts, and writing down what many of them changed. What must
-not: bytes of pages, and what an operation means.
+A transaction is durable in the segments before it reaches the index. A checkpoint writes many transactions to
+LMDB at once, with the segment position that they reach. LMDB is therefore always consistent, and recovery
+replays the segments from that position.
 
-A transaction is durable in the segments before it is here. LMDB gets what many changed at once, together with
-the position up to which it knows the segments: so it is always whole, and an opening reads on from there.
-
-A reader looks into memory first and into LMDB after it. What is written down is in LMDB before memory
-lets go of it, and `Newer` is replaced, never emptied: so no reader that took it misses anything.
+Readers check memory first, then LMDB. Updates leave memory only after they are in LMDB, and `PendingIndex` is
+replaced rather than cleared, so a reader that holds the old one misses nothing.
 """
 
 from collections.abc import Iterable
@@ -21,21 +19,22 @@ from dws.names import bucket_of, record_hash
 from dws.stores.page_tables import State, Tables, change_key, inline_key, page_key_of
 from dws.stores.segments import unpack_extent
 
+#: The number of changes kept for reports. A balancer that is further behind compares buckets instead.
 LOG_MAX_CHANGES: Final = 1024
-#: Forgotten together, when that is reached: to forget one with each commit made each write two pages more.
+#: The oldest changes are trimmed in groups. Trimming one per commit cost two more LMDB page writes each time.
 _FORGOTTEN_CHANGES: Final = 64
-# A change of 1,000 pages with the longest names takes 1.4 MiB, so the count alone would bound little.
+# A change of 1,000 pages with the longest names takes 1.4 MiB, so the log also needs a size limit.
 LOG_MAX_BYTES: Final = 64 * MIB
-#: About what a frame tells of a page, beside its bytes.
+#: The approximate size of one page's metadata in a frame.
 TEXT_BYTES: Final = 200
 _MASK_64: Final = (1 << 64) - 1
 
-#: Values by key; None: deleted.
+#: Updated values by key. None marks a deleted key.
 Layer = dict[bytes, bytes | None]
 
 
 class Newer:
-    """What LMDB does not have yet, by table."""
+    """Index updates that are not yet checkpointed to LMDB, by table."""
 
     __slots__ = ("changes", "inline", "lists", "places", "records")
 
@@ -48,15 +47,17 @@ class Newer:
 
 
 class Live:
-    """Bytes that are wanted, by segment: of each page its own, and TEXT_BYTES. For the writer thread, but
-    for their sum."""
+    """The live bytes in each segment: every page counts its size plus METADATA_BYTES.
+
+    Only the total, `bytes`, may be read outside the writer thread.
+    """
 
     def __init__(self, by_segment: dict[int, int]) -> None:
         self.by_segment = by_segment
         self.bytes = sum(by_segment.values())
 
     def add(self, segment: int, size: int) -> None:
-        """More, or with a negative size less."""
+        """Add `size`, which may be negative, to a segment's live bytes."""
         now = self.by_segment.get(segment, 0) + size
         self.by_segment[segment] = now
         self.bytes += size
@@ -65,19 +66,19 @@ class Live:
 
 
 class Counted(NamedTuple):
-    """oldest: the first change that is kept."""
+    """The store's counters, and the number of the oldest change that is still in the change log."""
 
     state: State
     oldest: int
 
 
 class Edits:
-    """What a transaction changes: it alone sees that, until `merge`."""
+    """The index updates of one transaction. They are invisible to other readers until `merge`."""
 
     def __init__(
         self, tables: Tables, txn: "lmdb.Transaction[bytes]", newer: Newer, counted: Counted, live: Live
     ) -> None:
-        """txn: reads what was written down."""
+        """Start a set of updates. `txn` is used to read the checkpoint in LMDB."""
         state, self._oldest = counted
         self.txn = txn
         self.tables = tables
@@ -91,9 +92,7 @@ class Edits:
         self._log_bytes = state.log_bytes
         self._sums = list(state.sums)
         self.left_bytes = 0
-        """Of pages whose bytes in the segments are wanted no more."""
-
-    # -- reading ---------------------------------------------------------------------------
+        """The bytes in segments that this transaction turned into garbage."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         for layers in (self._mine, self._newer):
@@ -111,7 +110,7 @@ class Edits:
         return self._live.by_segment.get(segment, 0) + self._growth.get(segment, 0)
 
     def held(self, keys: Iterable[bytes]) -> set[bytes]:
-        """Those of these record keys that have a record."""
+        """Return the keys that have a record."""
         known = [self._mine.records, self._newer.records]
         written, found = [], set()
         for key in keys:
@@ -125,10 +124,8 @@ class Edits:
         found.update(key for key, _ in self.txn.cursor(db=self.tables.records).getmulti(written))
         return found
 
-    # -- changing --------------------------------------------------------------------------
-
     def add(self, key: bytes, record: Record, encoded: bytes, lies: bytes) -> None:
-        """lies: the extent of its bytes, or of a larger page the list of its digests."""
+        """Add a page. `location` is its extent if the page is small, otherwise its list of chunk digests."""
         self._mine.records[key] = encoded
         if record.size > INLINE_MAX_BYTES:
             self._mine.lists[key] = lies
@@ -137,7 +134,7 @@ class Edits:
         self._count(key, record, 1)
 
     def drop(self, key: bytes) -> Record | None:
-        """The record that it had."""
+        """Delete a page and return its record, or None if it does not exist."""
         record = self.record(key)
         if record is None:
             return None
@@ -150,12 +147,12 @@ class Edits:
         return record
 
     def move(self, key: bytes, extent: bytes) -> None:
-        """The bytes of a small page lie there from now on."""
+        """Record that a small page's content has moved to `extent`."""
         self._leave(key)
         self._settle(key, extent)
 
     def log(self, encoded: bytes) -> None:
-        """The next change."""
+        """Append an encoded change to the change log."""
         self.number += 1
         self._mine.changes[change_key(self.number)] = encoded
         self._log_bytes += len(encoded)
@@ -182,13 +179,11 @@ class Edits:
         self._pages += sign
         self._bytes += sign * record.size
 
-    # -- the end ---------------------------------------------------------------------------
-
     def merge(self) -> Counted:
-        """Let others see it: what is durable. Returns what holds from now on."""
+        """Publish the updates to readers and return the new counters. The transaction must be durable."""
         self._trim_log()
         mine, newer = self._mine, self._newer
-        # One step after the other, for readers that do not wait: a record is there only while its bytes are.
+        # The order matters to lock-free readers: a record must be visible only while its content is.
         newer.records.update({key: None for key, value in mine.records.items() if value is None})
         newer.places.update(mine.places)
         newer.inline.update(mine.inline)
@@ -201,7 +196,7 @@ class Edits:
         return Counted(state, self._oldest)
 
     def _trim_log(self) -> None:
-        """Forget the oldest changes beyond the log's bounds; the newest always stays."""
+        """Drop the oldest changes that exceed the log's limits. The newest change is always kept."""
         kept = LOG_MAX_CHANGES
         if self.number - self._oldest >= kept:
             kept -= _FORGOTTEN_CHANGES
@@ -215,11 +210,11 @@ class Edits:
 
 
 def write_down(environment: lmdb.Environment, tables: Tables, newer: Newer, meta: dict[bytes, bytes]) -> None:
-    """Have LMDB know all of it, durably, and what else is known of the store. Raises lmdb.Error."""
+    """Durably write the pending index updates and the `meta` entries to LMDB. Raises lmdb.Error."""
     with environment.begin(write=True) as txn:
         for name in Newer.__slots__:
             layer: Layer = getattr(newer, name)
-            # In the order of keys the cursor finds most keys on the leaf where it stands.
+            # With sorted keys, the cursor is usually already on the right B-tree leaf.
             cursor = txn.cursor(db=getattr(tables, name))
             cursor.putmulti(sorted((key, value) for key, value in layer.items() if value is not None))
             for key in sorted(key for key, value in layer.items() if value is None):

@@ -1,10 +1,6 @@
-"""What each frame of a segment says of pages: enough to bring the index up to date after a crash.
+"""The metadata of a segment frame, which is replayed to update the index after a crash.
 
-What lives here: the text of a frame, and doing again what it tells. What must not: files, and what is wanted
-of them.
-
-The data of a frame are the bytes of the small pages that its changes added, and then those of pages that were
-moved into it, in this order.
+A frame's data holds the small pages that its changes added, followed by the pages that compaction moved.
 """
 
 from collections.abc import Iterator
@@ -21,8 +17,8 @@ from dws.stores.segments import Frame, pack_extent
 
 
 class Entry(Struct, array_like=True):
-    """changes: encoded. lists: digests of the chunks of each larger page that they added. moved: keys and
-    sizes of small pages. identity, cursor: what is remembered from now on, if that was changed."""
+    """The metadata of one frame: encoded changes, the chunk digests of each added large page, and the keys
+    and sizes of moved small pages. `identity` and `cursor` are set only if they changed."""
 
     changes: list[bytes] = []
     lists: list[bytes] = []
@@ -36,21 +32,21 @@ _decode = msgspec.msgpack.Decoder(Entry).decode
 
 
 class Lying(NamedTuple):
-    """A small page, by its key in the index, and where its bytes were put."""
+    """A small page's index key, and the location of its content in a segment."""
 
     key: bytes
     extent: bytes
 
 
 def pages_in(frame: Frame) -> Iterator[Lying]:
-    """Small pages that a frame has bytes of, wanted or not."""
+    """Yield every small page whose content is in the frame, including pages deleted since."""
     entry = _decode(frame.text)
     changes = [decode_change(raw) for raw in entry.changes]
     yield from _lying(frame, entry, changes)
 
 
 def do_again(frame: Frame, edits: Edits) -> Entry:
-    """Have the index know what a frame tells. Raises msgspec.DecodeError."""
+    """Apply a frame's metadata to the index and return that metadata. Raises msgspec.DecodeError."""
     entry = _decode(frame.text)
     changes = [decode_change(raw) for raw in entry.changes]
     lying = _lying(frame, entry, changes)

@@ -1,13 +1,8 @@
-"""Reading a page store's directory: pages, records, manifests and the log of changes.
+"""Read-only access to a page store, from any thread or process: pages, records, manifests and changes.
 
-What lives here: everything that does not write, from any thread or process that
-has the store's LMDB file open. What must not: the lock, the identity, and
-anything that is counted, which page_store.py keeps.
-
-Each read, or each request's reads, is a transaction of its own, of about a microsecond: one
-that was kept open would keep the space of everything that is dropped meanwhile. It waits for
-no writer. In the process that writes it sees a commit as soon as it is durable; another one
-sees what was written down (page_index.py).
+Each read or request uses its own LMDB transaction, which costs about a microsecond. A long-lived transaction
+would prevent the space of deleted data from being reused. Reads never wait for the writer. The writing
+process sees a commit as soon as it is durable; other processes see it after the next index checkpoint.
 """
 
 import errno
@@ -36,28 +31,28 @@ from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
 _log = logging.getLogger("dws.store")
 
-#: `changes` returns no more than this, so that what it returns fits a message.
+#: The size limit for the result of `changes`, so that it fits in one message.
 CHANGES_MAX_BYTES: Final = 4 * MIB
 DAMAGED_MAX: Final = 1000
-#: No key is higher.
+#: Sorts after every key.
 _LAST: Final = b"\xff" * 32
-#: What a process has run out of says nothing of the page that it could not read for it.
+#: Errors that mean this process is out of resources. They do not indicate that a page is damaged.
 _OUR_LACK: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-#: It is told so often at the most: every read may fail then.
+#: The minimum interval between log messages about these errors, because every read may fail at once.
 _TELL_LACK_S: Final = 10.0
 
 _DIGEST_BYTES: Final = 32
 
 
 def _has_digest(data: bytes | memoryview, record: Record) -> bool:
-    """Of a page that is read as a whole."""
+    """Return True if `data`, a whole page, has the size and digest in its record."""
     return len(data) == record.size and blake3(data).digest() == record.digest
 
 
 class PageChecks:
-    """Whether the bytes of a page are right: on the disk, and for doubted pages also where readers get them.
+    """Digest checks of pages on disk. For suspect pages, the cached copy that readers get is checked too.
 
-    Both methods raise OSError for what cannot be read.
+    Both methods raise OSError if the data cannot be read.
     """
 
     def __init__(self, files: PageFiles, segments: SegmentReader, disk: DiskReads) -> None:
@@ -66,7 +61,7 @@ class PageChecks:
         self._disk = disk
 
     def small(self, record: Record, extent: bytes, part: Part) -> bool:
-        """A page that lies in a segment."""
+        """Return True if a page that is stored in a segment is intact."""
         segment, offset, size = unpack_extent(extent)
         data = self._disk.read(self._segments.path(segment), offset, size)
         if not _has_digest(data, record):
@@ -77,7 +72,8 @@ class PageChecks:
         return True
 
     def large(self, key: bytes, record: Record, digests: bytes, part: Part) -> bool:
-        """Chunks of a page that has a file. digests: the page's list of them, empty for one chunk."""
+        """Return True if the given chunks of a page file are intact. `digests` is empty for a single chunk.
+        """
         if digests and blake3(digests).digest() != record.list_digest:
             return False
         if self._files.size(key) != record.size:
@@ -101,10 +97,10 @@ class PageChecks:
 
 
 class PageReader:
-    """Pages by (name, version).
+    """A reader of stored pages, by (name, version).
 
-    damaged: pages whose record is here and whose bytes are missing, cut off or unreadable, as far as
-    reading came across them; reads of them return None. At most DAMAGED_MAX are noted.
+    `damaged` lists up to DAMAGED_MAX pages that have a record but whose content a read found missing,
+    truncated or unreadable. Reads of such pages return None.
     """
 
     def __init__(
@@ -114,7 +110,7 @@ class PageReader:
         self._environment = environment
         self._tables = tables
         self._newer = Newer()
-        """To be taken before a transaction begins."""
+        """Readers must take a reference to this object before they begin an LMDB transaction."""
         self._files = files
         self._segments = segments
         self._doubts = Doubts()
@@ -130,20 +126,20 @@ class PageReader:
     # -- pages -----------------------------------------------------------------------
 
     def get(self, name: str, version: int) -> bytes | None:
-        """The whole page; None if not held. Raises OverBound for one over GET_MAX_BYTES."""
+        """Return a whole page, or None if it is not stored here. Raises OverBound above GET_MAX_BYTES."""
         return next(self.get_each([(name, version)]))
 
     def getter(self, name: str, version: int) -> Callable[[], bytes | None]:
-        """`get` without the index, for a page that is read again and again. The caller checks the digest:
-        once the page has moved, other bytes may come."""
+        """Return a function that reads a frequently used page without an index lookup. The caller must check
+        the digest, because the function may return other data after compaction has moved the page."""
         key = record_key(name, version)
         if (extent := self._extent(key)) is None:
             return partial(self.get, name, version)
         return partial(self._read_extent, key, extent)
 
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
-        """What `get` returns of each page, read when it is asked for. One transaction for all: to begin one
-        costs as much as a page."""
+        """Lazily yield the `get` result for each page. All reads share one transaction, because starting a
+        transaction costs as much as reading a page."""
         newer = self._newer
         extents, table, read = newer.places, self._tables.places, self._read_extent
         with self._environment.begin() as txn:
@@ -165,19 +161,19 @@ class PageReader:
         return found
 
     def _get_file(self, name: str, key: bytes, newer: Newer, txn: "lmdb.Transaction[bytes]") -> bytes | None:
-        """Of a page that has no bytes in the segments, as the same transaction sees it."""
+        """Return the content of a page that has its own file, looking up its record in `txn`."""
         raw = self._get("records", key, newer, txn)
         if raw is None:
             return None
         record = decode_record(raw)
         if record.size <= INLINE_MAX_BYTES:
-            return None  # it is being stored, or dropped, at this moment
+            return None  # a small page that is being stored or deleted right now
         if record.size > GET_MAX_BYTES:
             raise OverBound(f"{name!r}: {record.size:,} bytes, over the bound of {GET_MAX_BYTES:,} at once")
         return self._read_file(key, record, 0, record.size)
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
-        """Up to `length` bytes from `offset`, short only at the end of the page; None if not held."""
+        """Return `length` bytes from `offset` (fewer at the page's end), or None if it is not stored here."""
         found = self.look(name, version)
         if found is None:
             return None
@@ -190,7 +186,7 @@ class PageReader:
         return self._record(record_key(name, version))
 
     def digest_list(self, name: str, version: int) -> bytes | None:
-        """The 32-byte digests of the page's chunks, joined; empty for one chunk; None if not held."""
+        """Return the page's concatenated chunk digests (b"" for one chunk), or None if it is not stored."""
         key, newer = record_key(name, version), self._newer
         with self._environment.begin() as txn:
             digests = self._get("lists", key, newer, txn)
@@ -199,8 +195,7 @@ class PageReader:
         return digests
 
     def look(self, name: str, version: int) -> tuple[Record, bytes | None] | None:
-        """The record and, of a page up to INLINE_MAX_BYTES, its bytes; None if not held. The bytes are not
-        checked."""
+        """Return a page's record and, up to INLINE_MAX_BYTES, its unverified content. None if not stored."""
         key, newer = record_key(name, version), self._newer
         with self._environment.begin() as txn:
             raw = self._get("records", key, newer, txn)
@@ -211,13 +206,13 @@ class PageReader:
         return decode_record(raw), data if extent is None else self._read_extent(key, extent)
 
     def page_file(self, record: Record) -> Path:
-        """Where the bytes of a larger page lie."""
+        """Return the path of a large page's file."""
         return self._files.path(record_key(record.name, record.version))
 
     def check_chunks(self, record: Record, digests: bytes, chunks: Iterable[int]) -> bool:
-        """Whether these chunks of a page file have the digests that `digests`, of the page's list, says.
+        """Return True if the given chunks of a page file match `digests`, the page's list of chunk digests.
 
-        Holds one chunk at a time, and no descriptor afterwards: another process may delete the file.
+        Reads one chunk at a time, and closes the file afterwards because another process may delete it.
         """
         expected = digests or record.digest
         if digests and blake3(digests).digest() != record.list_digest:
@@ -239,14 +234,13 @@ class PageReader:
         return True
 
     def check_readers(self) -> None:
-        """Free the slots of readers that were killed: one in the middle of a read would keep the space of
-        everything that is dropped from then on."""
+        """Free the LMDB reader slots of killed processes, which would keep freed space from being reused."""
         self._environment.reader_check()
 
-    # -- what is held, and how it came to be --------------------------------------------
+    # -- manifests and the change log ---------------------------------------------------
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
-        """Records of a bucket after a cursor, and the next cursor, which is empty at the end."""
+        """Return a bucket's records after the cursor `after`, and the next cursor (empty at the end)."""
         records: list[Record] = []
         start = last = bytes((bucket,)) + after
         newer = self._newer
@@ -261,8 +255,9 @@ class PageReader:
         return records, b""
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
-        """Changes numbered since+1 …, at most `limit` and (but for the first) CHANGES_MAX_BYTES; None if the
-        log does not reach back to them, or this store has not come as far as `since`."""
+        """Return up to `limit` changes after number `since`. Only a single change may exceed
+        CHANGES_MAX_BYTES. Return None if they were trimmed from the log, or `since` is ahead of this store.
+        """
         found: list[Change] = []
         size = 0
         newer = self._newer
@@ -283,9 +278,9 @@ class PageReader:
     def _walk(
         self, table: str, first: bytes, last: bytes, newer: Newer, txn: "lmdb.Transaction[bytes]"
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values from `first` to `last`, in order."""
+        """Yield the keys and values from `first` to `last` in order, merging pending updates with LMDB."""
         layer: Layer = getattr(newer, table)
-        # `list` takes them at one moment, while others are added.
+        # `list` takes an atomic snapshot while the writer may be adding items.
         ahead = deque(sorted(item for item in list(layer.items()) if first <= item[0] <= last))
         cursor: Any = txn.cursor(db=getattr(self._tables, table))
         more = cursor.set_range(first) and cursor.key() <= last
@@ -301,18 +296,18 @@ class PageReader:
                 more = cursor.next() and cursor.key() <= last
 
     def place(self) -> bytes:
-        """How far the scrubber had got."""
+        """Return the scrubber's saved cursor."""
         with self._environment.begin() as txn:
             return txn.get(b"place", db=self._tables.meta) or b""
 
-    # -- reading back: not for the thread that serves ------------------------------------------
+    # -- verification: too slow for the serving thread -----------------------------------------
 
     def check(self, parts: Sequence[Part]) -> list[int]:
-        """Of each part, what was found (interface.py's PageChecker)."""
+        """Verify the parts against their digests and return a verdict for each (see PageChecker)."""
         found = [NOT_THERE] * len(parts)
         with DiskReads(self._doubts) as disk:
             checks = PageChecks(self._files, self._segments, disk)
-            # In the order in which they lie on the disk.
+            # Read in disk order.
             extents = [self._extent(record_key(part.name, part.version)) or b"" for part in parts]
             for index in sorted(range(len(parts)), key=extents.__getitem__):
                 found[index] = self._check_part(parts[index], checks)
@@ -337,36 +332,32 @@ class PageReader:
                 is_right = _has_digest(data or b"", record)
         except FileNotFoundError:
             if extent is not None and self._extent(key) not in (None, extent):
-                return self._check_part(part, checks)  # it was moved
+                return self._check_part(part, checks)  # compaction moved the page
             is_right = False
         except OSError as error:
-            # Nothing is known of it then, and nobody may conclude that its bytes are gone.
+            # A lack of resources must not be reported as lost data.
             return NOT_THERE if error.errno in _OUR_LACK else UNREADABLE
         if is_right:
             return GOOD
-        # A drop of it that came in between deletes its file.
+        # A concurrent delete of the page also removes its file, which is not damage.
         return WRONG if self._record(key) == record else NOT_THERE
 
     def read_back(self) -> None:
-        """Read a little of the index from the disk. Raises OSError."""
+        """Test the disk with a small uncached read of the index file. Raises OSError."""
         self._probe.read()
 
-    # -- damage -----------------------------------------------------------------------------
-
     def take_damaged(self) -> list[Dropped]:
-        """What reading came across since the last time."""
+        """Return and clear the list of damaged pages that reads have found."""
         if not self.damaged:
             return []
         damaged, self.damaged = self.damaged, []
         return damaged
 
     def note_damage(self, record: Record) -> None:
-        """List a page among the damaged."""
+        """Add a page to the `damaged` list, unless it is listed already or the list is full."""
         found = Dropped(record.name, record.version)
         if found not in self.damaged and len(self.damaged) < DAMAGED_MAX:
             self.damaged.append(found)
-
-    # -- where bytes lie -------------------------------------------------------------------
 
     def _record(self, key: bytes) -> Record | None:
         newer = self._newer
@@ -375,13 +366,13 @@ class PageReader:
         return None if raw is None else decode_record(raw)
 
     def _extent(self, key: bytes) -> bytes | None:
-        """Of a small page, by its record key."""
+        """Return the location of a small page in the segments, given its record key."""
         newer = self._newer
         with self._environment.begin() as txn:
             return self._get("places", inline_key(key), newer, txn)
 
     def _read_extent(self, key: bytes, extent: bytes) -> bytes | None:
-        """A small page; None if it was dropped since, or cannot be read."""
+        """Return a small page's content, or None if the page was deleted meanwhile or is unreadable."""
         data = b""
         segment, offset, size = unpack_extent(extent)
         try:
@@ -392,7 +383,7 @@ class PageReader:
                 return None
         if len(data) == size:
             return data
-        # Its segment may have been given back since: then it was moved, or dropped.
+        # The segment may have been deleted meanwhile, if the page was moved or dropped.
         now = self._extent(key)
         if now is None:
             return None
@@ -408,12 +399,12 @@ class PageReader:
             data = self._files.read(key, offset, wanted)
         except OSError as error:
             if error.errno in _OUR_LACK:
-                # As if it were not held: the reader goes on at another holder, and may come again.
+                # Report the page as absent. The client tries another replica and may return later.
                 self._tell_lack(error)
                 return None
             data = None
         if data is None or len(data) < wanted:
-            # Dropped since the record was read, or else damaged.
+            # The page was either deleted after its record was read, or it is damaged.
             if self._record(key) is not None:
                 self.note_damage(record)
             return None
@@ -427,10 +418,10 @@ class PageReader:
 
 
 class SharedPageReader(PageReader):
-    """A page store that another process has open, for as long as it lives. Writes nothing, takes no lock."""
+    """A read-only view of a page store that another process has open. It does not lock the directory."""
 
     def __init__(self, path: Path, *, map_bytes: int = 1 << 40) -> None:
-        """Raises Refused if there is no page store."""
+        """Open the store at `path`. Raises Refused if there is no page store."""
         file = path / STORE_NAME
         try:
             environment = lmdb.open(

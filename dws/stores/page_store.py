@@ -1,12 +1,7 @@
-"""Pages on disk: the page store of a web server (interface.py's PageStore), on files and LMDB.
+"""A web server's PageStore, implemented with append-only segments, page files and an LMDB index.
 
-What lives here: opening, what is counted, which operations share a
-transaction, and when the index is written down. What must not: how an operation changes the store
-(page_transaction.py), how it is read (page_reader.py), where bytes lie
-(segments.py, page_tables.py, page_files.py), and sockets.
-
-A commit is one frame at the end of the segments, and one sync. Reading methods may be called
-from any thread while another one commits. `commit` and `rest` belong to one thread, the writer.
+A commit appends one frame to the segments and syncs once. Only the writer thread may call `commit` and
+`rest`. Any thread may read concurrently.
 """
 
 import errno
@@ -63,34 +58,34 @@ from dws.stores.store_directory import (
 
 _log = logging.getLogger("dws.store")
 
-#: Free bytes that are left on the disk. A disk filled to the brim would break LMDB off in the middle of a
-#: write, which it reports like a broken disk; and drops, which make room, write too.
+#: Disk space that is always left free. LMDB reports a write that a full disk interrupts like a disk failure,
+#: and deleting pages to free space requires writes too.
 DISK_RESERVE_BYTES: Final = 64 * MIB
-#: The index is written down when so much of it is newer, or after so long: a start reads on from there, and
-#: other processes see no more.
+#: The index is checkpointed after this many pending page updates, or after this long. That limits the replay
+#: after a crash, and the delay until other processes see a commit.
 _NEWER_MAX: Final = 10_000
 _NEWER_S: Final = 1.0
-#: What a commit moves to give space back: so many bytes, and as many for each that it drops.
+#: The compaction budget of each commit: a fixed number of bytes, plus a multiple of the bytes it deletes.
 _MOVED_BYTES: Final = 64 * KIB
 _MOVED_FOR_DROPPED: Final = 2
-#: With nothing to commit: after how long it is written down, too, and pages move, so many bytes at a time.
+#: While the writer is idle: the delay before a checkpoint or compaction step, and the size of each step.
 _REST_S: Final = 0.05
 _MOVED_AT_REST_BYTES: Final = MIB
-#: What a commit moves at the most to make room for what it brings: more would look like a disk that hangs.
+#: The most that a commit compacts to make space for its own data. More would look like a hung disk.
 _MOVED_FOR_ROOM_BYTES: Final = 16 * MIB
-#: A full disk has room again when it has so much: pages that come and go would else let it go to and fro.
+#: A full disk accepts writes again only with this much free space, so that its state does not flap.
 _ROOM_AGAIN_BYTES: Final = 4 * MIB
 #: Hard links to a damaged file that are reported at once. The rest follow when these are quarantined.
 _LINKS_MAX: Final = 500
 
 _NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
 
-#: Operations on records.
+#: Operations that are applied in a transaction.
 Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
 
 
 class Group:
-    """Operations on records that wait to share a transaction, with their indexes among all operations."""
+    """Operations that will share a transaction, with their indexes in the list passed to `commit`."""
 
     def __init__(self) -> None:
         self.ops: list[Recorded] = []
@@ -105,14 +100,14 @@ class Group:
         self._drops = self._drops or isinstance(op, DropRecords | SetAside)
 
     def must_go_before(self, op: PageStoreOp) -> bool:
-        """Whether `op` would find something else if the group were settled after it."""
+        """Return True if this group must be committed before `op` runs, because the order matters."""
         if isinstance(op, LinkStaged):
             return bool(self.ops)
         if isinstance(op, WriteStaged):
             return op.handle in self._handles
         if isinstance(op, DiscardStaged):
             return not self._handles.isdisjoint(op.handles)
-        # The files of dropped pages are deleted after the transaction, which must not hit one stored again.
+        # Files of dropped pages are deleted after the transaction, which would hit a page stored again.
         return self._drops and bool(_staged_handles(op))
 
 
@@ -123,12 +118,12 @@ def _staged_handles(op: Recorded) -> set[int]:
 
 
 def _bytes_of(op: Recorded) -> int:
-    """Of the pages that it stores."""
+    """Return the total size of the pages that the operation stores."""
     return sum(blob.record.size for blob in op.blobs) if isinstance(op, StoreBatch) else 0
 
 
 class LmdbPageStore(PageReader):
-    """A directory of pages. Opening it takes its lock, and fsyncs a new incarnation."""
+    """A page store in a directory. Opening it locks the directory and fsyncs a new incarnation number."""
 
     def __init__(
         self,
@@ -141,11 +136,12 @@ class LmdbPageStore(PageReader):
         lock: DirectoryLock | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """quota_bytes bounds the pages' own bytes, stored and staged; set_aside_bytes those of damaged
-        pages. map_bytes is address space, a bound of LMDB's file, the index; all may change
-        from one opening to the next. lock: the directory's, if the caller has it, and keeps it.
+        """Open or create the store. The three size limits may differ from one open to the next.
 
-        Raises Refused (in use, or no store), ConfigError (map_bytes), OSError, lmdb.Error, SyncFailed.
+        `quota_bytes` limits stored and staged page content, `set_aside_bytes` the quarantine, and `map_bytes`
+        the LMDB index file. If the caller already holds the directory's `lock`, it passes it and keeps it.
+
+        Raises Refused (in use, or not a store), ConfigError (`map_bytes`), OSError, lmdb.Error or SyncFailed.
         """
         self.path = path
         self.quota_bytes = quota_bytes
@@ -156,7 +152,7 @@ class LmdbPageStore(PageReader):
         self._failure: BaseException | None = None
         self._clock = clock
         self._written_at = self._committed_at = clock()
-        # Why the index could not be written down lately.
+        # The error of the last index checkpoint, or empty if it succeeded.
         self._lacks = ""
         self._is_full = False
         self._reported_links: set[bytes] = set()
@@ -188,7 +184,7 @@ class LmdbPageStore(PageReader):
             undo.pop_all()
 
     def close(self) -> None:
-        """Close everything and give the directory back. Call it when the other threads are done."""
+        """Close the store and unlock its directory. Call this after the other threads have stopped."""
         if self._failure is None:
             self._write_down()
             self._failure = Refused("it is closed")
@@ -197,20 +193,18 @@ class LmdbPageStore(PageReader):
         if self._lock is not None:
             self._lock.close()
 
-    # -- what is counted -----------------------------------------------------------------
-
     @property
     def number(self) -> int:
-        """Of the last durable change."""
+        """The sequence number of the last durable change."""
         return self._counted.state.number
 
     def summary(self) -> tuple[int, list[int]]:
-        """(change number, 256 bucket sums), both of one moment."""
+        """Return the change number and the 256 bucket checksums at that change."""
         state = self._counted.state
         return state.number, list(state.sums)
 
     def usage(self) -> tuple[int, int, int]:
-        """(pages, bytes stored, bytes free): free is the less of the quota's rest and the disk's."""
+        """Return the number of pages, their total size, and the free space."""
         state, free = self._counted.state, self._disk_free()
         if self._can_move(free):
             free += self._parts.cleaner.waste()
@@ -220,21 +214,20 @@ class LmdbPageStore(PageReader):
 
     @property
     def is_disk_full(self) -> bool:
-        """As `usage` found it last."""
+        """True if the last call to `usage` found the disk full."""
         return self._is_full
 
     def place(self) -> bytes:
-        """How far the scrubber had got."""
+        """Return the scrubber's saved cursor."""
         return self._scrubbed
 
     # -- writing -----------------------------------------------------------------------
 
     def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]:
-        """Execute operations in order, durably; one result for each.
+        """Execute the operations in order, durably, and return one result for each.
 
-        Raises SyncFailed, OSError or lmdb.Error if a disk fails, and from then on Refused: what is on
-        the disk has to be looked at again, by opening it. ReadOnly: likewise, but all that was committed is
-        there, and can be read on.
+        Raises SyncFailed, OSError or lmdb.Error if the disk fails, and then Refused on every later call until
+        the store is reopened. ReadOnly also stops all writes, but committed data remains readable.
         """
         if self._failure is not None:
             raise Refused(f"{self.path}: a commit failed ({self._failure}); open the store again")
@@ -245,8 +238,8 @@ class LmdbPageStore(PageReader):
             return results
 
     def rest(self) -> float | None:
-        """There is nothing to commit. Returns after how many seconds to call it again if that lasts; None: no
-        more before the next commit. Raises as `commit` does."""
+        """Compact segments or checkpoint the index while the writer is idle. Return the seconds until the
+        next call, or None if no call is needed before the next commit. Raises the same errors as `commit`."""
         if self._failure is not None:
             return None
         with self._to_the_first_failure():
@@ -266,7 +259,7 @@ class LmdbPageStore(PageReader):
 
     @contextmanager
     def _to_the_first_failure(self) -> Iterator[None]:
-        """Nothing is written after it."""
+        """Record any exception from the block as the store's failure, which blocks all later writes."""
         try:
             yield
         except BaseException as failure:
@@ -299,9 +292,9 @@ class LmdbPageStore(PageReader):
     def _transact(
         self, ops: list[Recorded], moved_bytes: int = 0, *, all_waste: bool = False
     ) -> list[OpResult]:
-        """Operations on records in one transaction; each in its own if together they do not fit."""
+        """Run the operations in one transaction, or one by one if there is no space for all of them."""
         room = self._room_for(ops) if ops else self._room()
-        # It only reads, but holding LMDB's write lock, as drills do, holds up a commit.
+        # This transaction only reads. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as held:
             edits = Edits(self._tables, held, self._newer, self._counted, self._live)
             anew = all_waste and self._parts.cleaner.ends_in_waste()
@@ -324,8 +317,8 @@ class LmdbPageStore(PageReader):
                     self._scrubbed = self._scrubbed if written.cursor is None else written.cursor
         if not refusal:
             if txn.changes_files:
-                # Other processes see the index alone: they send large pages from their files, and take one
-                # without its file for a damaged one.
+                # Other processes see only the checkpointed index. They serve large pages from files, and
+                # would consider a page damaged if its file were gone.
                 self._write_down()
             txn.finish()
             return results
@@ -339,14 +332,14 @@ class LmdbPageStore(PageReader):
             self._write_down()
 
     def _write_down(self) -> None:
-        """Have LMDB know all that is newer, and delete segments that nobody wants any more."""
+        """Write pending index updates to LMDB, then delete the segments that have no live pages."""
         self._written_at = self._clock()
         end = self._appended.end
         known = Known(self._counted, self._live, self._newer, self.identity, self._scrubbed)
         try:
             write_all_down(self._environment, self._tables, known, end)
         except Exception as error:
-            # LMDB reports a write that a full disk cut short as an I/O error. The segments have all of it.
+            # LMDB reports a short write on a full disk as EIO. The data is safe in the segments.
             is_cut_short = os.strerror(errno.EIO) in str(error) and self._disk_free() <= 0
             if not (_is_no_room(error) or is_cut_short):
                 raise
@@ -389,14 +382,14 @@ class LmdbPageStore(PageReader):
         record = self.record(op.part.name, op.part.version)
         if record is None or self.check([op.part]) != [GOOD]:
             return OpResult(code="not-held", text="there is no good copy to link")
-        # Each page counts in full, since the other one may go.
+        # A linked page counts fully against the quota, because the original may be deleted.
         if record.size > self._quota_room():
             return full(record.size, self._quota_room(), "under the quota")
         if op.is_last:
             try:
                 self._staged.link(op.handle, self.page_file(record), record.size)
             except OSError as error:
-                # The file system may have no hard links, or the file as many as it can.
+                # The file system may not support hard links, or the file may be at its link limit.
                 return OpResult(code="refused", text=f"no link can be made: {error}")
         return OpResult()
 
@@ -417,15 +410,15 @@ class LmdbPageStore(PageReader):
         for record in filter(None, map(self._record, links)):
             self.note_damage(record)
 
-    # -- room ----------------------------------------------------------------------------
+    # -- free space ----------------------------------------------------------------------
 
     def _room(self) -> Room:
         return Room(self._quota_room(), 0 if self._lacks else self._disk_free())
 
     def _room_for(self, ops: list[Recorded]) -> Room:
-        """On a disk that is full, give back first what nobody wants any more, as far as they need it."""
+        """Return the free space, after compacting if the disk is too full for these operations."""
         left_bytes = _MOVED_FOR_ROOM_BYTES
-        # What they bring is added up only where the disk has less to give than the waste.
+        # The size of the operations is computed only if the disk has less free space than garbage.
         while (room := self._room()).disk < (waste := self._parts.cleaner.waste()) and left_bytes > 0:
             wanted = sum(map(_bytes_of, ops))
             if not wanted or not room.disk < wanted < waste or not self._can_move(room.disk):
@@ -439,7 +432,7 @@ class LmdbPageStore(PageReader):
         return room
 
     def _can_move(self, free_bytes: int) -> bool:
-        """Whether the disk, with so much free, has room for what is moved to give space back."""
+        """Return True if the disk has enough free space for the copies that compaction writes."""
         return free_bytes + DISK_RESERVE_BYTES > 2 * _MOVED_FOR_ROOM_BYTES
 
     def _quota_room(self) -> int:
@@ -452,7 +445,7 @@ class LmdbPageStore(PageReader):
     # -- opening -------------------------------------------------------------------------
 
     def _begin_life(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Know what the store holds and its identity, with an incarnation raised durably."""
+        """Recover the store's state and identity, and durably increment the incarnation."""
         try:
             known = resume(self._environment, self._tables, self._appended)
         except (ValueError, msgspec.DecodeError) as error:
@@ -467,7 +460,7 @@ class LmdbPageStore(PageReader):
         )
 
     def _settle_files(self) -> None:
-        """Delete page files without a record; note records without a file."""
+        """Delete page files that have no record, and list records that have no file as damaged."""
         with self._environment.begin() as txn:
             cursor = txn.cursor(db=self._tables.lists)
             more = cursor.first()
@@ -483,7 +476,7 @@ class LmdbPageStore(PageReader):
 
 
 def _is_no_room(error: Exception) -> bool:
-    """Whether LMDB's map or the disk is full: no fault of the disk's, and nothing was done."""
+    """Return True if the error means that the disk or the LMDB map is full, rather than a disk failure."""
     if isinstance(error, OSError):
         return error.errno in _NO_ROOM
     return isinstance(error, lmdb.MapFullError | lmdb.DiskError)

@@ -1,27 +1,21 @@
-"""The tables of a page store: which LMDB database holds what, under which keys.
-
-What lives here: the layout on disk of records, small pages, digest lists and the
-log of changes, and the counters kept with them. What must not: transactions and
-page files, which page_transaction.py and page_files.py know.
+"""The page store's index layout: its LMDB databases, keys and values.
 
 | database | key | value |
 | --- | --- | --- |
-| meta | `format`, `identity`, `state` | 3; Identity; State |
+| meta | `format`, `identity`, `state` | 3; Identity; StoreState |
 | meta | `read-since` | the first release that reads this format |
-| meta | `place` | how far the scrubber has got |
-| meta | `log` | Head: from where on the segments know more than these tables |
+| meta | `place` | the scrubber's cursor |
+| meta | `log` | IndexCheckpoint: the segment position at which recovery starts |
 | records | record key: bucket (1 byte), version (8, big endian), page key (16) | Record |
 | places | version, page key | the extent (segment, offset, size) of a page up to INLINE_MAX_BYTES |
-| inline | version, page key | such bytes themselves, as format 2 has them, until they were moved |
-| lists | record key | joined chunk digests of a larger page, empty if it is one chunk |
+| inline | version, page key | a small page's content, in format 2, until it is moved to a segment |
+| lists | record key | concatenated chunk digests of a larger page, empty if it is one chunk |
 | changes | change number (8 bytes, big endian) | Change |
 
-Records lie apart from bytes, so that a walk over records never touches a page.
-`lists` has an entry for each page that lies in a file of its own, so that
-opening compares files with their pages without a walk over all records. Records
-are keyed by bucket and version, bytes by version first: pages of one batch have
-one version, and so one bucket, so a transaction writes neighbouring leaves of
-both, and so does the drop of what a batch left; not one leaf a page.
+Records are stored apart from content, so scanning records never reads a page. `lists` has an entry for every
+page with its own file, so files can be checked at startup without scanning all records. All pages of a batch
+share a version and therefore a bucket. Keys begin with these, so storing or dropping a batch writes
+neighbouring B-tree leaves instead of one leaf per page.
 """
 
 from functools import lru_cache
@@ -38,25 +32,25 @@ from dws.stores.interface import Identity
 from dws.stores.store_directory import READ_SINCE, wrong_format
 
 FORMAT: Final = b"3"
-#: Opened, and made into this one.
+#: Older formats that are upgraded when the store is opened.
 EARLIER: Final = frozenset({b"2"})
 FORMAT_SINCE: Final = b"0.1.0"
-#: Keys that are remembered: 4 MiB with names of usual length, 67 MiB of the longest there can be.
+#: The size of the LRU cache of record keys: 4 MiB with typical names, 67 MiB with the longest names.
 _KEYS_MAX: Final = 16_384
 
 
 class State(Struct, frozen=True, array_like=True):
-    """What is counted as records come and go; written in the same transactions."""
+    """A page store's counters, which are updated in the same transactions as its records."""
 
     number: int = 0  # of the last change
     pages: int = 0
-    bytes: int = 0  # of all pages held, wherever they lie
-    log_bytes: int = 0  # of the changes kept
+    bytes: int = 0  # of all stored pages, in segments or files
+    log_bytes: int = 0  # of the change log
     sums: tuple[int, ...] = (0,) * MANIFEST_BUCKETS
 
 
 class Head(Struct, frozen=True, array_like=True):
-    """What the tables know of the segments. live: bytes of pages that are wanted, by segment."""
+    """The segment position that the LMDB index covers, and the live bytes of each segment at that point."""
 
     segment: int = 0
     offset: int = 0
@@ -65,7 +59,7 @@ class Head(Struct, frozen=True, array_like=True):
 
 
 class Tables(NamedTuple):
-    """Handles of the databases."""
+    """Handles of the page index's LMDB databases."""
 
     meta: Any
     records: Any
@@ -76,7 +70,7 @@ class Tables(NamedTuple):
 
 
 def open_tables(environment: lmdb.Environment) -> Tables:
-    """Make or find the databases. Raises Refused for a format that this program does not know."""
+    """Open or create the index's databases. Raises Refused if the store's format is unknown."""
     with environment.begin(write=True) as txn:
         meta = environment.open_db(b"meta", txn=txn)
         if txn.get(b"format", db=meta) is not None:
@@ -87,10 +81,9 @@ def open_tables(environment: lmdb.Environment) -> Tables:
 
 
 def find_tables(environment: lmdb.Environment) -> Tables:
-    """The databases of a store that another process made. Raises Refused if they are not there, or of another
-    format."""
+    """Open an existing store's databases read-only. Raises Refused if missing or of an unknown format."""
     try:
-        # Not in one transaction: a reading one is kept as a spare, not committed, and its handles go with it.
+        # Use separate transactions: a read transaction is never committed, so its handles would be lost.
         meta = environment.open_db(b"meta", create=False)
         with environment.begin() as txn:
             _check_format(environment, txn, meta)
@@ -100,7 +93,7 @@ def find_tables(environment: lmdb.Environment) -> Tables:
 
 
 def _check_format(environment: lmdb.Environment, txn: "lmdb.Transaction[bytes]", meta: Any) -> None:
-    """Before anything else is looked at: another format may have other tables."""
+    """Raise Refused if the format is unknown. Call this first, because other formats have other tables."""
     found = txn.get(b"format", b"", db=meta)
     if found != FORMAT and found not in EARLIER:
         shown, since = found.decode("ascii", "replace"), txn.get(READ_SINCE, db=meta)
@@ -109,17 +102,17 @@ def _check_format(environment: lmdb.Environment, txn: "lmdb.Transaction[bytes]",
 
 @lru_cache(_KEYS_MAX)
 def record_key(name: str, version: int) -> bytes:
-    """Remembered: to hash a name costs as much as to read its page."""
+    """Return a page's key in the index. Cached, because hashing a name costs as much as reading the page."""
     return bucket_of(version).to_bytes() + version.to_bytes(8, "big") + page_key(name)
 
 
 def inline_key(key: bytes) -> bytes:
-    """Where the bytes of a small page lie, from its record key."""
+    """Convert a record key into the key of the `places` and `inline` tables."""
     return key[1:]
 
 
 def page_key_of(key: bytes) -> bytes:
-    """The page key in a record key."""
+    """Return the page key (the hash of the page name) within a record key."""
     return key[9:]
 
 

@@ -1,17 +1,11 @@
-"""One transaction over a page store: operations go in one by one, then all are durable or none.
+"""A page store transaction: operations are applied one by one, then committed atomically.
 
-What lives here: what storing, dropping, setting aside and remembering do to records, bytes,
-counters, the log of changes and page files, and the checks of each
-operation. What must not: the choice of what shares a transaction, which
-page_store.py makes, and staged bytes on their way in.
+Each operation is validated before it writes, so a rejected one leaves no trace and the transaction continues.
+An error during a write, such as a full disk, invalidates the transaction, and the caller must abandon it.
 
-An operation is checked before it writes, so that one refused leaves no trace in
-a transaction that goes on. A fault in the middle (the disk is full) spoils the
-transaction: the caller abandons it, and nothing was done.
-
-Order of what becomes durable: a large page's file, its name, then the frame that tells
-of it; a file is deleted only after the end of its record is durable. So a crash leaves
-at most a file without a record, and opening deletes those.
+A large page's file becomes durable first, then its directory entry, then the frame that records it. A file is
+deleted only after the deletion of its record is durable. A crash therefore leaves at worst a file without a
+record, which the next open deletes.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -45,14 +39,14 @@ from dws.stores.segments import Segments, unpack_extent
 from dws.stores.store_directory import sync_directory
 
 _DIGEST_BYTES: Final = 32
-# What may be written for a page beside its bytes: its record, in a frame, in the log and in the index.
+# An upper estimate of the metadata written per page: its record goes to a frame, the log and the index.
 _RECORD_BYTES: Final = 4 * KIB
 _RECORD_WRITES: Final = 3
 
 
 class Parts(NamedTuple):
-    """What a page store is made of. check: its pages read back, as they were before the transaction.
-    report_links: called with the record key of a damaged page file, before the file is quarantined."""
+    """The components of a page store that a transaction uses. `check` verifies pages as they were before the
+    transaction. `report_links` is called with the record key of a damaged file before it is quarantined."""
 
     segments: Segments
     cleaner: Cleaner
@@ -64,17 +58,17 @@ class Parts(NamedTuple):
 
 
 class Room(NamedTuple):
-    """Bytes free as a transaction begins; less than none if a bound was lowered."""
+    """The free bytes at the start of a transaction. A value may be negative if a limit was lowered."""
 
-    quota: int  # of the quota, after what is stored and what is staged
+    quota: int  # the quota minus stored and staged bytes
     disk: int
 
 
 class PageTransaction:
-    """Apply operations in order, then `commit` and `finish`, or `abandon`. For the writer thread alone."""
+    """A write transaction: call `apply`, then `commit` and `finish`, or `abandon`. Writer thread only."""
 
     def __init__(self, parts: Parts, edits: Edits, identity: Identity, room: Room, *, anew: bool) -> None:
-        """anew: its frame begins a segment."""
+        """Begin a transaction. With `rotate`, its frame starts a new segment."""
         self._parts = parts
         self._edits = edits
         self._before = identity
@@ -82,14 +76,15 @@ class PageTransaction:
         self._quota_room, self._disk_room = room
         self._draft = parts.segments.draft(anew=anew)
         self._entry = Entry()
-        self._consumed: set[int] = set()  # handles of staged files that are staged no more afterwards
-        self._added: dict[bytes, int] = {}  # record keys of files put in place, and their handles
+        self._consumed: set[int] = set()  # handles of the staged files that this transaction uses up
+        self._added: dict[bytes, int] = {}  # record key → staged handle, for each added file
         self._removed: list[bytes] = []  # record keys whose files are to be deleted
 
-    # -- the transaction -------------------------------------------------------------
-
     def apply(self, operation: StoreBatch | DropRecords | Remember | SetAside | KeepCursor) -> OpResult:
-        """Do it, or say why not. Raises lmdb.Error, OSError, SyncFailed: then it is spoilt."""
+        """Apply one operation and return its result, which may be a rejection.
+
+        Raises lmdb.Error, OSError or SyncFailed, after which the transaction must be abandoned.
+        """
         if isinstance(operation, Remember):
             return self._remember(operation)
         if isinstance(operation, SetAside):
@@ -109,12 +104,12 @@ class PageTransaction:
         return result
 
     def clean(self, bytes_max: int, *, all_waste: bool = False) -> None:
-        """Take pages along that are in the way of giving space back."""
+        """Add up to about `bytes_max` bytes of compaction work to this transaction."""
         self._parts.cleaner.move(self._edits, self._draft, self._entry, bytes_max, all_waste=all_waste)
 
     def commit(self) -> Entry | None:
-        """Make everything applied durable; returns what was written, None if there was nothing. Raises as
-        `apply` does."""
+        """Make the transaction durable and return its metadata, or None if it is empty. Raises like `apply`.
+        """
         if self._added:
             self._parts.files.sync_names(self._added)
             sync_directory(self._parts.staged.directory)
@@ -132,11 +127,11 @@ class PageTransaction:
 
     @property
     def changes_files(self) -> bool:
-        """Whether larger pages come or go."""
+        """True if the transaction adds or removes page files."""
         return bool(self._added or self._removed)
 
     def finish(self) -> None:
-        """After `commit`: staged files that were stored are staged no more, dropped pages lose theirs."""
+        """After `commit`, release the staged files that were stored and delete the files of dropped pages."""
         moved = set(self._added.values())
         for handle in self._consumed:
             self._parts.staged.discard(handle, moved=handle in moved)
@@ -144,16 +139,14 @@ class PageTransaction:
             self._parts.files.remove(key)
 
     def abandon(self) -> None:
-        """Undo everything, after an error that says that nothing became durable; what was staged is
-        staged still."""
+        """Roll back after an error that guarantees nothing became durable. Staged files remain staged."""
         self._parts.cleaner.start_anew()
         for key, handle in self._added.items():
             self._parts.files.take_out(key, self._parts.staged.path(handle))
 
-    # -- operations ------------------------------------------------------------------
-
     def _stale(self, operation: StoreBatch | DropRecords) -> str:
-        """Why the operation comes from a time that has passed; empty if it does not."""
+        """Return an error message if the operation has the wrong incarnation or epoch, else an empty string.
+        """
         mine = self._identity
         if operation.incarnation != mine.incarnation:
             return f"meant for incarnation {operation.incarnation:#x}; this one is {mine.incarnation:#x}"
@@ -203,7 +196,8 @@ class PageTransaction:
         return OpResult(change=self._log([], gone)) if gone else OpResult()
 
     def _keep(self, key: bytes, record: Record, page: Damaged) -> None:
-        """Before the record goes: should it stay after all, it is one whose bytes are gone, not wrong."""
+        """Quarantine a page's content. This happens before its record is deleted, so if the transaction
+        fails, the page is missing its content rather than serving corrupt content."""
         file = self._parts.files.path(key)
         left = file if record.size > INLINE_MAX_BYTES else self._bytes_left(inline_key(key))
         self._parts.quarantine.keep(file.name, record, page, left)
@@ -218,7 +212,7 @@ class PageTransaction:
             return None
 
     def _delete(self, key: bytes) -> bool:
-        """Whether there was such a page."""
+        """Delete a page. Return False if it does not exist."""
         record = self._edits.drop(key)
         if record is None:
             return False
@@ -227,17 +221,15 @@ class PageTransaction:
         self._quota_room += record.size
         return True
 
-    # -- steps of storing ------------------------------------------------------------
-
     def _missing(self, blobs: Sequence[Blob]) -> dict[bytes, Blob]:
-        """The blobs that are not held, by record key."""
+        """Return the blobs that are not stored yet, by record key."""
         missing = {record_key(blob.record.name, blob.record.version): blob for blob in blobs}
         for key in self._edits.held(missing):
             del missing[key]
         return missing
 
     def _fault(self, blobs: Collection[Blob]) -> OpResult | None:
-        """The refusal of blobs whose bytes are not what their records say."""
+        """Return an error result if any blob does not match its record, otherwise None."""
         used = set(self._consumed)
         for blob in blobs:
             record = blob.record
@@ -262,8 +254,8 @@ class PageTransaction:
         return None
 
     def _lack(self, blobs: Collection[Blob]) -> OpResult | None:
-        """The refusal of blobs for which there is no room; else takes the room. Staged bytes had theirs
-        taken as they were written."""
+        """Reserve space for the blobs, or return an error result if they do not fit. Staged files were
+        already charged to the quota when they were written."""
         wanted = sum(blob.record.size for blob in blobs if blob.data is not None)
         inline = sum(blob.record.size for blob in blobs if blob.record.size <= INLINE_MAX_BYTES)
         extras = sum(len(blob.record.packed_extra) for blob in blobs)

@@ -1,13 +1,10 @@
-"""Damaged pages that were set aside: what was left of their bytes, and why.
+"""A size-limited directory that keeps the remains of damaged pages.
 
-What lives here: `Quarantine`, a directory with a bound. What must not: records,
-and the decision that a page is damaged.
+    quarantine/<key, 32 hex>-<version, 16 hex>.json    name, version, reason, time and expected digest
+    quarantine/<key, 32 hex>-<version, 16 hex>.page    the damaged content, if any was left
 
-    quarantine/<key, 32 hex>-<version, 16 hex>.json    name, version, reason, time, digest wanted
-    quarantine/<key, 32 hex>-<version, 16 hex>.page    the bytes as they were; none if there were none
-
-Nothing here is read by the store again. A person may: of a page that no other
-server had, these are the only bytes left.
+The store never reads these files again. They are for operators: if no other server had the page, this is the
+only copy left.
 """
 
 import json
@@ -22,19 +19,19 @@ from dws.names import format_version
 from dws.stores.interface import Damaged
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
-#: However small they are.
+#: The limit on quarantined pages, regardless of their size. Beyond it, the oldest are deleted.
 PAGES_MAX: Final = 10_000
 
 
 class Quarantine:
-    """For the writer thread alone, but for `counters`."""
+    """A directory of damaged pages. Only `counters` may be read outside the writer thread."""
 
     def __init__(self, directory: Path, bytes_max: int) -> None:
-        """bytes_max bounds what is kept: the oldest go first, the newest stays."""
+        """Open the directory. Above `bytes_max` the oldest pages are deleted, but never the newest one."""
         self.directory = directory
         self._bytes_max = bytes_max
         self.counters = Counter(pages=0, bytes=0, evicted=0)
-        """What is kept; and how many went again to make room, in this life."""
+        """The pages and bytes in quarantine, and the number of pages evicted since the process started."""
         self._sizes: OrderedDict[str, int] = OrderedDict()  # stem → bytes, the oldest first
         make_directory(directory)
         found = []
@@ -47,9 +44,10 @@ class Quarantine:
             self._note(stem, size)
 
     def keep(self, stem: str, record: Record, page: Damaged, bytes_left: bytes | Path | None) -> None:
-        """Keep what is left of a page: bytes, or a file, which is moved here. Durable on return.
+        """Durably quarantine a page's remaining content, given as bytes or as a file to move.
 
-        Raises OSError (ENOSPC among others), SyncFailed."""
+        Raises OSError (including ENOSPC) or SyncFailed.
+        """
         target = self.directory / f"{stem}.page"
         size = 0
         if isinstance(bytes_left, Path):
@@ -57,7 +55,7 @@ class Quarantine:
                 os.replace(bytes_left, target)
                 size = target.stat().st_size
             except FileNotFoundError:
-                pass  # nothing is left of it, which is what the reason says
+                pass  # the file is gone, so only the reason is recorded
         elif bytes_left is not None:
             _write(target, bytes_left)
             size = len(bytes_left)

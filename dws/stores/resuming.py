@@ -1,7 +1,4 @@
-"""What a page store knows when it is opened: what was written down, and what its segments tell since.
-
-What lives here: bringing the two together. What must not: the start of a life, and files of large pages.
-"""
+"""Page store recovery: load the last index checkpoint, then replay the segment frames written after it."""
 
 from typing import NamedTuple
 
@@ -25,7 +22,8 @@ from dws.stores.segments import Position, Segments
 
 
 class Known(NamedTuple):
-    """newer: what LMDB does not have. identity: None in a new store. cursor: the scrubber's."""
+    """A page store's in-memory state. `pending` holds the index updates that are not in LMDB yet, `identity`
+    is None in a new store, and `cursor` is the scrubber's position."""
 
     counted: Counted
     live: Live
@@ -35,8 +33,10 @@ class Known(NamedTuple):
 
 
 def resume(environment: lmdb.Environment, tables: Tables, segments: Segments) -> Known:
-    """Read on from where the index was written down. Raises ValueError or msgspec.DecodeError for a damaged
-    store, lmdb.Error, OSError."""
+    """Load the last checkpoint and replay the frames after it.
+
+    Raises ValueError or msgspec.DecodeError if the store is damaged, and lmdb.Error or OSError on I/O errors.
+    """
     with environment.begin(db=tables.meta) as txn:
         raw_state, raw_identity, raw_head = txn.get(b"state"), txn.get(b"identity"), txn.get(b"log")
         cursor = txn.get(b"place") or b""
@@ -57,7 +57,7 @@ def resume(environment: lmdb.Environment, tables: Tables, segments: Segments) ->
 
 
 def write_all_down(environment: lmdb.Environment, tables: Tables, known: Known, end: Position) -> None:
-    """The next opening reads on from `end`. Raises lmdb.Error."""
+    """Write the state to LMDB, so that the next recovery replays from `end`. Raises lmdb.Error."""
     meta = {
         b"state": encode_state(known.counted.state),
         b"log": encode_head(Head(*end, known.live.by_segment)),

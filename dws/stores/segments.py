@@ -1,22 +1,19 @@
-"""Files that only grow: what is committed to a page store, one frame after the other.
+"""Append-only segment files, which hold a page store's commits as a sequence of frames.
 
-What lives here: appending a frame durably, reading bytes that lie in one, and going through frames again.
-What must not: what a frame says (page_log.py), and which of its bytes are still wanted.
+    segments/<number, 8 hex>    frames; segment numbers increase and are never reused
 
-    segments/<number, 8 hex>    frames; numbers rise, and none is used again
-
-| of a frame | bytes |
+| frame field | bytes |
 | --- | --- |
-| `dwsF`, its number (one more than the last frame's), lengths of data and text | 4, 8, 4, 4 |
-| BLAKE3 of those, the data and the text | 16 |
-| the data: bytes of pages | |
-| the text | |
+| `dwsF`, consecutive frame number, data length, metadata length | 4, 8, 4, 4 |
+| BLAKE3 of the fields above, the data and the metadata | 16 |
+| data: page content | |
+| metadata (see page_log.py) | |
 
-Behind the last frame there may be zeros: room for the next ones, since to sync what lies within a file takes
-half of the time of a sync of one that grows.
+Zeros may follow the last frame. They preallocate space, because syncing a write within a file takes half as
+long as syncing a write that extends it.
 
-One frame at a time is written and synced, so a crash leaves at most one that is not whole, at the end. It was
-not acknowledged; the next opening cuts it off. One that is not whole anywhere else is a damaged disk.
+Frames are written and synced one at a time, so a crash leaves at most one incomplete frame, at the end. It
+was never acknowledged, and recovery truncates it. An incomplete frame anywhere else means disk corruption.
 """
 
 import mmap
@@ -32,13 +29,13 @@ from dws.limits import KIB, MIB
 from dws.stores.disk_reads import put_out_of_memory
 from dws.stores.store_directory import SyncFailed, make_directory, sync_directory, sync_file
 
-#: A segment that has so much gets no more frames.
+#: When a segment reaches this size, the next frame starts a new segment.
 SEGMENT_BYTES: Final = 64 * MIB
-#: Open for reading; others are opened again when they are wanted.
+#: The maximum number of segments open for reading. Others are reopened on demand.
 _OPEN_MAX: Final = 256
-#: Zeros that are written behind a frame when the file grows, unless the frame is larger itself.
+#: The zeros preallocated after a frame that extends the file, unless the frame is larger than this.
 _ROOM_BYTES: Final = 256 * KIB
-#: Buffers of one system call; Linux takes no more.
+#: Linux's limit on buffers per system call (IOV_MAX).
 _PIECES_MAX: Final = 1024
 
 _MAGIC: Final = b"dwsF"
@@ -48,12 +45,12 @@ _FRONT_BYTES: Final = _HEAD.size + _DIGEST_BYTES
 _EXTENT: Final = struct.Struct(">III")
 
 
-#: In place of a frame's number: any.
+#: A wildcard for the frame number.
 _ANY: Final = -1
 
 
 class Position(NamedTuple):
-    """Where a frame begins, and its number."""
+    """The location of a frame in the segments, and its frame number."""
 
     segment: int = 0
     offset: int = 0
@@ -61,7 +58,7 @@ class Position(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """One that was written, without its data. data: where that begins; end: where the next frame does."""
+    """A stored frame: the position of its data, its encoded metadata, and the position of the next frame."""
 
     data: Position
     text: bytes
@@ -69,7 +66,7 @@ class Frame(NamedTuple):
 
 
 class Draft:
-    """A frame that grows in memory, at the position where it will be appended."""
+    """A frame being built in memory, and the position where it will be appended."""
 
     def __init__(self, at: Position) -> None:
         self.at = at
@@ -77,7 +74,7 @@ class Draft:
         self.data_bytes = 0
 
     def add(self, data: bytes | memoryview) -> bytes:
-        """Where these bytes will be read, once the frame is appended."""
+        """Add data to the frame, and return the extent that it will have once the frame is appended."""
         extent = pack_extent(self.at.segment, self.at.offset + _FRONT_BYTES + self.data_bytes, len(data))
         self.pieces.append(data)
         self.data_bytes += len(data)
@@ -88,13 +85,13 @@ def pack_extent(segment: int, offset: int, size: int) -> bytes:
     return _EXTENT.pack(segment, offset, size)
 
 
-#: Segment, offset, size.
+#: Decode an extent into (segment, offset, size).
 unpack_extent: Final[Callable[[bytes], tuple[int, int, int]]] = _EXTENT.unpack
 
 
 class _Open:
-    """A segment, mapped as long as it was when it was opened: to copy a page from there takes half of the
-    time of a system call. It is closed when the last thread that reads from it has let go of this object."""
+    """An open segment, memory-mapped up to its size when opened. Copying a page from the map takes half as
+    long as a system call. The file is closed when the last reader drops its reference."""
 
     __slots__ = ("descriptor", "mapped", "size")
 
@@ -109,12 +106,12 @@ class _Open:
 
 
 def sizes_in(directory: Path) -> dict[int, int]:
-    """Bytes of each segment."""
+    """Return the size in bytes of each segment, by segment number."""
     return {int(entry.name, 16): entry.stat().st_size for entry in os.scandir(directory)}
 
 
 class SegmentReader:
-    """Any thread, and any process, reads what lies at an extent."""
+    """A reader of byte ranges in segments, usable from any thread or process."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -124,17 +121,17 @@ class SegmentReader:
         return self.directory / f"{segment:08x}"
 
     def read(self, segment: int, offset: int, size: int) -> bytes:
-        """Short only where the segment was cut off. Raises OSError (ENOENT if it is gone, among others)."""
+        """Return `size` bytes (fewer if the segment is truncated). Raises OSError, including ENOENT."""
         found = self._open.get(segment) or self._opened(segment)
         end = offset + size
         if end <= found.size:
             return found.mapped[offset:end]
         if end > found.size + MIB:
-            self._open.pop(segment, None)  # it has grown: map more of it next time
+            self._open.pop(segment, None)  # the segment has grown: remap it on the next read
         return os.pread(found.descriptor, size, offset)
 
     def forget(self, segment: int) -> None:
-        """Have it leave memory, as far as no other process has it mapped. Raises OSError."""
+        """Evict a segment from the page cache, unless another process has it mapped. Raises OSError."""
         self._open.pop(segment, None)
         put_out_of_memory(self.path(segment))
 
@@ -152,19 +149,19 @@ class SegmentReader:
 
 
 class Segments(SegmentReader):
-    """The same, and one thread that appends. `end` is where the next frame goes.
+    """A segment reader that also lets one thread append frames.
 
-    sizes: bytes of each segment; bytes: of all.
+    `end` is the position of the next frame. `sizes` has the size of each segment, and `bytes` their total.
     """
 
     def __init__(self, directory: Path) -> None:
-        """Makes the directory. `resume` comes before the first `draft`."""
+        """Create the directory if needed. Call `resume` before the first `draft`."""
         super().__init__(directory)
         make_directory(directory)
         self.sizes = sizes_in(directory)
         self.bytes = sum(self.sizes.values())
         self.end = Position()
-        # Of the segment at the end; none is open before something is appended to it.
+        # The active segment, which is opened on the first append.
         self._path = directory
         self._descriptor = -1
         self._file_bytes = 0
@@ -173,17 +170,15 @@ class Segments(SegmentReader):
         self._end_segment()
         super().close()
 
-    # -- appending -------------------------------------------------------------------------
-
     def draft(self, *, anew: bool = False) -> Draft:
-        """A frame for the end. anew: in a new segment, even if the last one has room."""
+        """Start a frame at the end of the log. With `rotate`, start a new segment even if there is space."""
         if self.end.offset >= SEGMENT_BYTES or (anew and self.end.offset):
             self._end_segment()
             self.end = Position(self.end.segment + 1, 0, self.end.number)
         return Draft(self.end)
 
     def append(self, draft: Draft, text: bytes) -> None:
-        """Durable on return. Raises SyncFailed or OSError; then nothing of it is left."""
+        """Durably append a frame. On SyncFailed or OSError, the partial frame is removed."""
         assert draft.at == self.end
         segment, offset, number = self.end
         head = _HEAD.pack(_MAGIC, number, draft.data_bytes, len(text))
@@ -213,7 +208,7 @@ class Segments(SegmentReader):
         self.end = Position(segment, end, number + 1)
 
     def remove(self, segment: int) -> None:
-        """Delete one that nobody refers to any more. Reads of it finish first."""
+        """Delete a segment that has no live pages. Reads in progress still complete."""
         assert segment != self.end.segment
         self.path(segment).unlink(missing_ok=True)
         self.bytes -= self.sizes.pop(segment)
@@ -225,11 +220,13 @@ class Segments(SegmentReader):
             os.close(self._descriptor)
             self._descriptor = -1
 
-    # -- going through them again -------------------------------------------------------------
+    # -- recovery and scanning ----------------------------------------------------------------
 
     def resume(self, position: Position) -> Iterator[Frame]:
-        """All whole frames from there on, checked; then the end is behind the last one, and what else there
-        is is deleted. Raises ValueError for a damaged one that others follow."""
+        """Yield each valid frame from `position` on, then truncate the log after the last one.
+
+        Raises ValueError if a damaged frame is followed by valid frames.
+        """
         while True:
             frame = self._frame(position, checked=True)
             if frame is None:
@@ -242,14 +239,14 @@ class Segments(SegmentReader):
         self._cut_off(position)
 
     def frames(self, segment: int) -> Iterator[Frame]:
-        """Those of a segment, as they say of themselves."""
+        """Yield the frames of a segment without verifying their checksums."""
         position = Position(segment, 0, _ANY)
         while frame := self._frame(position, checked=False):
             yield frame
             position = frame.end
 
     def _frame(self, at: Position, *, checked: bool) -> Frame | None:
-        """The frame there; None if none is, or it is not whole."""
+        """Return the frame at this position, or None if it is absent or incomplete."""
         segment, offset, number = at
         try:
             descriptor = self._opened(segment).descriptor
@@ -275,7 +272,7 @@ class Segments(SegmentReader):
         return Frame(Position(segment, start, its_number), text, end)
 
     def _refuse_gap(self, end: Position) -> None:
-        """The last frame alone may not be whole."""
+        """Raise ValueError if a valid frame follows `end`, because only the last frame may be incomplete."""
         last = (end, Position(end.segment + 1, 0, end.number))
         later = [Position(segment, 0, _ANY) for segment in self.sizes if segment > end.segment + 1]
         for at in (*filter(None, map(self._behind, last)), *later):
@@ -283,7 +280,8 @@ class Segments(SegmentReader):
                 raise ValueError(f"{self.path(end.segment)} is damaged at {end.offset:,}")
 
     def _behind(self, at: Position) -> Position | None:
-        """Where the next frame is, if there is one that says so of itself, whole or not."""
+        """Return the position after the frame at `at` according to its header, or None if it has no header.
+        """
         if self.sizes.get(at.segment, 0) <= at.offset:
             return None
         head = os.pread(self._opened(at.segment).descriptor, _HEAD.size, at.offset)
@@ -299,13 +297,15 @@ class Segments(SegmentReader):
         self.end = end
         size = self.sizes.get(end.segment, 0)
         if size < end.offset:
-            # Something else has cut it off: what is missing must be missed, not read as other bytes.
+            # The file was truncated externally. Start a new segment, so that reads of the lost range fail
+            # instead of returning new data.
             self.end = Position(end.segment + 1, 0, end.number)
         elif size:
             self._settle(end, size)
 
     def _settle(self, end: Position, size: int) -> None:
-        """A segment ends here, durably: its last writer may have been killed before that was synced."""
+        """Truncate the segment at `end` and sync it, because its writer may have been killed before syncing.
+        """
         descriptor = os.open(self.path(end.segment), os.O_WRONLY)
         try:
             os.ftruncate(descriptor, end.offset)
@@ -317,7 +317,7 @@ class Segments(SegmentReader):
 
 
 def _write(descriptor: int, pieces: list[bytes | memoryview], offset: int) -> int:
-    """All of them, one after the other; returns where they end."""
+    """Write all buffers consecutively from `offset`, and return the end offset."""
     at = 0
     while at < len(pieces):
         written = os.pwritev(descriptor, pieces[at : at + _PIECES_MAX], offset)

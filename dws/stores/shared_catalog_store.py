@@ -1,10 +1,7 @@
-"""The catalog of one of several balancers (interface.py's SharedCatalogStore): what their log says, on LMDB.
+"""A SharedCatalogStore on LMDB: a balancer's local copy of the state in the shared log (HA mode).
 
-What lives here: taking in entries of the log, and copies of a catalog for another balancer. What must not:
-which entries there are (dws/balancer/succession.py).
-
-A copy takes the place of the catalog by one rename. The one before is kept as CATALOG_NAME.replaced, until
-the next.
+A catalog copied from another balancer is installed by one rename. The previous catalog is kept as
+CATALOG_NAME.replaced until the next copy arrives.
 """
 
 import os
@@ -32,16 +29,16 @@ from dws.stores.interface import CatalogHead, Position, RememberedBatch, Step
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 
 _COPYING: Final = f"{CATALOG_NAME}.copying"
-#: The catalog that another one took the place of.
+#: The previous catalog, after a copy replaced it.
 REPLACED_NAME: Final = f"{CATALOG_NAME}.replaced"
-#: A copy that is made for another balancer.
+#: A snapshot to be sent to another balancer.
 COPY_NAME: Final = "catalog-copy.mdb"
 
 _decode_position = msgspec.msgpack.Decoder(Position).decode
 
 
 class SharedLmdbCatalogStore(LmdbCatalogStore):
-    """Opening it writes no start. `take_in` is for the writer's thread, as `commit`."""
+    """An LMDB catalog in HA mode. Opening it records no start. Only the writer thread may call `take_in`."""
 
     position: Position
 
@@ -54,11 +51,11 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
             return head_of(txn, self._tables, last, last_nonce(txn, self._tables))
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
-        # First here: it goes when it is in the catalog.
+        # Check unapplied entries first: a batch leaves that map only after it is in LMDB.
         return self._coming.get(batch) or super().outcome(batch)
 
     def coming(self, steps: Sequence[Step]) -> None:
-        """As the interface says. For the thread that asks for outcomes."""
+        """Let `outcome` report the batches of unapplied log entries. Call this on the thread that reads."""
         now = self._wall_clock()
         for step in steps:
             for decision in step.entry.decisions:
@@ -66,7 +63,7 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                     self._coming[decision.batch] = RememberedBatch(decision.version, now + decision.keep_s)
 
     def take_in(self, steps: Sequence[Step]) -> None:
-        """As the interface says. Raises what `commit` raises."""
+        """Durably apply log entries in order, either all or none. Raises the same errors as `commit`."""
         position = self.position
         for step in steps:
             expected = position.log, position.number + 1
@@ -92,15 +89,15 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                 self._coming.pop(decision.batch, None)
 
     def copy_to(self, target: Path) -> None:
-        """All of it as it is at one moment, in one file. May take long; any thread."""
+        """Write a consistent snapshot of the catalog to one file. May be slow; any thread may call it."""
         self._environment.copy(str(target), compact=True)
 
 
 def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
-    """Put another balancer's catalog in the place of the one in this directory, if there is one.
+    """Install another balancer's catalog in the directory `path`, replacing any existing catalog.
 
-    Raises Refused if the directory is in use, OSError; and whatever `chunks` raises: then nothing has
-    changed.
+    Raises Refused if the directory is in use, OSError, or any error from `chunks`. The old catalog then
+    stays.
     """
     make_directory(path)
     lock = DirectoryLock(path)

@@ -1,9 +1,6 @@
-"""What balancers ask of the store that they share: transactions, each decided as a whole.
+"""The interface to the transactional key-value store (etcd) that balancers share in HA mode.
 
-What lives here: transactions as plain values, and what comes of them. What must not: what the keys mean
-(dws/balancer/succession.py), and any particular store (etcd.py).
-
-Keys are text, values bytes. Each change of the store has a revision, higher than all before it.
+Keys are strings and values are bytes. Each change gets a revision number higher than all earlier ones.
 """
 
 from typing import Protocol
@@ -12,14 +9,14 @@ from msgspec import Struct
 
 
 class Has(Struct, frozen=True):
-    """Condition: the key has this value."""
+    """A transaction condition: the key has this value."""
 
     key: str
     value: bytes
 
 
 class Unchanged(Struct, frozen=True):
-    """Condition: the key was last changed in this revision; 0: there is no such key."""
+    """A transaction condition: the key was last modified in this revision. 0 means that it does not exist."""
 
     key: str
     revision: int
@@ -31,16 +28,16 @@ class Put(Struct, frozen=True):
 
 
 class Delete(Struct, frozen=True):
-    """Delete a key; with `end`, all from there up to before that one."""
+    """A transaction step that deletes one key or, if `end` is set, all keys in [key, end)."""
 
     key: str
     end: str = ""
 
 
 class Read(Struct, frozen=True):
-    """Read a key; with `end`, all from there up to before that one, in order, at most `limit` (0: all).
+    """A transaction step that reads one key or, if `end` is set, the keys in [key, end) in order.
 
-    keys_only: values are left out, and come as empty ones.
+    A `limit` of 0 means no limit. With `keys_only`, all returned values are empty.
     """
 
     key: str
@@ -50,9 +47,9 @@ class Read(Struct, frozen=True):
 
 
 class Transaction(Struct, frozen=True):
-    """If all conditions hold, do `then`, else `otherwise`; all at one moment.
+    """An atomic transaction that runs `then` if all conditions hold, and `otherwise` if not.
 
-    may_lag: one that only reads may be answered by a member that has not heard the latest.
+    With `may_lag`, a read-only transaction may be served by a member whose data is stale.
     """
 
     conditions: tuple[Has | Unchanged, ...] = ()
@@ -68,24 +65,23 @@ class Item(Struct, frozen=True):
 
 
 class Transacted(Struct, frozen=True):
-    """done: whether the conditions held. found: of each Read of the branch that was taken, its items."""
+    """A transaction's result: whether its conditions held (`done`), and the items of each read (`found`)."""
 
     done: bool
-    revision: int  # of the store, after it
+    revision: int  # of the store, after the transaction
     found: tuple[tuple[Item, ...], ...] = ()
 
 
 class SharedStore(Protocol):
-    """May be asked by several threads at a time. A call raises when nothing has come for timeout_s; an answer
-    that has begun to come may take longer.
+    """A thread-safe transactional key-value store. `timeout_s` limits idle time, not a call's total time.
 
-    Raises Unreachable if no answer came: then nobody knows whether it took effect, or will yet.
-    Raises Full if the store has no room, and Refused if it will not do it; then nothing was done.
+    Calls raise Unreachable if no response arrived; the request may have taken effect, or may still do so.
+    They raise Full if the store is out of space, or Refused if it rejects the request; then nothing changed.
     """
 
     def transact(self, transaction: Transaction, timeout_s: float) -> Transacted: ...
 
     def compact(self, revision: int, timeout_s: float) -> None:
-        """Nobody will ask for what was before this revision: its space may be used again."""
+        """Discard the history before `revision`, so that its space can be reused."""
 
     def close(self) -> None: ...

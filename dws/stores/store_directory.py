@@ -1,9 +1,4 @@
-"""What both stores do with their directory: make it, lock it, open LMDB in it, sync it.
-
-What lives here: the steps that a page store and a catalog store share, the
-error of a sync that failed, and that of a format which this release cannot read.
-What must not: anything about what is stored.
-"""
+"""Directory helpers shared by the page store and the catalog: create, lock, sync, and open LMDB."""
 
 import errno
 import fcntl
@@ -22,22 +17,22 @@ CATALOG_NAME: Final = "catalog.mdb"
 STORE_NAME: Final = "store.mdb"
 SEGMENTS_NAME: Final = "segments"
 
-#: In a store's table `meta`: the first release that reads its format, such as `0.1.0`. Whoever raises a
-#: format raises this too, and leaves `meta` and the key of the format in it as they are: then releases that
-#: cannot read the store can say which one does.
+#: The key in a store's `meta` table that names the first release able to read its format, such as `0.1.0`. A
+#: new format must update this value, and must keep `meta` and the format key in place, so that older releases
+#: can report which version is needed.
 READ_SINCE: Final = b"read-since"
 
 
 class SyncFailed(DwsError):
-    """An fsync failed: what was written before it may be lost, so the process must end (rule 8)."""
+    """An fsync failed. Earlier writes may be lost, so the process must exit."""
 
 
 class ReadOnly(DwsError):
-    """The file system takes no more writes, as after an error of its disk. What is on it can be read on."""
+    """The file system became read-only, for example after a disk error. Existing data is still readable."""
 
 
 def sync_file(descriptor: int, path: Path) -> None:
-    """Make a file's bytes and length durable. Raises SyncFailed, whatever the reason."""
+    """Make a file's content and size durable. Raises SyncFailed on any error."""
     try:
         os.fdatasync(descriptor)
     except OSError as error:
@@ -45,7 +40,7 @@ def sync_file(descriptor: int, path: Path) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable. Raises SyncFailed, whatever the reason."""
+    """Make a directory's entries durable. Raises SyncFailed if the fsync fails."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -56,7 +51,7 @@ def sync_directory(path: Path) -> None:
 
 
 def make_directory(path: Path) -> None:
-    """Make `path` and the parents it lacks, each durable in its parent."""
+    """Durably create the directory `path` and any missing parents."""
     missing = []
     while not path.exists():
         missing.append(path)
@@ -67,11 +62,14 @@ def make_directory(path: Path) -> None:
 
 
 class DirectoryLock:
-    """One process, and in it one store, may have the directory open: an flock on its LOCK file,
-    which the kernel takes back however the holder ends. The file names the holder."""
+    """An exclusive lock on a store's directory, held by one store object in one process.
+
+    It is an flock on the LOCK file, so the kernel releases it when the holder dies. The file holds the pid.
+    """
 
     def __init__(self, directory: Path) -> None:
-        """Raises Refused, which names the directory and the holder's pid, if it is held."""
+        """Acquire the lock. Raises Refused, with the directory and the holder's pid, if it is already held.
+        """
         path = directory / LOCK_NAME
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
@@ -86,20 +84,20 @@ class DirectoryLock:
         os.pwrite(self._file, b"%d\n" % os.getpid(), 0)
 
     def close(self) -> None:
-        """Give the directory back. The file stays: to delete it would race with the next holder."""
+        """Release the lock. The file is kept, because deleting it would race with the next holder."""
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
 
 
 def refuse_foreign(directory: Path, name: str, owner: str) -> None:
-    """Raise Refused if the directory has the file that another kind of node keeps."""
+    """Raise Refused if the directory contains the file `name`, which belongs to another kind of node."""
     if (directory / name).exists():
         raise Refused(f"{directory} is the directory of a {owner}: give this node one of its own with --data")
 
 
 def wrong_format(path: Path | str, kind: str, found: str, ours: str, since: bytes | None) -> Refused:
-    """The error for a store of another format than `ours`. since: what it has under READ_SINCE."""
+    """Return the error for a store in an unsupported format. `since` is the store's READ_SINCE value."""
     text = f"{path} is a {kind} of format {found}, and dws {__version__} reads format {ours}"
     if since is None:
         return Refused(f"{text}: start the release of dws that has served it last")
@@ -107,12 +105,12 @@ def wrong_format(path: Path | str, kind: str, found: str, ours: str, since: byte
 
 
 def open_environment(path: Path, *, map_bytes: int, databases: int, readahead: bool) -> "lmdb.Environment":
-    """Open, or make, the LMDB file at `path`. The caller holds its directory's lock.
+    """Open or create the LMDB file at `path`. The caller must hold the directory's lock.
 
-    map_bytes is address space, the most the file may grow to; the file itself grows as it is written.
-    Raises ConfigError if so much cannot be mapped, Refused if the file is no LMDB store, PermissionError.
+    `map_bytes` is the address space to reserve, and the maximum file size. The file grows only as needed.
+    Raises ConfigError if the mapping fails, Refused if the file is not an LMDB store, or PermissionError.
     """
-    # Here, since clients and the supervisor use the rest of this module and open no store.
+    # Imported lazily, because clients and the supervisor use this module without opening a store.
     import lmdb
 
     try:
@@ -144,6 +142,6 @@ def open_environment(path: Path, *, map_bytes: int, databases: int, readahead: b
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path)) from error
     except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError) as error:
         raise Refused(f"{path} is not a store of this program: {error}") from error
-    # A process that was killed in the middle of a read would keep its snapshot's pages from being used again.
+    # Free the reader slots of killed processes, which would keep freed space from being reused.
     environment.reader_check()
     return environment

@@ -1,21 +1,17 @@
-"""Lives of a web server on one store directory: how the last one ended, and what that says of its store.
+"""Unclean shutdown detection for a web server's store: serve it, check it first, or move it aside.
 
-What lives here: the marker of a life under way, deaths by a fault signal, and what
-they mean: serve, look first (store_walk.py), or set the store aside and begin an
-empty one. What must not: what is looked at, and what a store is.
+    life.json         exists while a server runs, and remains if the server is killed
+    faults.log        the traceback that Python wrote when the process crashed
+    aside/<number>/   stores that were moved aside, with the reason; never deleted automatically
 
-    life.json         while a server lives; left behind by one that was killed
-    faults.log        what the interpreter could still write when it died of a fault signal
-    aside/<number>/   stores that were set aside, and why; never deleted by a program
+A server that was killed, however often, runs a consistency check and continues. A crash (SIGSEGV, SIGBUS,
+SIGILL, SIGFPE or SIGABRT) is most likely caused by reading a damaged store. The store is therefore moved
+aside if the consistency check crashes, or if the server crashes twice in a row, the second time within a
+minute of starting. The running server measures that minute itself and then forgets the earlier crash, so
+wall-clock jumps have no effect.
 
-A kill is no fault: a server that is killed by others, however often, has its store looked
-through and goes on. A process that died of SIGSEGV, SIGBUS, SIGILL, SIGFPE or SIGABRT
-was ended by itself, and reading a damaged store is the likeliest reason: after
-two such deaths in a row, the second within a minute of its start, or one in the
-child that looks, the store is set aside. The minute is one of the life's own: when
-it has lasted so long it forgets the death before it, so that no jump of the wall
-clock brings two deaths together. What was on it is copied again from the other servers; it is said to nobody
-that it is to be deleted anywhere.
+After a store is moved aside, the server starts empty and its pages are copied back from the other servers. No
+page is deleted anywhere as a result.
 """
 
 import faulthandler
@@ -43,39 +39,39 @@ from dws.stores.whole_files import write_whole
 
 _log = logging.getLogger("dws.store")
 
-#: A life that dies of a fault signal within this time, after one that did too: the store's fault.
+#: A second consecutive crash within this time after startup is blamed on the store.
 FAULTS_WITHIN_S: Final = 60.0
-#: Stores set aside in one directory; then somebody has to look.
+#: With this many stores moved aside in one directory, the server refuses to start until an operator acts.
 ASIDE_MAX: Final = 16
 _LIFE: Final = "life.json"
 _FAULTS: Final = "faults.log"
 _ASIDE: Final = "aside"
 _REASON: Final = "reason.json"
 _UNFINISHED: Final = ".part"
-#: What makes up a store, in the order in which it is moved: the records last, since page files without
-#: them would be deleted at the next opening.
+#: A store's files, in the order in which they are moved. The index goes last, because the next open would
+#: delete page files that have no index.
 _STORE: Final = ("staging", "pages", "quarantine", SEGMENTS_NAME, f"{STORE_NAME}-lock", STORE_NAME)
-#: Characters of the interpreter's last words that go into the log.
+#: The maximum number of characters of a crash traceback to log.
 _SHOWN: Final = 2000
 
-#: Looks through a store after an unclean stop.
+#: A function that checks a store's consistency after an unclean shutdown.
 Walk = Callable[[Path], Walked]
 
 
 class StoreLife:
-    """A life of a server on its directory, from before the store is opened until after it is closed.
+    """One run of a server on its data directory, from before the store is opened until after it is closed.
 
-    1. Make one: takes the directory's lock, looks at how the last life ended, may set the store aside.
-    2. `note_faults()`, and open the store with `lock`; `lost` are pages that were found damaged.
-    3. `tick(now)` now and then, `now` of the monotonic clock.
-    4. After a clean stop `end()`, else `let_go()`.
+    1. The constructor locks the directory, checks how the last run ended, and may move the store aside.
+    2. Call `enable_fault_log()` and open the store with `lock`. `lost` lists the pages found damaged.
+    3. Call `tick(now)` periodically, with the monotonic time.
+    4. Call `end()` after a clean shutdown, otherwise `let_go()`.
     """
 
     def __init__(self, path: Path, walk: Walk) -> None:
-        """Raises Refused (in use, of another format, too many stores set aside), OSError, SyncFailed."""
+        """Start a run. Raises Refused (in use, unknown format, ASIDE_MAX reached), OSError or SyncFailed."""
         self.path = path
         self.set_aside = ""
-        """Why the store was set aside at this start; empty if it was not."""
+        """The reason why the store was moved aside at this start, or an empty string."""
         self.lost: list[tuple[str, int]] = []
         self._faults_file: IO[bytes] | None = None
         self._fault_before: float | None = None
@@ -98,7 +94,7 @@ class StoreLife:
             if any((self.path / "pages").glob("*/*")) or any((self.path / SEGMENTS_NAME).glob("*")):
                 self._set_aside("there are files of pages, and no record of them")
         elif last is not None:
-            # A start that was killed after it had noted a death leaves that death's log: it is the same one.
+            # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
             again = died_at is not None and before is not None and died_at != before
             self._judge("was killed, or failed" if died_at is None else "died of a fault signal", again, walk)
         self._fault_before = None if self.set_aside else died_at
@@ -111,27 +107,27 @@ class StoreLife:
         return json.dumps(told) + "\n"
 
     def tick(self, now: float) -> None:
-        """A life that has lasted is not to be blamed for how the one before it ended."""
+        """Forget the previous run's crash once this run has lasted FAULTS_WITHIN_S."""
         if self._fault_before is None or now - self._began < FAULTS_WITHIN_S:
             return
         self._fault_before = None
-        # Not synced, in the loop that serves: one that was cut off says as little of that death.
+        # No fsync, because this runs in the serving loop. A truncated marker also means no earlier crash.
         partial = self.path / f"{_LIFE}.new"
         try:
             partial.write_text(self._marker(), "utf-8")
             os.replace(partial, self.path / _LIFE)
         except OSError as error:
-            # A full disk, perhaps. It can serve; the next life may take the death before for a recent one.
+            # The disk may be full. Serving continues, but the next run may count the old crash as recent.
             _log.warning("cannot note in %s that this life has lasted: %s", self.path / _LIFE, error)
 
     def note_faults(self) -> None:
-        """From now until the end, should this process die of a fault signal, it leaves word of it."""
-        # Kept open: a process that is dying opens nothing.
+        """Write a traceback to faults.log if this process crashes with a fatal signal during this run."""
+        # The file stays open, because a crashing process cannot open files.
         self._faults_file = open(self.path / _FAULTS, "wb")  # noqa: SIM115
         faulthandler.enable(self._faults_file)
 
     def _judge(self, how: str, again: bool, walk: Walk) -> None:
-        """After an unclean stop: is the store fit to be served?"""
+        """After an unclean shutdown, check the store and move it aside if it is unusable."""
         if again:
             within = f"the second time within {FAULTS_WITHIN_S:.0f} s of its start"
             self._set_aside(f"the server died of a fault signal twice, {within}")
@@ -146,33 +142,34 @@ class StoreLife:
         _log.warning("the last life here %s; %s, in %.2f s", how, walked.text, took_s)
 
     def end(self) -> None:
-        """The store was closed, and is as it should be."""
+        """Record a clean shutdown and unlock the directory. The store must be closed already."""
         (self.path / _LIFE).unlink()
         sync_directory(self.path)
         self.let_go()
 
     def let_go(self) -> None:
-        """This process is done with the directory. Without `end`, the next life looks first."""
+        """Unlock the directory. Unless `end` was called, the next run checks the store first."""
         if self._faults_file is not None:
             faulthandler.disable()
             self._faults_file.close()
             self._faults_file = None
         self.lock.close()
 
-    # -- how the last life ended -----------------------------------------------------------
-
     def _last_life(self) -> dict[str, Any] | None:
-        """What it left behind; None if it ended well, or there was none."""
+        """Return the previous run's marker, or None if it shut down cleanly or there was no previous run."""
         try:
             told = json.loads((self.path / _LIFE).read_bytes())
         except FileNotFoundError:
             return None
         except ValueError:
-            return {}  # cut off, by a power loss
+            return {}  # truncated by a power loss
         return told if isinstance(told, dict) else {}
 
     def _died_of_a_fault(self) -> float | None:
-        """The mark of such a death of the last life, if it was one: two marks differ, and say no more."""
+        """Log the previous run's crash and return the crash log's mtime, or None if it did not crash.
+
+        The mtime is used only to distinguish one crash from another.
+        """
         try:
             log = (self.path / _FAULTS).stat()
         except FileNotFoundError:
@@ -182,8 +179,6 @@ class StoreLife:
         text = (self.path / _FAULTS).read_text("utf-8", "replace")[:_SHOWN]
         _log.error("the last life here died of a fault signal:\n%s", text.rstrip())
         return log.st_mtime
-
-    # -- setting aside ------------------------------------------------------------------------
 
     def _set_aside(self, reason: str) -> None:
         directory = self.path / _ASIDE
@@ -208,12 +203,12 @@ class StoreLife:
         )  # fmt: skip
 
     def _finish_setting_aside(self) -> None:
-        """Go on where a start was killed that set a store aside."""
+        """Finish moving a store aside if an earlier run was killed while doing so."""
         for target in (self.path / _ASIDE).glob(f"*{_UNFINISHED}"):
             if (target / _REASON).exists():
                 self._move_into(target)
             else:
-                # Killed before anything was moved: it is decided anew.
+                # Nothing was moved yet, so this run makes the decision again.
                 shutil.rmtree(target)
 
     def _move_into(self, target: Path) -> None:
@@ -227,6 +222,6 @@ class StoreLife:
 
 
 def _fault_before(last: dict[str, Any]) -> float | None:
-    """The mark of the death by a fault that the last life followed, if it did and had not outlived it."""
+    """Return the crash timestamp in a run's marker, or None if that run followed no recent crash."""
     mark = last.get("fault_before")
     return float(mark) if isinstance(mark, int | float) else None

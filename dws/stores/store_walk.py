@@ -1,18 +1,15 @@
-"""A look through a page store that was not closed, in a process of its own, before it is served again.
+"""The consistency check of a page store after an unclean shutdown.
 
-What lives here: what is looked at, and the child process that does it. What must
-not: what follows from it (store_lives.py).
+It runs in a child process, because a damaged index can crash its reader (a truncated file causes SIGBUS).
+Within a time limit, it checks in this order that:
 
-A damaged index can end the process that reads it (a file cut off is a
-SIGBUS), so the reader is a child. In this order, and within the given time:
+  1. the index opens, has a known format, and can replay the frames written since its last checkpoint
+  2. every record is readable, and the records match the store's counters
+  3. every page file exists with the right size, and the segments are long enough
+  4. the most recently written pages match their digests (newest first, up to LAST_BYTES and LAST_PAGES)
 
-  1. the index opens, says what it is, and learns what the segments know since it was written down
-  2. every record can be read, and together they are what the store has counted
-  3. every page that has a file of its own has it, in its length, and the segments are long enough
-  4. what was written last has its digests, the latest first, LAST_BYTES and LAST_PAGES at most
-
-Faults of 1 and 2 are the store's; faults of 3 and 4 are those of single pages, and
-told as such. What time does not suffice for is left to the scrubber.
+A failure in step 1 or 2 makes the whole store unusable. Steps 3 and 4 report individual damaged pages. The
+scrubber covers anything that the time limit cuts off.
 """
 
 import errno
@@ -54,21 +51,21 @@ from dws.stores.segments import SegmentReader, Segments, sizes_in, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 from patterns.zeromq.lifeline import tie
 
-#: Read again of what was written last: more than a disk may still have owed when the server died.
+#: How much recent data is verified: more than a disk could have had pending when the server died.
 LAST_BYTES: Final = 64 * MIB
 LAST_PAGES: Final = 10_000
-#: Damaged pages told of; the scrubber finds the others.
+#: The maximum number of damaged pages to report. The scrubber finds the rest.
 DAMAGED_MAX: Final = 1000
 _MASK_64: Final = (1 << 64) - 1
-#: The kernel's word that a process ended itself.
+#: Signals that mean a process crashed, rather than being killed by another process.
 FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT)
-#: A child that has not ended so long after it should have hangs on its disk.
+#: A child that overruns its time limit by this much is assumed to hang on the disk.
 _HANGS_S: Final = 60.0
 
 
 class Walked(Struct):
-    """fault: why the store cannot be served, if so. damaged: single pages, (name, version). refused: why
-    another release has to judge it."""
+    """The result of a consistency check. `fault` is set if the store is unusable, and `refused` if its format
+    needs another release. `damaged` lists individual pages as (name, version)."""
 
     fault: str = ""
     damaged: list[tuple[str, int]] = []
@@ -77,12 +74,14 @@ class Walked(Struct):
 
 
 class WalkFailed(DwsError):
-    """Nothing is known of the store: the process that looked at it was killed, or hangs."""
+    """The consistency check was killed or timed out, so the state of the store is unknown."""
 
 
 def walk(path: Path, within_s: float) -> Walked:
-    """Look through the store at `path`, whose directory the caller has locked. Raises WalkFailed; Refused if
-    it is no store of a format that this program knows."""
+    """Check the store at `path` in a child process. The caller must hold the directory's lock.
+
+    Raises CheckFailed, or Refused if the store's format is unknown.
+    """
     read, lifeline = os.pipe()
     try:
         child = subprocess.Popen(
@@ -114,7 +113,7 @@ def walk(path: Path, within_s: float) -> Walked:
 
 
 def look(path: Path, within_s: float) -> Walked:
-    """As `walk`, in this process: it may not live to tell. Raises Refused for a store of another format."""
+    """Check the store in this process, which may crash it. Raises Refused if the format is unknown."""
     try:
         if _was_never_used(path):
             return Walked(text="the store was never used")
@@ -123,14 +122,14 @@ def look(path: Path, within_s: float) -> Walked:
     except (lmdb.Error, msgspec.DecodeError, ValueError) as error:
         return Walked(f"{type(error).__name__}: {error}")
     except OSError as error:
-        # A disk that cannot read is the store's fault; what else may fail, memory say, tells nothing of it.
+        # Only EIO indicates a damaged store. Other errors, such as ENOMEM, are unrelated to it.
         if error.errno != errno.EIO:
             raise
         return Walked(f"the disk cannot read: {error}")
 
 
 def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
-    # Nobody else writes, so no lock is wanted; the caller has that of the directory.
+    # LMDB's lock is not needed, because the caller's directory lock excludes other writers.
     return lmdb.open(
         str(path / STORE_NAME), map_size=1 << 40, subdir=False, readonly=readonly, create=False, lock=False,
         readahead=True, max_dbs=8,
@@ -138,8 +137,7 @@ def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
 
 
 def _read_on(path: Path) -> None:
-    """Have the index know all that the segments do, so that it is of the same moment as the files of
-    pages."""
+    """Replay the segments into the index, so that the index is consistent with the page files."""
     environment = _open(path, readonly=False)
     try:
         tables, segments = open_tables(environment), Segments(path / SEGMENTS_NAME)
@@ -153,7 +151,7 @@ def _read_on(path: Path) -> None:
 
 
 def _was_never_used(path: Path) -> bool:
-    """Whether somebody was killed while making it."""
+    """Return True if the store is empty because a process was killed while creating it."""
     if any((path / SEGMENTS_NAME).glob("*")):
         return False
     if not (path / STORE_NAME).stat().st_size:
@@ -205,7 +203,7 @@ class _Look:
         return State() if state is None else decode_state(state)
 
     def _walk_records(self, state: State) -> tuple[str, bool]:
-        """What is wrong with the records, if anything, and whether all were read."""
+        """Scan the records. Return an error message (empty if none) and whether the scan completed."""
         sums = [0] * MANIFEST_BUCKETS
         size_bytes = large = 0
         with self._environment.begin() as txn:
@@ -240,7 +238,7 @@ class _Look:
             self._note(record)
 
     def _touch_all(self) -> None:
-        """Of a file that may be cut off, every page of bytes is touched: better here than in the server."""
+        """If the LMDB file looks truncated, touch every inline page, so that any SIGBUS happens here."""
         info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
         if self._size_bytes >= (info["last_pgno"] + 1) * page_bytes:
             return
@@ -251,7 +249,7 @@ class _Look:
                     return
 
     def _look_at_extents(self) -> None:
-        """Whether the segments are there, and as long as they have to be."""
+        """Mark small pages as damaged if their segment is missing or too short."""
         with self._environment.begin() as txn:
             for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
                 segment, offset, size = unpack_extent(extent)
@@ -278,7 +276,7 @@ class _Look:
             self._checked += verdict == GOOD
 
     def _latest(self) -> Iterator[Record]:
-        """What was stored last, the latest first."""
+        """Yield the records of recently stored pages, newest first."""
         with self._environment.begin() as txn:
             for raw in txn.cursor(db=self._tables.changes).iterprev(keys=False):
                 yield from decode_change(raw).added

@@ -1,8 +1,4 @@
-"""Small files that are whole whenever they are read, after a power loss too.
-
-What lives here: how nodes, stores and the supervisor write the files that they keep
-beside a store. What must not: what is in them, and pages (page_files.py).
-"""
+"""Atomic replacement of small files, which stay complete even after a power loss."""
 
 import os
 from pathlib import Path
@@ -11,13 +7,13 @@ from dws.stores.store_directory import sync_directory, sync_file
 
 
 def write_whole(path: Path, text: str, *, mode: int = 0o666, keep_owner: bool = False) -> None:
-    """Give the file this text, durably: readers see the old file or the new one, never a part.
+    """Durably replace the file's content with `text`. Readers see either the old file or the new one.
 
-    Its directory must be there. For one writer at a time. `mode`: for whom, less the umask; `keep_owner`:
-    root leaves the file to the user who has it. Raises OSError, SyncFailed.
+    The directory must exist, and only one writer may run at a time. `mode` is reduced by the umask. With
+    `keep_owner`, root preserves the existing file's owner. Raises OSError or SyncFailed.
     """
     partial = path.with_name(path.name + ".new")
-    # One that a crash left may have another mode.
+    # A temporary file left by a crash may have a different mode.
     partial.unlink(missing_ok=True)
     with open(os.open(partial, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "w", encoding="utf-8") as file:
         if keep_owner and path.exists():
@@ -25,7 +21,7 @@ def write_whole(path: Path, text: str, *, mode: int = 0o666, keep_owner: bool = 
             os.fchown(file.fileno(), had.st_uid, had.st_gid)
         file.write(text)
         file.flush()
-        # Before it gets the name: file systems may write a name to the disk long before the bytes.
+        # Sync before the rename, because a file system may persist the name long before the content.
         sync_file(file.fileno(), partial)
     partial.replace(path)
     sync_directory(path.parent)
