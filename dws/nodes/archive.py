@@ -83,7 +83,7 @@ class Archive:
     def backups(self) -> list[str]:
         """Return the backup names, oldest first. Raises ConfigError if this is not a backup directory."""
         if not self._manifests.is_dir():
-            raise ConfigError(f"{self.directory} is no directory of backups: `dws backup` makes one")
+            raise ConfigError(f"{self.directory} is not a backup directory; create one with `dws backup`")
         return sorted(path.stem for path in self._manifests.glob("[0-9]*.jsonl"))
 
     def chosen(self, at: str = "") -> str:
@@ -96,7 +96,7 @@ class Archive:
         until = _until(at)
         by_then = [backup for backup in backups if backup <= until]
         if not by_then:
-            raise ConfigError(f"{self.directory} has no backup of {at} or before; the first is {backups[0]}")
+            raise ConfigError(f"{self.directory} has no backup from {at} or earlier; oldest: {backups[0]}")
         return by_then[-1]
 
     def entries(self, backup: str) -> Iterator[Entry]:
@@ -112,9 +112,7 @@ class Archive:
                 last = line
             end = _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, its last line")
             if end.pages != number - 1:
-                raise DwsError(
-                    f"{file.name} lists {number - 1:,} pages, and its last line says {end.pages:,}"
-                )
+                raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {end.pages:,}")
 
     def end(self, backup: str) -> End:
         """Return the footer of a backup's manifest."""
@@ -146,7 +144,7 @@ class Archive:
         except FileNotFoundError:
             raise IntegrityError(f"{path} is missing") from None
         if not right:
-            raise IntegrityError(f"{path} is damaged: its bytes are not those of its name")
+            raise IntegrityError(f"{path} is damaged: its content does not match the digest in its name")
         return path
 
     def read(self, digest: str) -> bytes:
@@ -275,14 +273,14 @@ def writable(directory: Path) -> Iterator[WritableArchive]:
     """Lock a backup directory, creating it if needed. Raises ConfigError if in use or it has other files."""
     manifests = directory / "manifests"
     if not manifests.is_dir() and directory.exists() and any(directory.iterdir()):
-        raise ConfigError(f"{directory} holds something else than backups: name a new or an empty directory")
+        raise ConfigError(f"{directory} is not empty and not a backup directory; use a new or empty one")
     for path in (manifests, directory / "objects", directory / "incoming"):
         path.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("wb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise ConfigError(f"another `dws backup` writes to {directory}") from None
+            raise ConfigError(f"another `dws backup` is writing to {directory}") from None
         # Delete the leftovers of an interrupted backup.
         shutil.rmtree(directory / "incoming")
         (directory / "incoming").mkdir()
@@ -306,14 +304,14 @@ def _fsync(path: Path) -> None:
 def _check_head(file: BinaryIO) -> None:
     head = _decoded(msgspec.json.Decoder(Head).decode, file.readline(), f"{file.name}, its first line")
     if head.dws_backup > FORMAT:
-        raise DwsError(f"{file.name} has format {head.dws_backup}: a newer release of dws reads it")
+        raise DwsError(f"{file.name} has backup format {head.dws_backup}, which requires a newer dws release")
 
 
 def _decoded(decode: Callable[[bytes], _Line], line: bytes, where: str) -> _Line:
     try:
         return decode(line)
     except msgspec.DecodeError as error:
-        raise DwsError(f"{where} is not what a backup writes: {error}") from None
+        raise DwsError(f"{where} is not a valid backup manifest line: {error}") from None
 
 
 def _until(text: str) -> str:
@@ -321,7 +319,7 @@ def _until(text: str) -> str:
     try:
         moment = datetime.fromisoformat(text.strip())
     except ValueError:
-        raise ConfigError(f"{text!r} is no time: write 2026-12-18, or 2026-12-18T14:30") from None
+        raise ConfigError(f"invalid time {text!r}: use the form 2026-12-18 or 2026-12-18T14:30") from None
     if len(text.strip()) <= len("2026-12-18"):
         moment = datetime.combine(moment, time.max)
     return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).astimezone(UTC).strftime(_NAME)

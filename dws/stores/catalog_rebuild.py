@@ -75,7 +75,7 @@ def write_rebuilt(
                 with environment.begin(write=True) as txn:
                     put_records(txn, tables, some)
         except (lmdb.MapFullError, lmdb.DiskError) as error:
-            raise Full(f"{path}: no room to rebuild the catalog: {error}") from error
+            raise Full(f"{path}: not enough space to rebuild the catalog: {error}") from error
         finally:
             environment.close()
         return _swap(path)

@@ -274,14 +274,14 @@ class LmdbCatalogStore:
     def _writing(self, decisions: Sequence[Decision]) -> "Iterator[lmdb.Transaction[bytes]]":
         """Open a write transaction for these decisions. It also deletes some expired batch ids."""
         if self._failure is not None:
-            raise Refused(f"{self.path}: a commit failed ({self._failure}); open the catalog again")
+            raise Refused(f"{self.path}: an earlier commit failed ({self._failure}); reopen the catalog")
         try:
             with self._environment.begin(write=True) as txn:
                 yield txn
                 self._forget(txn, FORGET_FACTOR * len(decisions))
         except (lmdb.MapFullError, lmdb.DiskError) as error:
             records = sum(len(decision.puts) for decision in decisions)
-            raise Full(f"{self.path}: no room for {records:,} entries of the catalog: {error}") from error
+            raise Full(f"{self.path}: not enough space for {records:,} catalog entries: {error}") from error
         except lmdb.Error as failure:
             self._failure = failure
             raise
@@ -290,9 +290,7 @@ class LmdbCatalogStore:
         last = read_fixed(txn, self._tables)
         if last is None or last.epoch != epoch:
             found = "none" if last is None else last.epoch
-            raise Stale(
-                f"{self.path}: the last start is of epoch {found}, so {epoch} decides nothing any more"
-            )
+            raise Stale(f"{self.path}: cannot commit in epoch {epoch}: the catalog's latest epoch is {found}")
 
     def _decide(self, txn: "lmdb.Transaction[bytes]", step: Decided) -> None:
         tables = self._tables
@@ -333,8 +331,8 @@ class LmdbCatalogStore:
         with self._environment.begin(write=True) as txn:
             if txn.get(POSITION, db=tables.meta) is not None and not self._leaves_peers:
                 raise Refused(
-                    f"{self.path} has the catalog of one of several balancers: say --peers as they do. To "
-                    "go on with this one alone, stop the others, and say `--peers none`"
+                    f"{self.path} holds the catalog of a balancer in HA mode: pass the same --peers as the "
+                    "other balancers. To run this one alone, stop the others and pass `--peers none`"
                 )
             txn.delete(POSITION, db=tables.meta)
             last = read_fixed(txn, tables) or of_one(random_bytes(16), 0)

@@ -132,7 +132,7 @@ def new_nonce(random_bytes: RandomBytes) -> int:
 def write_start(txn: "lmdb.Transaction[bytes]", tables: Tables, fixed: Fixed, nonce: int) -> None:
     """Write the catalog header and record a balancer start for its epoch."""
     if fixed.epoch >= 1 << EPOCH_BITS:
-        raise Refused(f"the catalog's epochs are used up: {fixed.epoch} would not fit in {EPOCH_BITS} bits")
+        raise Refused(f"the catalog has run out of epochs: {fixed.epoch} does not fit in {EPOCH_BITS} bits")
     txn.put(b"head", encode(fixed), db=tables.meta)
     txn.put(start_key(fixed.epoch, nonce), b"", db=tables.starts)
 

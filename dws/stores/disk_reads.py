@@ -22,25 +22,25 @@ class Doubts:
     """A one-time check that direct reads really reach a disk. It logs a warning if they do not."""
 
     def __init__(self) -> None:
-        self.are_settled = False
+        self.is_done = False
 
     def before(self) -> int:
         """Return this thread's disk read counter, to be passed to `after` following a direct read."""
-        return -1 if self.are_settled else _read_from_disks()
+        return -1 if self.is_done else _read_from_disks()
 
     def after(self, path: Path, before: int) -> None:
         """Warn if a successful direct read did not increase this thread's disk read counter."""
         if before >= 0 and _read_from_disks() == before:
-            self.tell(path, "answers from memory, or from another machine")
-        self.are_settled = True
+            self.warn(path, "serves direct reads from memory or from another host")
+        self.is_done = True
 
-    def tell(self, path: Path, why: str) -> None:
-        if not self.are_settled:
+    def warn(self, path: Path, why: str) -> None:
+        if not self.is_done:
             _log.warning(
-                "what is in memory is not read back from a disk, since the file system of %s %s: damage on a"
-                " disk below may stay hidden", path.parent, why,
+                "cannot verify pages directly on disk: the file system of %s %s, so disk corruption may go"
+                " undetected", path.parent, why,
             )  # fmt: skip
-        self.are_settled = True
+        self.is_done = True
 
 
 class DiskReads:
@@ -83,7 +83,7 @@ class DiskReads:
         self._descriptor, self._is_direct = _open_direct(path)
         self._path = path
         if not self._is_direct:
-            self._doubts.tell(path, "has no direct reads")
+            self._doubts.warn(path, "does not support O_DIRECT")
 
     def _close(self) -> None:
         if self._descriptor >= 0:
@@ -132,7 +132,7 @@ class DiskProbe:
         if self._descriptor < 0:
             self._descriptor, is_direct = _open_direct(self._path)
             if not is_direct:
-                self._doubts.tell(self._path, "has no direct reads")
+                self._doubts.warn(self._path, "does not support O_DIRECT")
         before = self._doubts.before()
         os.preadv(self._descriptor, [self._buffer], 0)
         self._doubts.after(self._path, before)
@@ -158,7 +158,7 @@ def _open_direct(path: Path) -> tuple[int, bool]:
 def _read_from_disks() -> int:
     """Return the number of bytes that this thread has read from disks, or -1 if the kernel does not say."""
     try:
-        told = Path("/proc/thread-self/io").read_text("ascii")
+        text = Path("/proc/thread-self/io").read_text("ascii")
     except OSError:
         return -1
-    return next((int(line.split()[1]) for line in told.splitlines() if line.startswith("read_bytes:")), -1)
+    return next((int(line.split()[1]) for line in text.splitlines() if line.startswith("read_bytes:")), -1)

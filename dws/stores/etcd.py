@@ -59,7 +59,7 @@ _HOME_WITHIN_S: Final = 0.1
 
 #: The gRPC codes of temporary failures: cancelled, unknown, deadline exceeded, resource exhausted, internal
 #: and unavailable. All other codes are permanent errors.
-_CANNOT_NOW: Final = (1, 2, 4, 8, 13, 14)
+_TEMPORARY_CODES: Final = (1, 2, 4, 8, 13, 14)
 _COMPACTED: Final = "has been compacted"
 
 
@@ -82,14 +82,12 @@ def address_of(text: str) -> EtcdAddress:
     """Parse `etcd://HOST:PORT,…/PREFIX` or `etcds://…?ca=FILE&cert=FILE&key=FILE`. Raises ConfigError."""
     address = _ADDRESS.fullmatch(text)
     if address is None:
-        raise ConfigError(
-            f"{text!r} is not where etcd is, such as {EXAMPLE}; with TLS it begins with etcds://"
-        )
+        raise ConfigError(f"{text!r} is not an etcd address such as {EXAMPLE}; use etcds:// for TLS")
     scheme, hosts, prefix, query = address.groups()
     prefix = (prefix or "").strip("/") or PREFIX
     if not _PREFIX.fullmatch(prefix):
         raise ConfigError(
-            f"{text!r}: {prefix!r} is no prefix: wanted letters, digits, - . _ and / between them"
+            f"{text!r}: invalid key prefix {prefix!r}: use letters, digits and - . _, with / as a separator"
         )
     is_secure = scheme == "etcds"
     return EtcdAddress(
@@ -99,17 +97,17 @@ def address_of(text: str) -> EtcdAddress:
 
 def _members_in(hosts: str, text: str) -> Iterator[tuple[str, int]]:
     if "@" in hosts:
-        raise ConfigError(f"{text!r} names a user; etcd knows dws by its certificate (etcds://…?cert=&key=)")
+        raise ConfigError(f"{text!r}: user names are not supported; use a certificate (etcds://…?cert=&key=)")
     seen = set()
     for each in hosts.split(","):
         match = _MEMBER.fullmatch(each)
         if match is None:
-            raise ConfigError(f"{text!r}: {each!r} is no member of etcd, such as 192.0.2.11:2379")
+            raise ConfigError(f"{text!r}: invalid etcd member {each!r}: use HOST:PORT, like 192.0.2.11:2379")
         member = match[1].strip("[]"), int(match[2] or PORT)
         if not 1 <= member[1] <= PORT_MAX:
-            raise ConfigError(f"{text!r}: {each!r} has no possible port: wanted 1 to {PORT_MAX}")
+            raise ConfigError(f"{text!r}: invalid port in {each!r}: it must be from 1 to {PORT_MAX}")
         if member in seen:
-            raise ConfigError(f"{text!r} names {each} twice")
+            raise ConfigError(f"{text!r} lists the member {each} twice")
         seen.add(member)
         yield member
 
@@ -117,16 +115,14 @@ def _members_in(hosts: str, text: str) -> Iterator[tuple[str, int]]:
 def _files_in(query: str | None, is_secure: bool, text: str) -> dict[str, str]:
     files = dict(parse_qsl(query or "", keep_blank_values=True))
     if unknown := [name for name in files if name not in _FILES]:
-        raise ConfigError(
-            f"{text!r}: unknown {unknown[0]!r}; after ? there may be ca=FILE&cert=FILE&key=FILE"
-        )
+        raise ConfigError(f"{text!r}: unknown parameter {unknown[0]!r}; use ca=FILE&cert=FILE&key=FILE")
     if files and not is_secure:
-        raise ConfigError(f"{text!r}: certificates are for TLS: say etcds://")
+        raise ConfigError(f"{text!r}: certificates require TLS: use etcds://")
     if bool(files.get("cert")) != bool(files.get("key")):
-        raise ConfigError(f"{text!r}: cert and key belong together")
+        raise ConfigError(f"{text!r}: cert and key must be given together")
     for name, file in files.items():
         if not Path(file).is_file():
-            raise ConfigError(f"{text!r}: {name}={file} is no file")
+            raise ConfigError(f"{text!r}: {name}={file} is not a file")
     return files
 
 
@@ -148,7 +144,7 @@ class _Header(Struct, frozen=True):
     revision: int
 
 
-class _Answer(Struct, frozen=True):
+class _Reply(Struct, frozen=True):
     """The fields of an etcd response that dws uses. etcd omits fields that are empty or false."""
 
     header: _Header
@@ -156,7 +152,7 @@ class _Answer(Struct, frozen=True):
     responses: tuple[_Response, ...] = ()
 
 
-class _Refusal(Struct, frozen=True):
+class _ErrorBody(Struct, frozen=True):
     message: str
     code: int
 
@@ -168,8 +164,8 @@ class _Member:
         self.port = port
         self.protocol = protocol
         self.session = session
-        self.is_here = _is_here(host)
-        self.owed = 0
+        self.is_local = _is_here(host)
+        self.in_flight = 0
         """The number of requests in flight to this member."""
 
 
@@ -179,9 +175,9 @@ class Etcd:
     def __init__(self, address: EtcdAddress) -> None:
         try:
             import requests
-            from etcd3gw import Etcd3Client  # noqa: F401  # so that its absence is told now
+            from etcd3gw import Etcd3Client  # noqa: F401  # fail early if it is not installed
         except ImportError:
-            raise ConfigError(f"several balancers need the package etcd3gw: {how_to_install()}") from None
+            raise ConfigError(f"running several balancers requires etcd3gw: {how_to_install()}") from None
 
         # Ignore proxy settings in the environment, which are not meant for traffic to etcd.
         self._session = requests.Session()
@@ -194,13 +190,13 @@ class Etcd:
         if address.cert:
             self._session.cert = address.cert, address.key
         protocol = "https" if address.is_secure else "http"
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         """Protects the order of the members and their in-flight counts."""
         self._members = [_Member(host, port, protocol, self._session) for host, port in address.members]
         # Members are in order of preference. A member that fails moves to the end.
-        self._members.sort(key=lambda member: not member.is_here)
-        self._home = self._members[0] if self._members[0].is_here else None
-        self._home_at = 0.0
+        self._members.sort(key=lambda member: not member.is_local)
+        self._local = self._members[0] if self._members[0].is_local else None
+        self._local_retry_at = 0.0
         self._prefix = f"{address.prefix}/"
 
     @classmethod
@@ -217,21 +213,21 @@ class Etcd:
         if not (then or otherwise or may_lag):
             # Without a read, etcd would compare against this member's possibly stale data.
             otherwise = [{"request_range": {"key": self._key(""), "count_only": True}}]
-        asked = {
+        body = {
             "compare": [self._condition(condition) for condition in transaction.conditions],
             "success": then,
             "failure": otherwise,
         }
-        answer = self._ask("kv/txn", asked, timeout_s, may_repeat=only_reads)
-        taken = transaction.then if answer.succeeded else transaction.otherwise
-        ranges = [each.response_range for each in answer.responses if each.response_range is not None]
+        reply = self._request("kv/txn", body, timeout_s, may_repeat=only_reads)
+        taken = transaction.then if reply.succeeded else transaction.otherwise
+        ranges = [each.response_range for each in reply.responses if each.response_range is not None]
         reads = sum(isinstance(step, Read) for step in taken)
         found = tuple(self._items(each.kvs) for each in ranges[:reads])
-        return Transacted(answer.succeeded, answer.header.revision, found)
+        return Transacted(reply.succeeded, reply.header.revision, found)
 
     def compact(self, revision: int, timeout_s: float) -> None:
         try:
-            self._ask("kv/compaction", {"revision": revision}, timeout_s, may_repeat=True)
+            self._request("kv/compaction", {"revision": revision}, timeout_s, may_repeat=True)
         except Refused as error:
             if _COMPACTED not in str(error):
                 raise
@@ -239,53 +235,53 @@ class Etcd:
     def close(self) -> None:
         self._session.close()
 
-    def _ask(self, path: str, asked: dict[str, Any], timeout_s: float, *, may_repeat: bool) -> _Answer:
+    def _request(self, path: str, body: dict[str, Any], timeout_s: float, *, may_repeat: bool) -> _Reply:
         until = time.monotonic() + timeout_s
-        self._go_home(timeout_s)
-        faults = []
+        self._prefer_local(timeout_s)
+        failures = []
         untried = set(self._members)
         while untried and (left_s := until - time.monotonic()) > 0:
             member = self._least_busy(untried)
             try:
-                return _post(member, path, asked, left_s / len(untried), left_s)
-            except _Silent as silent:
-                faults.append(f"{member.name}: {silent}")
+                return _post(member, path, body, left_s / len(untried), left_s)
+            except _Unavailable as error:
+                failures.append(f"{member.name}: {error}")
                 self._put_last(member)
-                if silent.was_sent and not may_repeat:
+                if error.was_sent and not may_repeat:
                     break
             finally:
                 untried.remove(member)
-                with self._guard:
-                    member.owed -= 1
-        raise Unreachable(f"etcd: {'; '.join(faults) or 'no time was left to ask'}")
+                with self._lock:
+                    member.in_flight -= 1
+        raise Unreachable(f"etcd: {'; '.join(failures) or 'timed out before a request could be sent'}")
 
     def _least_busy(self, members: set[_Member]) -> _Member:
-        with self._guard:
-            member = min((each for each in self._members if each in members), key=lambda each: each.owed)
-            member.owed += 1
+        with self._lock:
+            member = min((each for each in self._members if each in members), key=lambda each: each.in_flight)
+            member.in_flight += 1
         return member
 
     def _put_last(self, member: _Member) -> None:
-        with self._guard:
+        with self._lock:
             self._members.remove(member)
             self._members.append(member)
-            if member is self._home:
-                self._home_at = time.monotonic() + _HOME_AGAIN_S
+            if member is self._local:
+                self._local_retry_at = time.monotonic() + _HOME_AGAIN_S
 
-    def _go_home(self, timeout_s: float) -> None:
+    def _prefer_local(self, timeout_s: float) -> None:
         """Prefer the member on this host again, once a probe shows that it can reach the other members."""
-        with self._guard:
-            if self._home is None or self._members[0] is self._home or time.monotonic() < self._home_at:
+        with self._lock:
+            if self._local is None or self._members[0] is self._local or time.monotonic() < self._local_retry_at:
                 return
-            self._home_at = time.monotonic() + _HOME_AGAIN_S
+            self._local_retry_at = time.monotonic() + _HOME_AGAIN_S
         within_s = min(_HOME_WITHIN_S, timeout_s / 4)
         try:
-            _post(self._home, "kv/range", {"key": self._key(""), "count_only": True}, within_s, within_s)
-        except (_Silent, DwsError):
+            _post(self._local, "kv/range", {"key": self._key(""), "count_only": True}, within_s, within_s)
+        except (_Unavailable, DwsError):
             return
-        with self._guard:
-            self._members.remove(self._home)
-            self._members.insert(0, self._home)
+        with self._lock:
+            self._members.remove(self._local)
+            self._members.insert(0, self._local)
 
     # -- etcd's JSON encoding -------------------------------------------------------------------
 
@@ -306,15 +302,15 @@ class Etcd:
             return {"request_put": {"key": self._key(step.key), "value": _base64(step.value)}}
         if isinstance(step, Delete):
             return {"request_delete_range": self._range(step)}
-        asked = self._range(step) | {"limit": step.limit, "serializable": may_lag}
-        return {"request_range": asked | ({"keys_only": True} if step.keys_only else {})}
+        body = self._range(step) | {"limit": step.limit, "serializable": may_lag}
+        return {"request_range": body | ({"keys_only": True} if step.keys_only else {})}
 
     def _items(self, found: Sequence[_KeyValue]) -> tuple[Item, ...]:
         start = len(self._prefix)
         return tuple(Item(each.key.decode()[start:], each.value, each.mod_revision) for each in found)
 
 
-class _Silent(Exception):
+class _Unavailable(Exception):
     """An etcd member did not respond or failed temporarily. If `was_sent`, it may have got the request."""
 
     def __init__(self, text: str, was_sent: bool = True) -> None:
@@ -322,38 +318,38 @@ class _Silent(Exception):
         self.was_sent = was_sent
 
 
-def _post(member: _Member, path: str, asked: dict[str, Any], connect_s: float, answer_s: float) -> _Answer:
+def _post(member: _Member, path: str, body: dict[str, Any], connect_s: float, read_s: float) -> _Reply:
     """Send one request to a member and return its response. Raises _Unavailable, Full or Refused."""
     from etcd3gw import Etcd3Client
     from etcd3gw.exceptions import Etcd3Exception
     from requests import RequestException
     from urllib3 import Timeout
 
-    timeout: Any = Timeout(connect=connect_s, read=answer_s)
+    timeout: Any = Timeout(connect=connect_s, read=read_s)
     client = Etcd3Client(
         member.host, member.port, member.protocol, timeout=timeout, api_path="/v3/", session=member.session
     )
     try:
         # A file is sent in blocks, and the connect timeout applies per block instead of to the whole body.
-        told = client.post(client.get_url(path), data=BytesIO(msgspec.json.encode(asked)))
-        return msgspec.convert(told, _Answer, strict=False)
+        decoded = client.post(client.get_url(path), data=BytesIO(msgspec.json.encode(body)))
+        return msgspec.convert(decoded, _Reply, strict=False)
     except Etcd3Exception as error:
         if isinstance(error.__context__, RequestException):
-            raise _silence(error.__context__, connect_s, answer_s) from None
-        raise _refusal(error.detail_text or str(error)) from None
+            raise _connection_error(error.__context__, connect_s, read_s) from None
+        raise _response_error(error.detail_text or str(error)) from None
     except (RequestException, msgspec.ValidationError) as error:
-        raise _Silent(f"this is not etcd: {error}") from None
+        raise _Unavailable(f"not a valid etcd response: {error}") from None
 
 
-def _silence(cause: Exception, connect_s: float, answer_s: float) -> _Silent:
+def _connection_error(cause: Exception, connect_s: float, read_s: float) -> _Unavailable:
     """Convert an exception from `requests` into an _Unavailable error with a readable message."""
     from requests import ConnectTimeout, Timeout
     from urllib3.exceptions import NewConnectionError
 
     if isinstance(cause, ConnectTimeout):
-        return _Silent(f"no connection in {connect_s:.2g} s", was_sent=False)
+        return _Unavailable(f"connect timed out after {connect_s:.2g} s", was_sent=False)
     if isinstance(cause, Timeout):
-        return _Silent(f"no answer in {answer_s:.2g} s")
+        return _Unavailable(f"no response within {read_s:.2g} s")
     # Find the underlying OS error, which each library wraps differently.
     chain: list[Any] = [cause]
     while inner := [each for each in (*chain[-1].args, chain[-1].__cause__) if isinstance(each, Exception)]:
@@ -361,24 +357,24 @@ def _silence(cause: Exception, connect_s: float, answer_s: float) -> _Silent:
     text = getattr(chain[-1], "strerror", None) or str(chain[-1])
     if isinstance(chain[-1], ssl.SSLEOFError | ConnectionResetError | BrokenPipeError):
         # Which of these a closed connection raises depends on timing, and etcd's own error may be lost.
-        text = "it closed the connection: it has stopped, or wants TLS, or another certificate"
-    return _Silent(text, was_sent=not any(isinstance(each, NewConnectionError) for each in chain))
+        text = "etcd closed the connection: it has stopped, or requires TLS or a different certificate"
+    return _Unavailable(text, was_sent=not any(isinstance(each, NewConnectionError) for each in chain))
 
 
-def _refusal(detail: str) -> Exception:
+def _response_error(detail: str) -> Exception:
     """Convert the body of an etcd error response into an exception."""
     try:
-        told = msgspec.json.decode(detail, type=_Refusal)
+        decoded = msgspec.json.decode(detail, type=_ErrorBody)
     except msgspec.DecodeError:
-        return _Silent(f"this is not etcd: {detail[:200].strip()!r}")
-    if "space exceeded" in told.message:
+        return _Unavailable(f"not a valid etcd response: {detail[:200].strip()!r}")
+    if "space exceeded" in decoded.message:
         return Full(
-            f"etcd is full ({told.message}). `etcdctl alarm list` shows where; compact and defragment it"
+            f"etcd is full ({decoded.message}). `etcdctl alarm list` shows where; compact and defragment it"
             " (`etcdctl compact REVISION`, `etcdctl defrag --cluster`), then `etcdctl alarm disarm`"
         )
-    if told.code in _CANNOT_NOW and "larger than max" not in told.message:
-        return _Silent(told.message)
-    return Refused(f"etcd refuses: {told.message}")
+    if decoded.code in _TEMPORARY_CODES and "larger than max" not in decoded.message:
+        return _Unavailable(decoded.message)
+    return Refused(f"etcd rejected the request: {decoded.message}")
 
 
 def _is_here(host: str) -> bool:

@@ -89,7 +89,7 @@ class StagedFiles:
         if staged is None:
             staged = self._files[handle] = _Staged(self.directory / str(handle))
         elif staged.is_link:
-            raise Gap("the staged file is also a stored page's, and takes no more bytes")
+            raise Gap("cannot write to a staged file that is a hard link to a stored page")
         self._opened(handle, staged)
         view = memoryview(data).cast("B")
         while view:

@@ -169,7 +169,7 @@ class PageReader:
         if record.size <= INLINE_MAX_BYTES:
             return None  # a small page that is being stored or deleted right now
         if record.size > GET_MAX_BYTES:
-            raise OverBound(f"{name!r}: {record.size:,} bytes, over the bound of {GET_MAX_BYTES:,} at once")
+            raise OverBound(f"{name!r}: {record.size:,} bytes exceeds the read limit of {GET_MAX_BYTES:,}")
         return self._read_file(key, record, 0, record.size)
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
@@ -414,7 +414,7 @@ class PageReader:
         now = time.monotonic()
         if now >= self._lack_told_at + _TELL_LACK_S:
             self._lack_told_at = now
-            _log.error("pages that have a file of their own cannot be read now: %s", error)
+            _log.error("cannot read page files: out of file descriptors or memory: %s", error)
 
 
 class SharedPageReader(PageReader):
@@ -429,7 +429,7 @@ class SharedPageReader(PageReader):
                 lock=True, max_dbs=8, max_readers=126, max_spare_txns=8,
             )  # fmt: skip
         except lmdb.Error as error:
-            raise Refused(f"{path} is not the directory of a web server: {error}") from error
+            raise Refused(f"{path} is not a web server's data directory: {error}") from error
         environment.reader_check()
         try:
             files, segments = PageFiles(path / "pages", make=False), SegmentReader(path / SEGMENTS_NAME)

@@ -187,7 +187,7 @@ class LmdbPageStore(PageReader):
         """Close the store and unlock its directory. Call this after the other threads have stopped."""
         if self._failure is None:
             self._write_down()
-            self._failure = Refused("it is closed")
+            self._failure = Refused("the store is closed")
         self._staged.close()
         super().close()
         if self._lock is not None:
@@ -203,14 +203,14 @@ class LmdbPageStore(PageReader):
         state = self._counted.state
         return state.number, list(state.sums)
 
-    def usage(self) -> tuple[int, int, int]:
+    def usage(self) -> StoreUsage:
         """Return the number of pages, their total size, and the free space."""
         state, free = self._counted.state, self._disk_free()
         if self._can_move(free):
             free += self._parts.cleaner.waste()
         self._is_full = free < (_ROOM_AGAIN_BYTES if self._is_full else 1)
         free = 0 if self._is_full else max(0, min(self._quota_room(), free))
-        return state.pages, state.bytes, free
+        return StoreUsage(state.pages, state.bytes, free)
 
     @property
     def is_disk_full(self) -> bool:
@@ -230,7 +230,7 @@ class LmdbPageStore(PageReader):
         the store is reopened. ReadOnly also stops all writes, but committed data remains readable.
         """
         if self._failure is not None:
-            raise Refused(f"{self.path}: a commit failed ({self._failure}); open the store again")
+            raise Refused(f"{self.path}: an earlier commit failed ({self._failure}); reopen the store")
         with self._to_the_first_failure():
             results = self._commit(ops)
             self._committed_at = self._clock()
@@ -344,7 +344,7 @@ class LmdbPageStore(PageReader):
             if not (_is_no_room(error) or is_cut_short):
                 raise
             if not self._lacks:
-                _log.error("%s: the index cannot grow: %s", self.path, error)
+                _log.error("%s: not enough space to grow the index: %s", self.path, error)
             self._lacks = str(error)
             return
         self._lacks = ""
@@ -363,7 +363,7 @@ class LmdbPageStore(PageReader):
             return OpResult()
         end = op.offset + len(op.data)
         if end > PAGE_MAX_BYTES:
-            return OpResult(code="over-bound", text=f"{end:,} bytes, over the bound of {PAGE_MAX_BYTES:,}")
+            return OpResult(code="over-bound", text=f"page too large: {end:,} bytes, max {PAGE_MAX_BYTES:,}")
         growth = max(0, end - (self._staged.size(op.handle) or 0))
         quota, disk = self._quota_room(), self._disk_free()
         if growth > min(quota, disk):
@@ -381,7 +381,7 @@ class LmdbPageStore(PageReader):
     def _link(self, op: LinkStaged) -> OpResult:
         record = self.record(op.part.name, op.part.version)
         if record is None or self.check([op.part]) != [GOOD]:
-            return OpResult(code="not-held", text="there is no good copy to link")
+            return OpResult(code="not-held", text="cannot link the page: this server has no intact copy")
         # A linked page counts fully against the quota, because the original may be deleted.
         if record.size > self._quota_room():
             return full(record.size, self._quota_room(), "under the quota")
@@ -390,7 +390,7 @@ class LmdbPageStore(PageReader):
                 self._staged.link(op.handle, self.page_file(record), record.size)
             except OSError as error:
                 # The file system may not support hard links, or the file may be at its link limit.
-                return OpResult(code="refused", text=f"no link can be made: {error}")
+                return OpResult(code="refused", text=f"cannot create a hard link: {error}")
         return OpResult()
 
     def _report_links(self, key: bytes) -> None:

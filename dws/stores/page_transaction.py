@@ -149,9 +149,9 @@ class PageTransaction:
         """
         mine = self._identity
         if operation.incarnation != mine.incarnation:
-            return f"meant for incarnation {operation.incarnation:#x}; this one is {mine.incarnation:#x}"
+            return f"stale write for incarnation {operation.incarnation:#x}; current is {mine.incarnation:#x}"
         if operation.epoch != mine.start_epoch:
-            return f"of start epoch {operation.epoch}; the last one told is {mine.start_epoch}"
+            return f"stale write for epoch {operation.epoch}; this server is in epoch {mine.start_epoch}"
         return ""
 
     def _remember(self, told: Remember) -> OpResult:
@@ -236,7 +236,7 @@ class PageTransaction:
             if blob.data is not None:
                 size: int | None = len(blob.data)
                 if record.size > INLINE_MAX_BYTES:
-                    text = f"{record.size:,} bytes, over the bound of {INLINE_MAX_BYTES:,}, must be staged"
+                    text = f"{record.size:,} bytes is over the limit of {INLINE_MAX_BYTES:,}: must be staged"
                     return OpResult(code="over-bound", text=f"{record.name[:200]!r}: {text}")
             else:
                 size = None if blob.staged in used else self._parts.staged.size(blob.staged)
@@ -245,9 +245,9 @@ class PageTransaction:
             if size is None:
                 text = f"there is no staged file {blob.staged}"
             elif size != record.size:
-                text = f"{size:,} bytes for a record of {record.size:,}"
+                text = f"got {size:,} bytes for a record of {record.size:,} bytes"
             elif len(blob.digest_list) != chunks * _DIGEST_BYTES:
-                text = f"{len(blob.digest_list):,} bytes of digests for {chunks:,} chunks"
+                text = f"wrong digest list: {len(blob.digest_list):,} bytes of digests for {chunks:,} chunks"
             else:
                 continue
             return OpResult(code="bad-request", text=f"{record.name[:200]!r}: {text}")

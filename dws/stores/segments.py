@@ -277,7 +277,7 @@ class Segments(SegmentReader):
         later = [Position(segment, 0, _ANY) for segment in self.sizes if segment > end.segment + 1]
         for at in (*filter(None, map(self._behind, last)), *later):
             if self._frame(at, checked=True):
-                raise ValueError(f"{self.path(end.segment)} is damaged at {end.offset:,}")
+                raise ValueError(f"{self.path(end.segment)} is damaged at byte {end.offset:,}")
 
     def _behind(self, at: Position) -> Position | None:
         """Return the position after the frame at `at` according to its header, or None if it has no header.

@@ -93,14 +93,14 @@ class DirectoryLock:
 def refuse_foreign(directory: Path, name: str, owner: str) -> None:
     """Raise Refused if the directory contains the file `name`, which belongs to another kind of node."""
     if (directory / name).exists():
-        raise Refused(f"{directory} is the directory of a {owner}: give this node one of its own with --data")
+        raise Refused(f"{directory} is a {owner}'s data directory: give this node its own with --data")
 
 
 def wrong_format(path: Path | str, kind: str, found: str, ours: str, since: bytes | None) -> Refused:
     """Return the error for a store in an unsupported format. `since` is the store's READ_SINCE value."""
     text = f"{path} is a {kind} of format {found}, and dws {__version__} reads format {ours}"
     if since is None:
-        return Refused(f"{text}: start the release of dws that has served it last")
+        return Refused(f"{text}: use the dws release that last opened it")
     return Refused(f"{text}: start dws {since.decode('ascii', 'replace')} or later, which reads it")
 
 
@@ -136,12 +136,12 @@ def open_environment(path: Path, *, map_bytes: int, databases: int, readahead: b
     except (lmdb.MemoryError, OverflowError) as error:
         raise ConfigError(
             f"cannot map {map_bytes:,} bytes of address space for {path} ({error}): "
-            "ask for a smaller map, or lift the limit (ulimit -v)"
+            "use a smaller map size, or raise the limit (ulimit -v)"
         ) from error
     except lmdb.ReadonlyError as error:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path)) from error
     except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError) as error:
-        raise Refused(f"{path} is not a store of this program: {error}") from error
+        raise Refused(f"{path} is not a valid dws store: {error}") from error
     # Free the reader slots of killed processes, which would keep freed space from being reused.
     environment.reader_check()
     return environment

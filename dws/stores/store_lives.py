@@ -92,11 +92,11 @@ class StoreLife:
         before = _fault_before(last or {})
         if not (self.path / STORE_NAME).exists():
             if any((self.path / "pages").glob("*/*")) or any((self.path / SEGMENTS_NAME).glob("*")):
-                self._set_aside("there are files of pages, and no record of them")
+                self._set_aside("page files exist, but their index is missing")
         elif last is not None:
             # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
             again = died_at is not None and before is not None and died_at != before
-            self._judge("was killed, or failed" if died_at is None else "died of a fault signal", again, walk)
+            self._judge("was killed or failed" if died_at is None else "crashed (fatal signal)", again, walk)
         self._fault_before = None if self.set_aside else died_at
         self._began = time.monotonic()
         write_whole(self.path / _LIFE, self._marker())
@@ -118,7 +118,7 @@ class StoreLife:
             os.replace(partial, self.path / _LIFE)
         except OSError as error:
             # The disk may be full. Serving continues, but the next run may count the old crash as recent.
-            _log.warning("cannot note in %s that this life has lasted: %s", self.path / _LIFE, error)
+            _log.warning("cannot clear the record of an earlier crash in %s: %s", self.path / _LIFE, error)
 
     def note_faults(self) -> None:
         """Write a traceback to faults.log if this process crashes with a fatal signal during this run."""
@@ -130,7 +130,7 @@ class StoreLife:
         """After an unclean shutdown, check the store and move it aside if it is unusable."""
         if again:
             within = f"the second time within {FAULTS_WITHIN_S:.0f} s of its start"
-            self._set_aside(f"the server died of a fault signal twice, {within}")
+            self._set_aside(f"the server crashed twice with a fatal signal, {within}")
             return
         began = time.monotonic()
         walked = walk(self.path)
@@ -139,7 +139,7 @@ class StoreLife:
             self._set_aside(f"after the server {how}: {walked.fault}")
             return
         self.lost = walked.damaged
-        _log.warning("the last life here %s; %s, in %.2f s", how, walked.text, took_s)
+        _log.warning("the previous run %s; consistency check: %s, in %.2f s", how, walked.text, took_s)
 
     def end(self) -> None:
         """Record a clean shutdown and unlock the directory. The store must be closed already."""
@@ -177,7 +177,7 @@ class StoreLife:
         if not log.st_size:
             return None
         text = (self.path / _FAULTS).read_text("utf-8", "replace")[:_SHOWN]
-        _log.error("the last life here died of a fault signal:\n%s", text.rstrip())
+        _log.error("the previous run crashed with a fatal signal:\n%s", text.rstrip())
         return log.st_mtime
 
     def _set_aside(self, reason: str) -> None:
@@ -187,8 +187,8 @@ class StoreLife:
         numbers = [int(each) for each in names if each.isdecimal()]
         if len(numbers) >= ASIDE_MAX:
             raise Refused(
-                f"{self.path}: {reason}; and {ASIDE_MAX} stores were set aside before, in {directory}. Find "
-                "out why (memory, disk, program), then move them away and start again"
+                f"{self.path}: {reason}; cannot move the store aside: {directory} already holds {ASIDE_MAX} "
+                "damaged stores. Find the cause (memory, disk or a bug), then move them away and restart"
             )
         target = directory / f"{max(numbers, default=0) + 1}{_UNFINISHED}"
         make_directory(target)
@@ -197,8 +197,8 @@ class StoreLife:
         self._move_into(target)
         self.set_aside = reason
         _log.error(
-            "%s: the store is set aside in %s and this server starts empty: %s. Its pages are copied again "
-            "from the other servers; delete it when `dws status` shows nothing missing",
+            "%s: moved the damaged store to %s and starting empty: %s. Its pages will be copied back from "
+            "the other servers; delete the old store once `dws status` shows nothing missing",
             self.path, target.with_suffix(""), reason,
         )  # fmt: skip
 

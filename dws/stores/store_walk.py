@@ -97,15 +97,15 @@ def walk(path: Path, within_s: float) -> Walked:
         except subprocess.TimeoutExpired:
             child.kill()
             child.communicate()
-            raise WalkFailed(f"{path}: could not be looked through in {within_s + _HANGS_S:g} s") from None
+            raise WalkFailed(f"{path}: consistency check timed out after {within_s + _HANGS_S:g} s") from None
     finally:
         os.close(read)
         os.close(lifeline)
     code = child.returncode
     if -code in FAULT_SIGNALS:
-        return Walked(f"reading all records ended in {signal.Signals(-code).name}")
+        return Walked(f"the consistency check crashed with {signal.Signals(-code).name}")
     if code:
-        raise WalkFailed(f"{path}: whoever looked through it ended with {code}; nothing was changed")
+        raise WalkFailed(f"{path}: consistency check exited with status {code}; the store was not modified")
     walked = msgspec.json.decode(output, type=Walked)
     if walked.refused:
         raise Refused(walked.refused)
@@ -125,7 +125,7 @@ def look(path: Path, within_s: float) -> Walked:
         # Only EIO indicates a damaged store. Other errors, such as ENOMEM, are unrelated to it.
         if error.errno != errno.EIO:
             raise
-        return Walked(f"the disk cannot read: {error}")
+        return Walked(f"disk read error: {error}")
 
 
 def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
@@ -186,9 +186,9 @@ class _Look:
             self._look_at_extents()
             self._check_last()
         text = f"{self._seen:,} of {state.pages:,} records read, {self._files_seen:,} files found, "
-        text += f"{self._checked:,} of the latest pages have their digests"
+        text += f"{self._checked:,} of the latest pages verified"
         if not whole:
-            text += "; there was no time for more"
+            text += "; stopped at the time limit"
         if self._damaged:
             text += f"; {len(self._damaged):,} pages are damaged"
         return Walked(fault, list(self._damaged), text)
@@ -199,7 +199,7 @@ class _Look:
         if identity is not None:
             decode_identity(identity)
         elif state is not None:
-            raise ValueError("the store does not say whose it is")
+            raise ValueError("the store's server identity is missing")
         return State() if state is None else decode_state(state)
 
     def _walk_records(self, state: State) -> tuple[str, bool]:
@@ -210,7 +210,7 @@ class _Look:
             for key, raw in txn.cursor(db=self._tables.records):
                 record = decode_record(raw)
                 if record_key(record.name, record.version) != key:
-                    return f"the record of {record.name!r} lies in the wrong place", False
+                    return f"the record of {record.name!r} is stored under the wrong key", False
                 sums[bucket_of(record.version)] += record_hash(page_key_of(key), record.version)
                 size_bytes += record.size
                 self._seen += 1
@@ -223,9 +223,9 @@ class _Look:
             lists = txn.stat(self._tables.lists)["entries"]
         counted = (self._seen, size_bytes, [each & _MASK_64 for each in sums])
         if counted != (state.pages, state.bytes, list(state.sums)):
-            return "its records are not those that it has counted", True
+            return "the store's records do not match its counters", True
         if (small, lists) != (self._seen - large, large):
-            return "pages lack bytes, or bytes their record", True
+            return "the index has records without content, or content without a record", True
         return "", True
 
     def _look_at_file(self, key: bytes, record: Record) -> None:
