@@ -1,9 +1,8 @@
-"""A web server: pages served, uploads taken in, copies made, and its own disk watched. Pure.
+"""The state machine of a web server (a storage node). It performs no network or disk writes itself.
 
-Start with webserver.py, which hands each event to the part that it concerns:
-staging.py (uploads), jobs.py (copies that the balancer orders), following.py (what it
-tells the balancer), integrity.py (what it does when its disk is not right).
-What it does, told step by step without code: tests/webserver/transcripts/.
+Start with webserver.py, which dispatches events to staging.py (uploads), jobs.py (replication),
+registration.py (reports to the balancer) and integrity.py (disk checks). tests/webserver/transcripts/ shows
+its behaviour step by step.
 """
 
 from dws.webserver.events import BalancerUp

@@ -1,13 +1,12 @@
-"""Uploads whose bytes are in the cluster already: an Assemble stages spans of stored pages.
+"""Server-side assembly: an Assemble request stages an upload from byte ranges (spans) of stored pages.
 
-Guarantees
-  - What is staged are the bytes of the versions that were named, or there is an error. From the Commit on it
-    is an upload like any other.
-  - The balancer says where sources are. A client cannot make a server connect to an address of its choice.
-  - An Assemble may be repeated, also after an error: it goes on from what is staged.
-  - A round of the loop stages about one chunk of each assembly, so readers are served in between.
-  - An Assemble is answered within _NEWS_S, unless the disk hangs: then its client turns to another server.
-What must not live here: how bytes are fetched and checked (span_reading.py, linking.py).
+Guarantees:
+  - The staged data comes from exactly the requested versions, or the request fails. From the Commit on, it is
+    an ordinary upload.
+  - Source addresses come from the balancer, so a client cannot make a server connect to an arbitrary host.
+  - An Assemble may be repeated, even after an error. It resumes after the data that is already staged.
+  - Each loop iteration stages about one chunk per assembly, so reads are served in between.
+  - An Assemble gets a reply within _PROGRESS_S unless the disk hangs. Its client then tries another server.
 """
 
 import itertools
@@ -54,22 +53,22 @@ from dws.webserver.span_reading import Piece, Source, SpanQuestion, SpanReading
 from dws.webserver.staging import Staging, Uploads, error_reply
 from patterns.line import Line
 
-#: At work on one server at once; each has up to 16 chunks in memory.
+#: Concurrent assemblies per server, each with up to 16 chunks in memory. Further requests get `try-again`.
 ASSEMBLIES_MAX: Final = 16
 _NEWS_S: Final = 0.5
 _LOOKUP_S: Final = 2.0
-#: Work that nobody has asked about for so long stops. What it has staged stays, as that of any upload.
+#: An assembly stops if its client has not polled for this long. Its staged data is kept, as for any upload.
 _UNASKED_S: Final = 5.0
 
 
 class SourcesLookup(Purpose, frozen=True):
-    """The balancer is asked where the sources of the assembly with this key are."""
+    """The tag of a request to the balancer that locates the source pages of assembly `key`."""
 
     key: int
 
 
 class SpanWrite(Purpose, frozen=True):
-    """Bytes of the assembly with this key go to a staged file."""
+    """The tag of a write to a staged file of assembly `key`."""
 
     key: int
     batch: bytes
@@ -78,14 +77,14 @@ class SpanWrite(Purpose, frozen=True):
 
 
 class SpanLink(Purpose, frozen=True):
-    """A step towards linking a page of the assembly with this key."""
+    """The tag of one step in hard-linking a page of assembly `key`."""
 
     key: int
     page: int
 
 
 class _Assembly:
-    """The work on one Assemble. It appends to `effects`; a DwsError that it raises ends it."""
+    """The state of one Assemble request. Methods append to `effects`, and raise DwsError to abort it."""
 
     def __init__(
         self, key: int, peer: bytes, request: Assemble, staging: Staging, reading: SpanReading,
@@ -95,11 +94,11 @@ class _Assembly:
         self.request = request
         self.reading = reading
         self.token: int | None = None
-        """Of the request that waits for an answer."""
+        """The token of the request that is waiting for a reply, if any."""
         self.asked_at = 0.0
         self.work_at = inf
         self.has_moved = False
-        """Since the last answer."""
+        """True if there was progress since the last reply."""
         self.unwritten_bytes = 0
         self.result: Assembled | Error | None = None
         self._peer = peer
@@ -109,14 +108,14 @@ class _Assembly:
         self.unlocated = [part for part in request.parts if self._is_wanted(part)]
 
     def _is_wanted(self, part: AssemblePart) -> bool:
-        """The source of an empty span is looked up like any other."""
+        """Return True if the part is not fully staged, or is empty (its source must still be looked up)."""
         return not part.span.size or self._staged_bytes(part) < part.span.size
 
     def _staged_bytes(self, part: AssemblePart) -> int:
         return min(part.span.size, max(0, self._staging.have(self.request.batch, part.page) - part.offset))
 
     def begin(self, sources: list[Source], store: PageStore) -> None:
-        """sources: of the parts that were `unlocated`."""
+        """Start linking or reading the `unlocated` parts, given one source for each."""
         parts, self.unlocated = self.unlocated, []
         for part, source in zip(parts, sources, strict=True):
             start = part.span.start + self._staged_bytes(part)
@@ -141,7 +140,7 @@ class _Assembly:
         del self._links[page]
 
     def work(self, unwritten_max_bytes: int, now: float) -> None:
-        """Stage what is there, up to about a chunk."""
+        """Stage the data that is available, up to about one chunk."""
         self.work_at = inf
         cost_bytes = 0
         while self.unwritten_bytes < unwritten_max_bytes and (piece := self.reading.take(now)):
@@ -165,7 +164,7 @@ class _Assembly:
         if first < length:
             parts.append(StagePart(page, offset + first, length - first))
         stage = Stage(request.batch, request.version, request.incarnation, parts)
-        # A view of a few bytes would keep their whole chunk in memory until they are written.
+        # Copy a partial chunk, because a view would keep the whole chunk in memory until it is written.
         data = piece.data if length == piece.cost_bytes else memoryview(bytes(piece.data))
         for write in self._staging.stage(self._peer, stage, data, now)[2]:
             self.unwritten_bytes += len(write.data)
@@ -189,7 +188,7 @@ class _Assembly:
         return self.asked_at + _NEWS_S if self.has_moved or not self._waits_for_disk else inf
 
     def answer(self) -> None:
-        """Tell the request that waits, if there is one, how it stands."""
+        """Reply to the waiting request, if there is one, with the result or the current progress."""
         if self.token is None:
             return
         waiting = error_reply(TryAgain.code, "the bytes of its sources have yet to come")
@@ -206,9 +205,11 @@ class _Assembly:
 
 
 class Assemblies:
-    """place: this server's. leader: the balancer that is asked. lines, doubt: as of SpanReading.
+    """The assemblies running on a web server. Event methods record input; `poll` stages data and replies.
 
-    Events only note what has come; `poll` stages it, and answers."""
+    `place` is this server's failure domain, and `leader` returns the index of the balancer to query. `lines`
+    and `report_corrupt` are passed on to SpanReading.
+    """
 
     def __init__(
         self, store: PageStore, uploads: Uploads, config: Config, place: str, leader: Callable[[], int],
@@ -238,7 +239,7 @@ class Assemblies:
         return self._collect()
 
     def _assembly(self, peer: bytes, request: Assemble, now: float) -> _Assembly:
-        """The one that works on this request, begun if need be. A batch has one at a time."""
+        """Return the assembly for this request, starting it if needed. A batch has at most one at a time."""
         _check_parts(request.parts)
         self._staging.open(peer, request, now)
         known = next((each for each in self._running.values() if each.request.batch == request.batch), None)
@@ -258,10 +259,8 @@ class Assemblies:
             self._effects.append(Report(lookup, SourcesLookup(key), _LOOKUP_S, self._leader()))
         return assembly
 
-    # -- what has come -------------------------------------------------------------------------
-
     def located(self, lookup: SourcesLookup, reply: Any, now: float) -> Effects:
-        """reply: None if there was none in time."""
+        """Handle the balancer's reply to a source lookup. `reply` is None after a timeout."""
         if assembly := self._wake(lookup.key, now):
             with _ending_on_error(assembly):
                 spans = [part.span for part in assembly.unlocated]
@@ -302,14 +301,12 @@ class Assemblies:
         return self._collect()
 
     def _wake(self, key: int, now: float) -> _Assembly | None:
-        """None: it has ended, and what comes for it is late."""
+        """Schedule an assembly for work and return it, or return None if it has already ended."""
         assembly = self._running.get(key)
         if assembly is None or assembly.result is not None:
             return None
         assembly.work_at = now
         return assembly
-
-    # -- time ----------------------------------------------------------------------------------
 
     def wake_at(self) -> float:
         if not self._running:

@@ -1,10 +1,8 @@
-"""Copy jobs at work: records fetched from a server that has them, a batch or what repair asks for.
+"""The transfer of one copy job: fetch pages from another web server, verify them and stage them.
 
-What lives here: which pages to ask for next, and what becomes of every byte that comes. What must not: which
-copies run (jobs.py), how much is under way (patterns/line.py), disks (operations go out as values).
-
-Small pages come many to a Fetch. One that would hold up the line comes in pieces; of more than CHUNK_BYTES it
-is checked and written to a staged file chunk by chunk. One whose bytes are here under another name is linked.
+Small pages are requested many per Fetch. A page that would monopolize the network link is read in pieces.
+Above CHUNK_BYTES, it is verified and written to a staged file chunk by chunk. A page whose content this
+server already has under another name is hard-linked instead.
 """
 
 import itertools
@@ -25,14 +23,14 @@ from dws.webserver.effects import AskPeer, Write
 from dws.webserver.linking import Linking
 from patterns.line import Line, Share
 
-#: Pages asked for at once, unless one is larger: readers wait behind each such answer at the source.
+#: The size limit for the pages in one Fetch, because readers at the source wait behind each reply.
 _GROUP_BYTES: Final = 512 * KIB
 
 Expected = TypeVar("Expected")
 
 
 class Question(Purpose, frozen=True):
-    """The source of the copy with this key was asked for something."""
+    """The tag of a request to the source server of copy `key`."""
 
     key: int
     serial: int
@@ -40,24 +38,24 @@ class Question(Purpose, frozen=True):
 
 
 class ChunkWrite(Purpose, frozen=True):
-    """A chunk goes to a staged file of the copy with this key."""
+    """The tag of a chunk write to a staged file of copy `key`."""
 
     key: int
 
 
 class CopyLink(Purpose, frozen=True):
-    """A step towards linking a page of the copy with this key."""
+    """The tag of one step in hard-linking a page of copy `key`."""
 
     key: int
     name: str
 
 
 class CopyFault(IntegrityError):
-    """The source did not deliver what the order said; the text says what."""
+    """The source server did not deliver the pages that the copy job listed."""
 
 
 class _InPieces(Struct):
-    """A page that does not come whole. handle: its staged file; 0: it stays in memory."""
+    """A page that is being read in pieces. `handle` is its staged file, or 0 if it stays in memory."""
 
     record: Record
     reading: PageReading
@@ -66,9 +64,12 @@ class _InPieces(Struct):
 
 
 class Copying:
-    """One Copy job. key: names it in its questions and writes, since the same records may be copied anew from
-    another source; new_handle: a name for a staged file; line: the way from the source; unwritten_max_bytes:
-    the writer thread may be slower than that."""
+    """The transfer state of one Copy job.
+
+    `key` identifies this attempt in tags, because the job may restart with another source. `new_handle`
+    allocates staged file handles, and `line` models the network link from the source. Requests pause while
+    `unwritten_max_bytes` are waiting for the disk, which may be slower than the network.
+    """
 
     def __init__(
         self, key: int, job: Copy, new_handle: Callable[[], int], line: Line, unwritten_max_bytes: int
@@ -88,13 +89,13 @@ class Copying:
         self._unwritten_bytes: deque[int] = deque()
         self._waiting = deque(sorted(records, key=_size))
         self._open: dict[str, _InPieces] = {}
-        """Pages in pieces, of which the last may have some left to ask for."""
+        """Pages being read in pieces. Only the last one may have pieces that are not requested yet."""
         self._asked: dict[int, list[Record] | _InPieces | tuple[_InPieces, Read]] = {}
-        """What each question was about: whole pages, a list of digests, or a piece."""
+        """The subject of each request in flight: whole pages, a digest list, or a piece."""
         self._links: dict[str, tuple[Record, Linking]] = {}
         self._serials = itertools.count(1)
         self._has_come = False
-        """Whether anything has, since the source was silent."""
+        """True if any reply has arrived since the last timeout."""
 
     @property
     def done(self) -> bool:
@@ -105,7 +106,7 @@ class Copying:
         return [self.blobs[record.name] for record in self._records]
 
     def link(self, link: Linking) -> Effects:
-        """Have the origin's file for a page with the same bytes, if one is yet to be asked for."""
+        """Start hard-linking a local file, if a page that is not requested yet has the same content."""
         record = next((each for each in self._waiting if each.digest == link.origin.digest), None)
         if record is None:
             return []
@@ -126,7 +127,7 @@ class Copying:
         return []
 
     def ask(self, now: float) -> Effects:
-        """Requests to send now."""
+        """Return the requests that can be sent now."""
         effects: Effects = []
         for page in self._open.values():
             effects += self._read_on(page, now)
@@ -144,10 +145,10 @@ class Copying:
         return effects
 
     def answered(self, question: Question, message: Any, data: memoryview, now: float) -> Effects:
-        """What the source said. Raises CopyFault if it is not what was asked for."""
+        """Handle a reply from the source. Raises CopyError if it does not match the request."""
         about = self._asked.pop(question.serial, None)
         if about is None:
-            return []  # it was asked again meanwhile
+            return []  # the request timed out and was sent again
         self._has_come = True
         if isinstance(about, list):
             self._share.came(sum(map(_size, about)), question.asked_at, now)
@@ -167,7 +168,7 @@ class Copying:
             raise CopyFault(f"{self.source.name}: {wrong}") from None
 
     def _fetched(self, group: list[Record], answer: Fetched, data: memoryview) -> Effects:
-        """Small pages came."""
+        """Verify and keep the small pages in a Fetch reply."""
         if len(answer.sizes) != len(group) or sum(max(0, size) for size in answer.sizes) != len(data):
             raise CopyFault("a Fetch was answered with other pages")
         effects: Effects = []
@@ -188,7 +189,7 @@ class Copying:
         return effects
 
     def _keep_ready(self, page: _InPieces) -> Effects:
-        """Chunks of it are there, in order: a staged file grows from end to end."""
+        """Keep or write the page's verified chunks. They come in order, as a staged file requires."""
         record, reading = page.record, page.reading
         effects: Effects = []
         while reading.ready:
@@ -208,12 +209,12 @@ class Copying:
         self._unwritten_bytes.popleft()
 
     def hoped_until(self, question: Question) -> float:
-        """Until when an answer may still come: a source that brings other things is not silent."""
+        """Return the request's deadline, which is extended while the source delivers other replies."""
         return self._line.silent_at(question.asked_at) if question.serial in self._asked else 0.0
 
     def unanswered(self, question: Question, now: float) -> Effects:
-        """The source is silent. If it has delivered something before, the connection may have broken: all
-        that is owed is asked for again, once. Raises CopyFault otherwise."""
+        """Handle a timeout. If the source has replied before, the connection may have dropped, so all
+        outstanding requests are sent again, once. Otherwise raise CopyError."""
         if question.serial not in self._asked:
             return []
         self._line.reset()
@@ -235,11 +236,11 @@ class Copying:
         return effects + self.ask(now)
 
     def let_go(self) -> None:
-        """Nothing that is under way is waited for any more."""
+        """Stop waiting for the requests in flight, and release their share of the send window."""
         self._share.end()
 
     def check(self) -> None:
-        """What was asked for is under way; each page waits, is open, or is here."""
+        """Assert that every page is either waiting, in progress or complete."""
         for page in self._open.values():
             page.reading.check()
         fetching = [record for about in self._asked.values() if isinstance(about, list) for record in about]
@@ -254,7 +255,7 @@ class Copying:
         return sum(self._unwritten_bytes) < self._unwritten_max_bytes and self._share.room() > 0
 
     def _fetch(self, now: float) -> AskPeer:
-        """As many small pages as one answer should have."""
+        """Return a Fetch request for as many waiting small pages as fit in one reply."""
         most_bytes = min(_GROUP_BYTES, self._line.piece_bytes)
         group = [self._waiting.popleft()]
         size_bytes = group[0].size
@@ -282,7 +283,7 @@ class Copying:
         size_bytes: int | None,
         now: float,
     ) -> AskPeer:
-        """size_bytes: what it will move, unless the share knows already."""
+        """Build and track a request. `size_bytes` is its reply's size, or None if already counted."""
         if size_bytes is not None:
             self._share.ask(size_bytes)
         serial = next(self._serials)

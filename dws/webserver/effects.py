@@ -1,8 +1,4 @@
-"""What a web server asks its shell to do.
-
-What lives here: effects as plain values, and the shares of the thread that writes. What must
-not: doing them.
-"""
+"""The effects that a web server's state machine asks its I/O layer to perform."""
 
 from typing import Final
 
@@ -12,7 +8,7 @@ from dws.stores.interface import DiscardStaged, PageStoreOp, Part
 
 
 class AnswerData(Effect):
-    """Send the one reply that this token is owed, with a data frame."""
+    """An effect that sends the reply to request `token`, with a data frame."""
 
     token: int
     message: object
@@ -20,10 +16,11 @@ class AnswerData(Effect):
 
 
 class Report(Effect, omit_defaults=True):
-    """Send a request to a balancer; the answer or its absence comes back with `tag`.
+    """An effect that sends a request to a balancer. The reply or timeout event carries `tag`.
 
-    balancer: its index among those that the server was given. Recordings hold digests of effects: that of a
-    report to the first one is the same as when there was one only."""
+    `balancer` is an index into the server's list of balancers. Its default is omitted from the encoding, so
+    that effect digests in recordings from before HA mode still match.
+    """
 
     message: object
     tag: Purpose
@@ -32,7 +29,7 @@ class Report(Effect, omit_defaults=True):
 
 
 class AskPeer(Effect):
-    """Send a request to another server's ROUTER; the answer or its absence comes back with `tag`."""
+    """An effect that sends a request to another web server. The reply or timeout event carries `tag`."""
 
     endpoint: str
     message: object
@@ -41,7 +38,7 @@ class AskPeer(Effect):
 
 
 class Write(Effect):
-    """Hand an operation to the writer thread; `Written` comes back with `tag`, in order within a class."""
+    """An effect that queues a store operation. `Written` events carry `tag`, in order within each `kind`."""
 
     kind: str  # one of write_classes
     op: PageStoreOp
@@ -50,9 +47,10 @@ class Write(Effect):
 
 
 class Inspect(Effect):
-    """Hand parts of pages to the checker thread, to be read back; `Inspected` comes back with `tag`.
+    """An effect that has the checker thread verify parts of pages. The `Inspected` event carries `tag`.
 
-    No parts: a little is read from the disk, whatever lies there. One at a time of each type of tag."""
+    With no parts, it only tests that the disk is readable. Only one per tag type may be in progress.
+    """
 
     parts: list[Part]
     tag: Purpose
@@ -62,25 +60,26 @@ class Publish(Effect):
     beat: Beat
 
 
-# -- the writer thread -----------------------------------------------------------------------
 
-#: The most that the thread commits together.
+#: The maximum number of bytes that the writer thread commits together.
 WRITE_BATCH_BYTES: Final = 16 << 20
 
 
 def write_classes(queue_bytes: int) -> dict[str, tuple[int, int]]:
-    """Kinds of writes, which share the thread fairly: (quantum, bound) of each in bytes.
+    """Return (quantum, queue limit) in bytes for each class of writes that share the writer thread fairly.
 
-    queue_bytes: Config.write_queue_bytes."""
-    # An upload's commit may carry a whole batch; its class must hold that beside the chunks.
+    `queue_bytes` is Config.write_queue_bytes.
+    """
+    # An upload's commit may carry a whole batch, which must fit in the queue along with the chunks.
     bound = 8 * queue_bytes
     return {"upload": (4 << 20, bound), "copy": (4 << 20, bound), "drop": (1 << 20, 1 << 20)}
 
 
 class FilesDiscard(Purpose, frozen=True):
-    """Staged files that nobody needs any more are deleted."""
+    """The tag of a write that deletes staged files that are no longer needed."""
 
 
 def discard(kind: str, handles: list[int]) -> Effects:
-    """Delete staged files, if there are any. kind: that of the writes to them, behind which it must come."""
+    """Return the effect that deletes these staged files. Pass the `kind` of their writes to keep the order.
+    """
     return [Write(kind, DiscardStaged(handles), FilesDiscard(), 0)] if handles else []

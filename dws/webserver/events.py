@@ -1,9 +1,6 @@
-"""What can happen to a web server.
+"""The input events of a web server's state machine.
 
-What lives here: events as plain values. What must not: handling them.
-
-`tag` is that of the effect which an event answers (effects.py). `balancer` is an index
-among the balancers that the server was given.
+`tag` is the tag of the effect that caused the event. `balancer` is an index into the list of balancers.
 """
 
 from typing import Any
@@ -16,22 +13,22 @@ from dws.webserver.effects import AskPeer, Report
 
 
 class Figures(Struct):
-    """What only the shell can measure."""
+    """Process and disk measurements that the I/O layer passes to the state machine."""
 
     cpu_share: float = 0.0
     write_age_s: float = -1.0
     read_age_s: float = -1.0
     write_wait_s: float = 0.0
-    """How long the writer has had work and finished none."""
+    """The time for which the writer thread has had work without finishing any."""
     read_wait_s: float = 0.0
-    """The same of the checker."""
+    """The time for which the checker thread has had work without finishing any."""
     refuses: str = ""
-    """What the disk refuses at once, and why. Then there is a wait, too."""
+    """A description of the disk's error if it rejects reads or writes. The matching wait time is set too."""
     disk_full: bool = False
 
 
 class PeerAsked(Struct):
-    """A request on the ROUTER, other than Fetch and Read, which have methods of their own."""
+    """An incoming request, other than Fetch and Read, which bypass the event handler."""
 
     peer: bytes
     token: int
@@ -70,30 +67,30 @@ class Written(Struct):
 
 
 class Inspected(Struct):
-    """The checker thread has read what an Inspect named: what was found of each part."""
+    """The checker thread has finished an Inspect effect, with one verdict for each part."""
 
     tag: Any
     verdicts: list[int]
 
 
 class Doubted(Struct):
-    """The store came across pages that are not as their records say."""
+    """The store found pages whose content is missing or does not match their records."""
 
     pages: list[tuple[str, int]]
 
 
 class BalancerAdded(Struct):
-    """There is one balancer more than before."""
+    """A balancer was added to the server's list of balancers."""
 
 
 class BalancerUp(Struct):
-    """The connection to a balancer was (re)made: it may be a new one."""
+    """The connection to a balancer was established or re-established. The balancer may have restarted."""
 
     balancer: int = 0
 
 
 class HttpUp(Struct):
-    """The HTTP endpoint beside this server is at `endpoint`; empty: it is gone."""
+    """This server's HTTP endpoint is now at `endpoint`, or is down if `endpoint` is empty."""
 
     endpoint: str
 
@@ -109,14 +106,14 @@ Event = (
 
 
 def answered(asked: Report | AskPeer, body: memoryview, data: memoryview) -> ReportAnswered | PeerAnswered:
-    """A reply has come to this. Raises one of messages.MalformedMessage if it is none."""
+    """Decode the reply to a request into an event. Raises one of messages.MalformedMessage if invalid."""
     if isinstance(asked, Report):
         return ReportAnswered(asked.tag, messages.decode_server_reply(body), asked.balancer)
     return PeerAnswered(asked.tag, messages.decode_page_reply(body), data)
 
 
 def unanswered(asked: Report | AskPeer) -> ReportUnanswered | PeerUnanswered:
-    """No reply has come to this in time."""
+    """Return the event for a request that timed out."""
     if isinstance(asked, Report):
         return ReportUnanswered(asked.tag, asked.balancer)
     return PeerUnanswered(asked.tag)

@@ -1,15 +1,10 @@
-"""What ties a web server to its balancers: hello, welcome, and the report of changes.
+"""A web server's registration with its balancers (Hello and Welcome), and its reports of store changes.
 
-What lives here: which balancer the server follows, when it must refuse, and what the
-balancer has been told. What must not: jobs and uploads, which only ask for the
-epoch and for the leader.
+The server enters a new epoch only after the store has saved the balancer's start. Otherwise the store would
+reject the epoch's first batches and jobs as stale.
 
-An epoch begins here only when the store has the new start on disk, so that no
-batch or job of it can meet a store that would still fence it off.
-
-Of several balancers one leads. The others leave a hello unanswered until they do, so
-each of them always has one: the next leader answers it, and is followed at once.
-Only a later epoch takes a server away from the balancer that it follows.
+In HA mode, standby balancers leave a Hello pending until they become the leader. The next leader can
+therefore reply at once. The server switches to another balancer only for a later epoch.
 """
 
 from typing import Any, Final, assert_never
@@ -27,10 +22,10 @@ from patterns.snapshot import Feed
 
 REPORT_TIMEOUT_S: Final = 2.0
 _HELLO_RETRY_S: Final = 0.5
-#: A hello is repeated now and then: it costs nothing and mends what a lost message broke.
+#: Hello is repeated periodically. It is cheap, and repairs the effects of lost messages.
 _HELLO_AGAIN_S: Final = 5.0
-#: And sooner after a change: its answer tells the decisions that followed, and a server told of them
-#: refuses a copy of the catalog that lacks them.
+#: Hello is repeated sooner after a change. The reply carries the latest decision number, which lets the
+#: server reject an outdated copy of the catalog.
 _HELLO_CHANGED_S: Final = 1.0
 _REFUSED_AGAIN_S: Final = 1.0
 _REPORT_PAUSE_S: Final = 0.05
@@ -40,7 +35,7 @@ _RECORDS_MAX: Final = 2_000
 
 
 class Endpoints(Struct, frozen=True):
-    """As announced: what others can connect to, and the place that the server was given."""
+    """The addresses and the failure domain (`place`) that a web server advertises."""
 
     pages: str
     jobs: str
@@ -49,47 +44,48 @@ class Endpoints(Struct, frozen=True):
 
 
 class Greeting(Purpose, frozen=True):
-    """A hello is said. epoch: of the balancer followed by then; nonce: of the start that the hello names."""
+    """The tag of a Hello request: the server's epoch when it was sent, and the start nonce that it carried.
+    """
 
     epoch: int
     nonce: int
 
 
 class ChangesReport(Purpose, frozen=True):
-    """The balancer of this epoch is told of changes."""
+    """The tag of a report of store changes to the balancer of this epoch."""
 
     epoch: int
 
 
 class _Balancer(Struct):
-    """One of those that the server was given."""
+    """The server's registration state with one balancer."""
 
     hello_at: float
     refusal: str = ""
-    """Why it is not followed, if it is not."""
+    """The reason why registration with this balancer failed, or an empty string."""
     is_refusal_told: bool = False
     counts_on_us: bool = False
-    """Whether it knows that this server follows it."""
+    """True if the balancer knows that this server has accepted its epoch."""
 
 
 class StartWrite(Purpose, frozen=True):
-    """What a welcome told is kept: when it is on disk, its epoch begins."""
+    """The tag of the write that saves a Welcome. The new epoch begins when that write is durable."""
 
     welcome: Welcome
 
 
 class Following:
-    """balancers: how many there are at first; each is known by its index among them."""
+    """A web server's registration state. Balancers are identified by index; `balancers` is their number."""
 
     def __init__(
         self, name: str, store: PageStore, endpoints: Endpoints, now: float, balancers: int = 1
     ) -> None:
         self.number = -1
-        """Of this server, as the balancer that it follows knows it; -1: not yet known."""
+        """The number that the current balancer assigned to this server, or -1 before registration."""
         self.epoch = 0
-        """Of the balancer that this server follows; 0: none yet."""
+        """The epoch of the current balancer, or 0 before registration."""
         self.leader = 0
-        """The balancer whose welcome was taken last: it is followed, or will be in a moment."""
+        """The index of the balancer whose Welcome was accepted last. Its epoch may not have begun yet."""
         self._balancers = [_Balancer(now) for _ in range(balancers)]
         self._name = name
         self._store = store
@@ -103,12 +99,12 @@ class Following:
         return hello_at if feed_at is None else min(hello_at, feed_at)
 
     def add(self, now: float) -> Effects:
-        """There is one balancer more."""
+        """Add a balancer to the list and send it a Hello."""
         self._balancers.append(_Balancer(now))
         return [self.hello(len(self._balancers) - 1, now)]
 
     def poll(self, now: float) -> Effects:
-        """The hellos that are due."""
+        """Return the Hello requests that are due."""
         due = [index for index, each in enumerate(self._balancers) if now >= each.hello_at]
         return [self.hello(index, now) for index in due]
 
@@ -116,7 +112,7 @@ class Following:
         """Announce this server to one of the balancers."""
         balancer = self._balancers[index]
         if self._leads_not(index):
-            # It stands by: as soon as it no longer owes an answer to this one, it gets the next.
+            # A standby should always have a Hello pending, so send the next when this one times out.
             balancer.hello_at = now + REPORT_TIMEOUT_S
         else:
             balancer.hello_at = now + (_HELLO_AGAIN_S if balancer.counts_on_us else _HELLO_RETRY_S)
@@ -131,13 +127,13 @@ class Following:
         return Report(hello, Greeting(self.epoch, identity.start_nonce), REPORT_TIMEOUT_S, index)
 
     def http_up(self, endpoint: str, now: float) -> Effects:
-        """The HTTP endpoint can be reached there; or, if empty, no longer."""
+        """Announce the HTTP endpoint's new address to all balancers. An empty address means it is down."""
         self._endpoints = replace(self._endpoints, http=endpoint)
         return [self.hello(index, now) for index in range(len(self._balancers))]
 
     def answered(self, tag: Greeting | ChangesReport, index: int, message: Any, now: float) -> Effects:
         if tag.epoch != self.epoch:
-            return []  # late: said when another epoch was followed
+            return []  # a late reply to a request from an earlier epoch
         match tag:
             case Greeting():
                 return self._welcomed(index, message, tag.nonce, now)
@@ -158,7 +154,7 @@ class Following:
         assert_never(tag)
 
     def _leads_not(self, index: int) -> bool:
-        """Whether another balancer than this one is followed."""
+        """Return True if the server is registered with a balancer other than `index`."""
         return self.epoch != 0 and index != self.leader
 
     def _met_silence(self, index: int, now: float) -> Effects:
@@ -166,7 +162,7 @@ class Following:
         if self.epoch:
             if len(self._balancers) == 1 or not balancer.counts_on_us:
                 return []
-            # The leader is gone; or it started again and stands by, and is to have a hello like the others.
+            # The leader is down, or restarted as a standby and needs a pending Hello like the others.
             balancer.counts_on_us = False
             return [self.hello(index, now)]
         known, balancer.refusal = balancer.refusal, _SILENT
@@ -180,17 +176,17 @@ class Following:
             self._feed.answered(message.number, now)
             leader.hello_at = min(leader.hello_at, now + _HELLO_CHANGED_S)
         else:
-            # "say hello first": the balancer is another one than we think
+            # The balancer does not know this server, probably after a restart. Register again soon.
             self._feed.unanswered(now)
             leader.hello_at = min(leader.hello_at, now + _REPORT_PAUSE_S)
 
     def _welcomed(self, index: int, message: Any, named: int, now: float) -> Effects:
-        """named: nonce of the start that the hello named."""
+        """Handle the reply to a Hello. `sent_nonce` is the start nonce that the Hello carried."""
         refusal = _refusal_in(message) if isinstance(message, Error) else self._refuse(message)
         if refusal:
             return self._refused(index, message, refusal, now)
         if message.epoch < self._remembering:
-            return []  # its successor was quicker
+            return []  # a newer leader has already replied
         balancer = self._balancers[index]
         balancer.refusal = ""
         balancer.counts_on_us = named == message.nonce
@@ -210,15 +206,15 @@ class Following:
         code = message.code if isinstance(message, Error) else ""
         if self._leads_not(index):
             if code == TryAgain.code:
-                return []  # it stands by, and has had a later hello
-            # The code alone: what else it says advises an operator who has no better balancer. Most often it
-            # led until now, and is about to hear that it no longer does.
+                return []  # a standby, which already has a newer Hello pending
+            # Log only the code, because the message's advice assumes that there is no other balancer. Usually
+            # this is the previous leader, which is about to learn that it was replaced.
             text = f"balancer {index + 1} of {len(self._balancers)} is passed over: {code or refusal}"
             return [] if known else [Log("info" if code == BehindCatalog.code else "warning", text)]
         if refusal != known:
             balancer.is_refusal_told = False
             if len(self._balancers) > 1:
-                return []  # another one may welcome this server in a moment; else it is told next time
+                return []  # another balancer may accept this server soon; if not, log it next time
         if balancer.is_refusal_told:
             return []
         balancer.is_refusal_told = True
@@ -226,14 +222,14 @@ class Following:
         return [Log(level, f"{what}: {refusal}")]
 
     def _refuse(self, welcome: Any) -> str:
-        """Why this balancer must not be followed; empty if it may."""
+        """Return the reason to reject a balancer's Welcome, or an empty string if it is acceptable."""
         if not isinstance(welcome, Welcome):
             return f"unexpected answer {type(welcome).__name__}"
         identity = self._store.identity
         if identity.cluster and welcome.cluster != identity.cluster:
             return f"the balancer is of cluster {welcome.cluster.hex()}, we are of {identity.cluster.hex()}"
         if (welcome.epoch, welcome.nonce) == (identity.start_epoch, identity.start_nonce):
-            # A job that overtook this welcome may have told a higher decision.
+            # Skip the decision check, because a job that overtook this Welcome may have raised the number.
             return ""
         if welcome.epoch <= identity.start_epoch or welcome.decision < identity.decision:
             return (
@@ -243,42 +239,42 @@ class Following:
         return ""
 
     def remembered(self, welcome: Welcome, result: OpResult) -> bool:
-        """What a welcome told is on disk, if it could be written: whether a new epoch begins with it."""
+        """Handle the result of saving a Welcome. Return True if it was saved and starts a new epoch."""
         self._remembering = 0
         return not result.code and welcome.epoch != self.epoch
 
     def begin(self, welcome: Welcome, now: float) -> Effects:
-        """The new start is on disk: from now on only its batches and jobs are taken. The balancer counts on
-        this server when it has heard so, from a hello that names that start."""
+        """Enter the saved epoch, and accept only its batches and jobs from now on. The balancer starts using
+        this server after it receives a Hello that carries the new start."""
         self.epoch = welcome.epoch
         for index in range(len(self._balancers)):
             if index != self.leader:
                 self._balancers[index] = _Balancer(now)
-        # The balancer compares manifests after a hello; changes from here on are pushed.
+        # The balancer compares manifests after a Hello. Later changes are pushed to it.
         self._feed.number = self._store.number
         self._feed.follow(self._store.number)
         log = Log("info", f"{self._name} follows epoch {welcome.epoch} as server {welcome.number}")
-        # The others hear of it too: one that led until now learns by it that it no longer does.
+        # Notify the other balancers too, so that the previous leader learns that it was replaced.
         unaware = [index for index, each in enumerate(self._balancers) if not each.counts_on_us]
         return [log, *(self.hello(index, now) for index in unaware)]
 
     def changed(self) -> None:
-        """The store may have a new change."""
+        """Update the change feed after a write that may have changed the store."""
         self._feed.number = self._store.number
 
     def push_changes(self, now: float) -> Effects:
-        """Tell the balancer what it has not been told, one report at a time."""
+        """Return a report of the changes that the balancer has not seen. Only one is in flight at a time."""
         since = self._feed.poll(now)
         if since is None:
             return []
-        # Where the log no longer reaches back, beats show the balancer that it must compare manifests;
-        # its answers to empty reports tell when it has.
+        # If the log was trimmed, the report is empty. Heartbeats then make the balancer compare manifests,
+        # and its replies to empty reports show when it has caught up.
         stored = Stored(self._store.identity.incarnation, changes_after(self._store, since))
         return [Report(stored, ChangesReport(self.epoch), REPORT_TIMEOUT_S, self.leader)]
 
 
 def changes_after(store: PageStore, since: int) -> list[Change]:
-    """As many as one message takes; none where the store's log no longer reaches back."""
+    """Return as many changes after `since` as fit in one message, or none if the log was trimmed."""
     changes = store.changes(since, _CHANGES_MAX) or []
     records = 0
     for count, change in enumerate(changes):

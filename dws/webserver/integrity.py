@@ -1,10 +1,4 @@
-"""What a web server does to know that its disk is right: on request, on suspicion, and by itself.
-
-What lives here: Verify and its answer, where findings are reported, the scrubber's
-turns, and the small write and read that show that the disk works. What must not:
-how a doubt becomes a certainty (suspects.py), the walk and the order
-of jobs (readback.py), reading.
-"""
+"""A web server's integrity checks: Verify requests, suspect pages, scrubbing, and disk health probes."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -22,7 +16,7 @@ from dws.webserver.effects import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of
 from dws.webserver.suspects import Look, Suspects
 
-#: Requests to verify that are worked on at once; the bytes of each are bounded.
+#: The maximum number of concurrent Verify requests. Each one is limited in size too.
 _REQUESTS_MAX: Final = 16
 _RETRY_S: Final = 1.0
 
@@ -30,26 +24,26 @@ _WHAT: Final = {WRONG: "wrong bytes", UNREADABLE: "unreadable"}
 
 
 class JobsRead(Purpose, frozen=True):
-    """Parts are read for a job of Readback."""
+    """The tag of a disk read for a verification job in the Readback queue."""
 
 
 class ScrubRead(Purpose, frozen=True):
-    """Parts are read that the scrubber has come to."""
+    """The tag of a disk read for the scrubber."""
 
 
 class SmallRead(Purpose, frozen=True):
-    """The disk shows that it can be read."""
+    """The tag of the periodic probe that tests whether the disk is readable."""
 
 
 class SmallWrite(Purpose, frozen=True):
-    """The disk shows that it can be written."""
+    """The tag of the periodic probe that tests whether the disk is writable."""
 
 
 Inspection = JobsRead | ScrubRead | SmallRead
 
 
 class _Verification(Struct, frozen=True):
-    """A request to verify. held: those of the pages asked for that are held, and so read."""
+    """A Verify request in progress. `held` is the subset of the requested pages that this server stores."""
 
     token: int
     asked: list[Key]
@@ -64,14 +58,12 @@ class Integrity:
         self._counters = counters
         self._every_s = config.disk_check_s
         self._readback = Readback(config.verify_bytes_s, now)
-        self._verifying = 0  # requests that are worked on
+        self._verifying = 0  # Verify requests in progress
         self._check_at = now + config.disk_check_s
-        self._owed: set[Purpose] = set()  # small reads and writes that are not back yet
-
-    # -- what others ask ------------------------------------------------------------------------
+        self._owed: set[Purpose] = set()  # tags of the disk probes in progress
 
     def verify(self, token: int, request: Verify) -> Effects:
-        """Have records read again; answered when all of them were."""
+        """Queue the requested pages for verification. The reply is sent after all of them were read."""
         if self._verifying >= _REQUESTS_MAX:
             text = f"{_REQUESTS_MAX} requests to verify are worked on, the bound"
             return [Answer(token, Error(TryAgain.code, text, _RETRY_S))]
@@ -90,17 +82,15 @@ class Integrity:
         return []
 
     def doubt(self, pages: Iterable[Key], why: str) -> Effects:
-        """Somebody met wrong bytes of these pages, or none."""
+        """Schedule checks of pages that were reported as corrupt or missing."""
         return [effect for key in pages for effect in self.suspects.doubt(key, why)]
-
-    # -- time -----------------------------------------------------------------------------------
 
     def wake_at(self) -> float:
         waits = (self._readback.wake_at(), self.suspects.wake_at(), self.scrubber.wake_at())
         return min([self._check_at, *(each for each in waits if each is not None)])
 
     def poll(self, waiting: int, now: float) -> Effects:
-        """What is to be read now. waiting: requests of readers, as a round of the loop found them."""
+        """Return the disk checks that are due. `waiting` is the number of queued client reads."""
         for job in self.suspects.due(now):
             self._readback.add(job)
         effects: Effects = []
@@ -116,14 +106,12 @@ class Integrity:
         return effects
 
     def _check_disk(self) -> Effects:
-        """A small write and a small read, unless the last ones are not back yet."""
+        """Return a write probe and a read probe, omitting any whose previous probe has not finished."""
         write = Write("drop", KeepCursor(self.scrubber.cursor), SmallWrite(), 0)
         read = Inspect([], SmallRead())
         effects: Effects = [each for each in (write, read) if each.tag not in self._owed]
         self._owed = {write.tag, read.tag}
         return effects
-
-    # -- what was found ---------------------------------------------------------------------------
 
     def inspected(self, tag: Inspection, verdicts: list[int], now: float) -> Effects:
         match tag:
@@ -145,7 +133,7 @@ class Integrity:
         return effects
 
     def _read(self, job: Job, now: float) -> Effects:
-        """All parts of a job were read."""
+        """Handle a verification job whose parts have all been read."""
         match job.tag:
             case _Verification():
                 return self._verified(job.tag, job)
@@ -173,7 +161,7 @@ class Integrity:
             self._counters[f"small writes: {result.code}"] += 1
 
     def figures(self) -> dict[str, float]:
-        """For a look at the counters."""
+        """Return the integrity counters for the node's statistics."""
         return {
             "damaged pages set aside": self.suspects.set_aside,
             "pages in doubt": len(self.suspects),

@@ -1,9 +1,4 @@
-"""Copy jobs of one server: how many at a time, and what becomes of each.
-
-What lives here: the queue of jobs, and the way from an answer of a source to a
-stored batch or a report of failure. What must not: how one copy is fetched and
-checked (copying.py).
-"""
+"""A web server's queue of copy jobs: limit their concurrency, then commit each one or report its failure."""
 
 import itertools
 from collections import Counter, deque
@@ -24,24 +19,25 @@ _WAITING_MAX: Final = 64
 
 
 class CopyCommit(Purpose, frozen=True):
-    """All that the copy with this key has fetched is stored."""
+    """The tag of the write that commits all pages fetched by copy `key`."""
 
     key: int
 
 
 class FailureReport(Purpose, frozen=True):
-    """The balancer is told that a copy failed; its answer changes nothing here."""
+    """The tag of a report to the balancer that a copy failed. The reply is ignored."""
 
 
 class CopyJobs:
-    """new_handle: a name for a staged file. leader: the balancer that is told of failures."""
+    """The queued and running copy jobs of a web server. `new_handle` allocates staged file handles, and
+    `leader` returns the index of the balancer that receives failure reports."""
 
     def __init__(
         self, store: PageStore, config: Config, new_handle: Callable[[], int], leader: Callable[[], int]
     ) -> None:
         self.failed = 0
         self.heard: Counter[int] = Counter()
-        """Answers of each source, by its number."""
+        """The number of replies received from each source, by server number."""
         self._store = store
         self._incarnation = store.identity.incarnation
         self._config = config
@@ -52,10 +48,10 @@ class CopyJobs:
         self._keys = itertools.count(1)
         self._waiting: deque[Copy] = deque()
         self.lines: dict[str, Line] = {}
-        """The ways from other servers, by their endpoints."""
+        """The state of the network link from each source server, by endpoint."""
 
     def begin_epoch(self, epoch: int) -> Effects:
-        """Orders of an earlier balancer are dropped: their batches will never be decided."""
+        """Cancel all jobs from the previous balancer epoch, because their batches will never be committed."""
         effects: Effects = []
         for copying in self._running.values():
             copying.let_go()
@@ -66,8 +62,11 @@ class CopyJobs:
         return effects
 
     def add(self, job: Copy, now: float) -> Effects:
-        """Take a job; one too many is issued again later. One that runs or waits already is one job, but
-        from another source it begins anew: the balancer has given up the first."""
+        """Queue a copy job. If the queue is full, the job is ignored and the balancer reissues it later.
+
+        A duplicate is ignored too, unless it names a new source. In that case the job restarts from that
+        source.
+        """
         same = _identity(job)
         for waiting in self._waiting:
             if _identity(waiting) == same:
@@ -112,7 +111,7 @@ class CopyJobs:
         return effects + self._go_on(copying, now)
 
     def hoped_until(self, question: Question) -> float:
-        """Asked when a question's time is over: until when its answer may still come."""
+        """Return the extended deadline of a request whose timeout has passed, or 0.0 if it is obsolete."""
         copying = self._running.get(question.key)
         return copying.hoped_until(question) if copying is not None else 0.0
 
@@ -126,7 +125,7 @@ class CopyJobs:
             return self._fail(copying, fault.code, str(fault), now, silent=True)
 
     def written(self, write: ChunkWrite, result: OpResult, now: float) -> Effects:
-        """A chunk was written to a staged file."""
+        """Handle the result of writing a chunk to a staged file."""
         copying = self._running.get(write.key)
         if copying is None:
             return []
@@ -140,7 +139,7 @@ class CopyJobs:
         return [] if copying is None else copying.linked(step, result) + self._go_on(copying, now)
 
     def stored(self, commit: CopyCommit, result: OpResult, now: float) -> Effects:
-        """The batch was stored, or refused."""
+        """Handle the result of committing a copy's pages."""
         copying = self._running.get(commit.key)
         if copying is None:
             return []
@@ -158,7 +157,7 @@ class CopyJobs:
     def _fail(
         self, copying: Copying, code: str, text: str, now: float, *, silent: bool = False
     ) -> Effects:
-        """silent: the source did not answer."""
+        """Abort a copy and report it to the balancer. `silent` means that the source did not respond."""
         self.failed += 1
         job = copying.job
         first = job.records[0]
@@ -169,7 +168,7 @@ class CopyJobs:
         return [told, Log("warning", text), *self._drop(copying), *self._start(now)]
 
     def _drop(self, copying: Copying) -> Effects:
-        """What still comes for it is late from now on."""
+        """Cancel a copy and delete its staged files. Later replies for it are ignored."""
         copying.let_go()
         del self._running[copying.key]
         return discard("copy", copying.handles)
@@ -182,5 +181,5 @@ class CopyJobs:
 
 
 def _identity(job: Copy) -> tuple[int, int]:
-    """What makes two orders one job: a batch's version, or the number that repair gave it."""
+    """Return the key that identifies duplicate jobs: the repair job's number, or else the batch's version."""
     return (job.job, 0) if job.job else (0, job.records[0].version)

@@ -1,8 +1,7 @@
-"""A new page that shares its file with one that is stored here already.
+"""Store a new page as a hard link to an existing page file with the same content.
 
-Every chunk is read back and checked before the link is made, so a damaged file never counts as a new copy.
-That happens in steps, between which the writer does other work. If a step is refused nothing is staged, and
-the caller copies the bytes instead.
+Every chunk is verified before the link is made, so a damaged file never counts as a new replica. This runs in
+steps, so that the writer can do other work in between. If a step fails, the caller copies the data instead.
 """
 
 from collections.abc import Callable
@@ -20,7 +19,7 @@ _STEP_CHUNKS: Final = 4
 
 
 class Linking(Struct):
-    """digest_list: the origin's. handle: the staged file that it becomes."""
+    """The progress of hard-linking the page `origin` as the staged file `handle`."""
 
     origin: Record
     digest_list: bytes
@@ -29,11 +28,11 @@ class Linking(Struct):
 
     @property
     def is_asked(self) -> bool:
-        """Whether the last step was handed out."""
+        """True if the last step has been issued."""
         return self.asked_bytes == self.origin.size
 
     def step(self, kind: str, tag: Purpose) -> Write:
-        """The next one, once the one before it has succeeded."""
+        """Return the write for the next step. Call this only after the previous step has succeeded."""
         origin = self.origin
         part = Part(origin.name, origin.version, self.asked_bytes // CHUNK_BYTES, _STEP_CHUNKS)
         size_bytes = min(_STEP_CHUNKS * CHUNK_BYTES, origin.size - self.asked_bytes)
@@ -42,7 +41,7 @@ class Linking(Struct):
 
 
 def linking_to(store: PageStore, new_handle: Callable[[], int], name: str, version: int) -> Linking | None:
-    """None unless that page has a file of its own here."""
+    """Prepare a hard link to a page, or return None if this server has no separate file for it."""
     record, digest_list = store.record(name, version), store.digest_list(name, version)
     if record is None or digest_list is None or record.size <= INLINE_MAX_BYTES:
         return None

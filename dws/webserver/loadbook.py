@@ -1,8 +1,4 @@
-"""A server's own figures: what it served, how fast, which pages, period by period.
-
-What lives here: counting. What must not: clocks (times are arguments), and what
-the figures are used for (dws/balancer/load.py).
-"""
+"""A web server's load statistics: pages served, response times and the most visited pages, per period."""
 
 import heapq
 from bisect import bisect_left
@@ -13,11 +9,11 @@ from typing import Final
 from dws.limits import RESPONSE_BOUNDS_S
 from dws.messages import Visits
 
-#: Pages counted one by one in a period; visits to further pages count in the totals only.
+#: The maximum number of pages tracked per period. Visits to further pages count only in the totals.
 _PAGES_MAX: Final = 200_000
-#: What is left, at the next beat, of the weight of all earlier rounds: a window of some ten beats.
+#: The decay of the service time average at each heartbeat, which gives a window of about ten heartbeats.
 _AGING: Final = 0.9
-#: Lives of HTTP endpoints whose last report is remembered, so that none counts twice.
+#: The number of HTTP endpoint processes whose last report number is kept, to detect duplicate reports.
 _REPORTERS_MAX: Final = 1024
 
 
@@ -25,26 +21,26 @@ class LoadBook:
     def __init__(self, period_s: float, now: float) -> None:
         self.period_s = period_s
         self.period_began = now
-        self.pages: dict[str, list[int]] = {}  # name → [visits, bytes, true visits], this period
+        self.pages: dict[str, list[int]] = {}  # name → [visits, bytes, demand], in this period
         self.pages_last: dict[str, list[int]] = {}
         self.visits = 0
         self.visits_last = 0
         self.served = 0
         self.served_beside = 0
-        """Those of them that the HTTP endpoint served: no work of this process."""
+        """The part of `served` that the HTTP endpoint process served."""
         self.failed = 0
         self.bytes_sent = 0
-        #: How many pages were answered within each of RESPONSE_BOUNDS_S, and beyond.
+        #: A histogram of response times, with one bucket per RESPONSE_BOUNDS_S entry and one for overflow.
         self.response = [0] * (len(RESPONSE_BOUNDS_S) + 1)
         self.response_s = 0.0
-        """The sum of all those times."""
+        """The sum of all response times."""
         self._reported: OrderedDict[bytes, int] = OrderedDict()
         self._busy_s = 0.0
         self._busy_pages = 0.0
         self._waiting = 0
 
     def visit(self, name: str, size_bytes: int, is_first: bool = True) -> None:
-        """One page (or one chunk of one) went out; only a first chunk is a true visit. On the data plane."""
+        """Count a served page or chunk. Only a page's first chunk counts as demand. This is a hot path."""
         self.served += 1
         self.visits += 1
         self.bytes_sent += size_bytes
@@ -57,14 +53,14 @@ class LoadBook:
             self.pages[name] = [1, size_bytes, int(is_first)]
 
     def piece(self, name: str, size_bytes: int) -> None:
-        """More of a chunk whose beginning was a visit."""
+        """Count further bytes of a chunk whose start was already counted as a visit."""
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
         if counted is not None:
             counted[1] += size_bytes
 
     def report(self, visits: Visits) -> None:
-        """What the HTTP endpoint served, once however often it tells it."""
+        """Add the counts reported by the HTTP endpoint. Duplicate reports are ignored."""
         if visits.number <= self._reported.get(visits.endpoint, 0):
             return
         self._reported[visits.endpoint] = visits.number
@@ -91,14 +87,14 @@ class LoadBook:
                 self.pages[name][2] += times
 
     def tallies(self) -> tuple[float, ...]:
-        """What reading changes between two events, for a recording of events: see `set_tallies`."""
+        """Return the counters that reads change between events, so that a recording can restore them."""
         return (
             self.visits, self.served, self.served_beside, self.failed, self.bytes_sent,
             self._waiting, self._busy_s, self._busy_pages,
         )  # fmt: skip
 
     def set_tallies(self, tallies: Sequence[float]) -> None:
-        """As if what led to these `tallies` had been read here; pages one by one do not know of it."""
+        """Restore the counters returned by `tallies`. Per-page counts are not restored."""
         counts = [int(each) for each in tallies[:6]]
         self.visits, self.served, self.served_beside, self.failed, self.bytes_sent, self._waiting = counts
         self._busy_s, self._busy_pages = tallies[6:]
@@ -108,21 +104,20 @@ class LoadBook:
         return self.served - self.served_beside
 
     def round(self, requests: int, pages: int, busy_s: float) -> None:
-        """One round of the loop: what it found waiting, what it served, how long that took."""
+        """Record one event loop iteration: the requests waiting, the pages served and the time taken."""
         self._waiting = requests
         if pages:
             self._busy_s += busy_s
             self._busy_pages += pages
-            # None of them waited longer.
+            # The iteration's duration is an upper limit on each page's response time.
             self.response[bisect_left(RESPONSE_BOUNDS_S, busy_s)] += pages
             self.response_s += busy_s * pages
 
     def sample(self) -> tuple[int, float]:
-        """(requests waiting, service time of a page in s), once a beat.
+        """Return the number of waiting requests and the mean seconds per page. Call this once per heartbeat.
 
-        A mean over pages, not over rounds: one round that lost the processor for
-        a while would else outweigh hundreds of pages, and skew which server readers are
-        sent to.
+        The mean is weighted by pages, not loop iterations. Otherwise one iteration that was descheduled would
+        outweigh hundreds of pages and distort load balancing.
         """
         waiting, self._waiting = self._waiting, 0
         service_s = self._busy_s / self._busy_pages if self._busy_pages else 0.0
@@ -135,12 +130,12 @@ class LoadBook:
         return self._waiting
 
     def turn(self, now: float) -> bool:
-        """Begin a new period if the old one is over. True if it did."""
+        """Start a new statistics period if the current one is over. Return True if a new one started."""
         if now - self.period_began < self.period_s:
             return False
         self.pages_last, self.pages = self.pages, {}
         self.visits_last, self.visits = self.visits, 0
-        # On the grid of periods, however late the loop came by.
+        # Keep periods aligned, even if this call is late.
         self.period_began = now - (now - self.period_began) % self.period_s
         return True
 
@@ -148,13 +143,13 @@ class LoadBook:
         return max(0.0, self.period_began + self.period_s - now)
 
     def hot(self, top: int, last: bool = False) -> list[tuple[str, int, int]]:
-        """The most visited pages, with visits and bytes."""
+        """Return (name, visits, bytes) for the most visited pages of this period, or of the `last` one."""
         pages = self.pages_last if last else self.pages
         most = heapq.nlargest(top, pages.items(), key=lambda item: item[1][0])
         return [(name, visits, size_bytes) for name, (visits, size_bytes, _) in most]
 
     def demand(self, top: int, now: float) -> list[tuple[str, int]]:
-        """The pages with the most true visits in the last period_s: this period, and a part of the last."""
+        """Return the pages with the highest demand in a sliding window of `period_s`, with their counts."""
         periods = (self.pages, 1.0), (self.pages_last, self.left_s(now) / self.period_s)
         visits: Counter[str] = Counter()
         for pages, part in periods:

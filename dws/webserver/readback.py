@@ -1,15 +1,10 @@
-"""Pages read back in pieces, at a bounded rate: what a checker thread is to read next.
+"""Rate-limited scheduling of page verification: a round-robin job queue, and the background scrubber.
 
-What lives here: how pages are cut into parts; a queue of jobs, each some pages, that
-take turns; and the scrubber, which walks the whole store again and again, to find
-damage before a reader does. What must not: reading (the shell's thread, by
-stores/interface.py's PageChecker), and what becomes of a page that is found wrong
-(suspects.py).
+The scrubber scans the whole store repeatedly, to find corruption before a reader does.
 
-A part costs its bytes, and RECORD_BYTES for finding them, so that a store of
-tiny pages is not read at a million pages a second. One group of parts is on its
-way at a time; the next one may go when the first has come back and its cost is
-worked off.
+Pages are split into parts. A part costs its size plus RECORD_BYTES for the lookup, so that a store of tiny
+pages is not read at a million pages per second. One group of parts is in flight at a time. The next starts
+when that group has finished and the rate limit allows it.
 """
 
 from collections import deque
@@ -23,18 +18,18 @@ from dws.limits import CHUNK_BYTES, KIB, MANIFEST_BUCKETS, MIB
 from dws.messages import Record
 from dws.stores.interface import GOOD, PageStore, Part
 
-#: Read by one order to the thread: a few milliseconds of work.
+#: The size of one request to the checker thread: a few milliseconds of work. The rest waits for its turn.
 GROUP_BYTES: Final = 2 * MIB
 RECORD_BYTES: Final = 4 * KIB
 
-#: A page: its name and version.
+#: A page's name and version.
 Key = tuple[str, int]
 
 
 def parts_of(
     record: Record, step: int = GROUP_BYTES // CHUNK_BYTES, *, doubted: bool = False
 ) -> Iterator[tuple[Part, int]]:
-    """A whole page as parts of `step` chunks at most, each with its cost."""
+    """Split a page into parts of at most `step` chunks, and yield each part with its cost in bytes."""
     last = max(1, -(-record.size // CHUNK_BYTES))
     for chunk in range(0, last, step):
         chunks = min(step, last - chunk)
@@ -43,7 +38,7 @@ def parts_of(
 
 
 class Pieces:
-    """Pages, or parts of them with their costs, given out a group at a time."""
+    """A queue of page parts with their costs, which are taken in groups of up to GROUP_BYTES."""
 
     def __init__(self, parts: Iterable[tuple[Part, int]]) -> None:
         self._parts = iter(parts)
@@ -54,7 +49,7 @@ class Pieces:
         return self._next is None
 
     def group(self) -> tuple[list[Part], int]:
-        """The next parts, one at least, and their cost."""
+        """Remove and return the next group of at least one part, with its total cost."""
         assert self._next is not None
         parts: list[Part] = []
         cost = 0
@@ -66,7 +61,7 @@ class Pieces:
 
 
 class Pace:
-    """So many bytes a second, and nothing saved up."""
+    """A rate limiter in bytes per second that allows no bursts."""
 
     def __init__(self, bytes_s: float, now: float) -> None:
         self.free_at = now
@@ -77,7 +72,8 @@ class Pace:
 
 
 class Job(Struct):
-    """tag: what it is for. faults: pages of which some part is not good → (the worst found, its chunk)."""
+    """A verification job. `tag` identifies its purpose, and `faults` maps each page that failed to its worst
+    verdict and the chunk index."""
 
     tag: Any
     pieces: Pieces
@@ -87,12 +83,12 @@ class Job(Struct):
         for part, verdict in zip(parts, verdicts, strict=True):
             if verdict != GOOD:
                 key = part.name, part.version
-                # WRONG is certain; the others only say that nothing is proven.
+                # WRONG takes priority because it is conclusive. The other verdicts are not.
                 self.faults[key] = min(self.faults.get(key, (verdict, part.chunk)), (verdict, part.chunk))
 
 
 class Readback:
-    """Jobs that take turns, group by group, so that one large page holds up no other."""
+    """A round-robin queue of verification jobs, so that one large page does not delay the others."""
 
     def __init__(self, bytes_s: float, now: float) -> None:
         self._pace = Pace(bytes_s, now)
@@ -103,14 +99,14 @@ class Readback:
         return len(self._jobs) + (self._running is not None)
 
     def add(self, job: Job) -> None:
-        """One without pieces must not come here: it is done."""
+        """Queue a job, which must have at least one part left to read."""
         self._jobs.append(job)
 
     def wake_at(self) -> float | None:
         return self._pace.free_at if self._jobs and self._running is None else None
 
     def next(self, now: float) -> list[Part]:
-        """Parts that are to be read now, if any."""
+        """Return the parts to read now, if any."""
         if self._running is not None or not self._jobs or now < self._pace.free_at:
             return []
         job = self._jobs.popleft()
@@ -120,7 +116,7 @@ class Readback:
         return parts
 
     def found(self, verdicts: list[int]) -> Job | None:
-        """What was found of the parts given out last. The job, if that was all of it."""
+        """Record the verdicts for the last group of parts. Return their job if it is now complete."""
         assert self._running is not None
         (job, parts), self._running = self._running, None
         job.found(parts, verdicts)
@@ -130,33 +126,33 @@ class Readback:
         return None
 
 
-#: Records looked up at once, in the thread that serves: a fraction of a millisecond.
+#: The number of records fetched per lookup. It runs on the serving thread, in a fraction of a millisecond.
 _RECORDS: Final = 64
-#: Requests found waiting in one round of the server's loop that make the scrubber yield, and to what share.
+#: With this many client requests waiting, the scrubber slows to this fraction of its rate.
 _WAITING: Final = 4
 _YIELDING: Final = 1 / 8
-#: Between two rounds at the least: an empty store is walked in no time.
+#: The minimum pause between passes, because scanning an empty store takes no time.
 _REST_S: Final = 1.0
 
 
 class Scrubber:
-    """The walk over the store, in the order of record keys, so that a cursor in it stays one while pages come
-    and go. The cursor is kept on disk, and a new life of the server goes on from there.
+    """A background scan that verifies every page in the store.
 
-    A round begins scrub_every_s after the one before began, or a second after that one's end, if this is
-    later. Rate: scrub_bytes_s, and an eighth of it while readers wait: they come first, and still must not
-    stop it for ever.
+    It scans in record key order, so its cursor stays valid while pages are added and removed. The cursor is
+    saved on disk, and passed in as `cursor` to resume after a restart.
 
-    cursor: how far an earlier life had got.
+    A pass starts `scrub_every_s` after the previous pass started, but at least a second after it ended. The
+    rate is `scrub_bytes_s`, or an eighth of that while clients wait, so that reads cannot starve the
+    scrubber.
     """
 
     def __init__(self, store: PageStore, config: Config, cursor: bytes, now: float) -> None:
         self.rounds = 0
-        """Walks that were finished, in this life."""
+        """The number of passes completed since the process started."""
         self.parts = 0
-        """Parts of pages found good."""
+        """The number of page parts that passed verification."""
         self.cursor = cursor
-        """How far it has got: what lies before it was read."""
+        """The scan position. All pages before it have been read in this pass."""
         self._store = store
         self._config = config
         self._bucket = cursor[0] if cursor else 0
@@ -173,7 +169,7 @@ class Scrubber:
         return self._began if self._is_resting else self._pace.free_at
 
     def next(self, waiting: int, now: float) -> list[Part]:
-        """Parts that are to be read now, if any. waiting: requests of readers, as a round found them."""
+        """Return the parts to read now, if any. `waiting` is the number of queued client reads."""
         wake_at = self.wake_at()
         if wake_at is None or now < wake_at:
             return []
@@ -188,7 +184,7 @@ class Scrubber:
         return self._reading
 
     def _refill(self) -> bool:
-        """The next records of the walk; False at its end."""
+        """Load the next records to scan. Return False at the end of the store."""
         if self._bucket == MANIFEST_BUCKETS:
             return False
         self.cursor = bytes((self._bucket,)) + self._after if self._bucket or self._after else b""
@@ -209,7 +205,7 @@ class Scrubber:
         self._began = max(now + _REST_S, self._began + self._config.scrub_every_s)
 
     def found(self, verdicts: list[int]) -> list[tuple[Part, int]]:
-        """What was found of the parts given out last: those that are not good."""
+        """Record the verdicts for the last group of parts. Return the failed parts with their verdicts."""
         parts, self._reading = self._reading, []
         faults = [pair for pair in zip(parts, verdicts, strict=True) if pair[1] != GOOD]
         self.parts += len(parts) - len(faults)

@@ -1,11 +1,9 @@
-"""The bytes of spans of stored pages, from this server's disk or else from their holders.
+"""Read byte ranges (spans) of stored pages from the local disk, or else from other replicas.
 
-Guarantees
-  - Bytes are handed on in order, and none of a chunk whose digest is wrong.
-  - At most _AHEAD_CHUNKS chunks are under way or in memory, and `take` reads at most one from the disk.
-  - A copy that is missing, silent or damaged is left for the next one. A damaged one is reported to its
-    server.
-What must not live here: where sources are, and what becomes of the bytes (assembling.py).
+Guarantees:
+  - Data is returned in order, and only from chunks whose digest was verified.
+  - At most _AHEAD_CHUNKS chunks are in flight or in memory, and `take` reads at most one from the disk.
+  - If a replica is missing, unresponsive or damaged, the next is tried. Damage is reported to its server.
 """
 
 import itertools
@@ -26,13 +24,13 @@ from dws.webserver.effects import AskPeer
 from patterns.line import Line, Share
 
 _AHEAD_CHUNKS: Final = 8
-#: For what helps the other server, and is not waited for.
+#: The timeout for a corruption report to another server. Nothing waits for the reply.
 _DOUBT_S: Final = 1.0
 
 
 class SpanQuestion(Purpose, frozen=True):
-    """A holder was asked for the assembly with this key. attempt: at one chunk; 0: the answer is of no use.
-    read: None if the list of digests was asked for."""
+    """The tag of a request to a replica for assembly `key`. `attempt` identifies one try at one chunk, or is
+    0 if the reply is to be ignored. `read` is None in a request for the digest list."""
 
     key: int
     attempt: int
@@ -41,7 +39,7 @@ class SpanQuestion(Purpose, frozen=True):
 
 
 class Source(Struct):
-    """A located page, for one span of it. holders: other servers, best first."""
+    """The source page of a span. `holders` lists the other servers that store it, best first."""
 
     name: str
     version: int
@@ -50,7 +48,7 @@ class Source(Struct):
     list_digest: bytes
     holders: list[ServerRef]
     is_here: bool = True
-    """Until that proves wrong."""
+    """True until the local copy turns out to be missing or damaged."""
     digest_list: bytes = b""
 
     @property
@@ -59,7 +57,7 @@ class Source(Struct):
 
 
 class Piece(Struct):
-    """Bytes for `offset` of a new page. cost_bytes: those of the chunk that they were cut from."""
+    """Data for `offset` of a new page. `cost_bytes` is the size of the chunk that it was cut from."""
 
     page: int
     offset: int
@@ -68,7 +66,7 @@ class Piece(Struct):
 
 
 class _Chunk(Struct):
-    """The bytes start..end of a source, all within one of its chunks."""
+    """The byte range [start, end) of a source page, which is within one chunk."""
 
     source: Source
     part: AssemblePart
@@ -89,10 +87,10 @@ class _Attempt(Struct):
 
 
 class SpanReading:
-    """lines: the ways from other servers, by endpoint. doubt: has this server look at a page of its own.
-    effects: where requests are appended.
+    """A reader of the spans of one assembly. It appends its requests to `effects`.
 
-    `take`, `answered` and `unanswered` raise IntegrityError or Unreachable when a chunk has no copy left.
+    `lines` holds the network link state by endpoint. `report_corrupt` schedules a check of a local page.
+    `take`, `answered` and `unanswered` raise IntegrityError or Unreachable if no replica delivers a chunk.
     """
 
     def __init__(
@@ -109,19 +107,19 @@ class SpanReading:
         self._attempts: dict[int, _Attempt] = {}
         self._numbers = itertools.count(1)
         self._failed: set[int] = set()
-        """Holders that are asked last."""
+        """The numbers of servers that have failed, which are tried last."""
 
     @property
     def done(self) -> bool:
         return not (self._waiting or self._open)
 
     def add(self, source: Source, part: AssemblePart, start: int) -> None:
-        """The part's span, from `start` of its source on."""
+        """Queue the part's span for reading, from byte `start` of its source page."""
         if start < part.span.end:
             self._waiting.append((source, part, start))
 
     def take(self, now: float) -> Piece | None:
-        """The next bytes; None if they have not come."""
+        """Return the next piece of data, or None if it has not arrived yet."""
         self._look_ahead(now)
         if not self._open:
             return None
@@ -141,7 +139,7 @@ class SpanReading:
             if source.is_here and not source.digest_list:
                 self._look_here(source)
             if source.lacks_digests and self._open and self._open[-1].source is source:
-                return  # they come with the chunk before
+                return  # wait for the digests, which arrive with the previous chunk
             end = min(part.span.end, start - start % CHUNK_BYTES + CHUNK_BYTES)
             self._waiting.popleft()
             if end < part.span.end:
@@ -149,8 +147,6 @@ class SpanReading:
             self._open.append(_Chunk(source, part, start, end, list(source.holders)))
             if not source.is_here:
                 self._try_next(self._open[-1], now)
-
-    # -- this server's copy ------------------------------------------------------------------
 
     def _look_here(self, source: Source) -> None:
         listed = self._store.digest_list(source.name, source.version)
@@ -173,8 +169,6 @@ class SpanReading:
             self._effects += self._doubt(source.name, source.version)
         source.is_here = False
         self._try_next(chunk, now)
-
-    # -- other servers' copies ---------------------------------------------------------------
 
     def _try_next(self, chunk: _Chunk, now: float) -> None:
         source = chunk.source
@@ -205,7 +199,7 @@ class SpanReading:
         self._effects.append(AskPeer(attempt.holder.endpoint, message, question, patience_s))
 
     def answered(self, question: SpanQuestion, message: Any, data: memoryview, now: float) -> bool:
-        """Whether it brought some of the bytes that are next."""
+        """Handle a replica's reply. Return True if it advanced the chunk that is needed next."""
         attempt = self._attempts.get(question.attempt)
         if attempt is None:
             return False
@@ -236,7 +230,7 @@ class SpanReading:
         return chunk is self._open[0]
 
     def hoped_until(self, question: SpanQuestion) -> float:
-        """Until when an answer may still come: a holder that brings other things is not silent."""
+        """Return the request's deadline, which is extended while the replica delivers other replies."""
         attempt = self._attempts.get(question.attempt)
         return 0.0 if attempt is None else attempt.share.line.silent_at(question.asked_at)
 
@@ -254,7 +248,7 @@ class SpanReading:
         self._try_next(attempt.chunk, now)
 
     def let_go(self) -> None:
-        """Nothing more is read, or waited for."""
+        """Cancel all queued and in-flight reads."""
         for attempt in self._attempts.values():
             attempt.share.end()
         self._attempts.clear()
@@ -262,6 +256,6 @@ class SpanReading:
         self._open.clear()
 
     def check(self) -> None:
-        """Each chunk that others owe is asked of one of them."""
+        """Assert that each pending remote chunk has exactly one attempt in progress."""
         assert len(self._open) <= _AHEAD_CHUNKS
         assert len(self._attempts) == sum(chunk.is_remote and chunk.data is None for chunk in self._open)

@@ -1,18 +1,11 @@
-"""Uploads on their way into a server: bytes that are no pages yet.
+"""Upload handling on a web server: stage the data of a batch, then commit it to the store.
 
-What lives here: what was staged under which batch id (Staging), and the way of a
-Stage or Commit to the writer and back, with the fence against requests of a time
-that has passed (Uploads). What must not: disks (operations go out as values), and
-what a batch means to the cluster.
+A page arrives in order, in parts whose size the client chooses. No part crosses a chunk boundary. A page
+stays in memory until it exceeds INLINE_MAX_BYTES, and then moves to a staged file. A duplicate or
+out-of-order part is answered with the number of bytes staged so far, so that the client resumes from there.
 
-A page arrives in rising order, in parts as large as the client's line wants them, none across the edge of a
-chunk. Up to INLINE_MAX_BYTES of it stay in memory until the commit; once there are more, all goes to a staged
-file. Parts that come again are acknowledged, parts from the future are answered with what is there, so that
-the client goes on from there.
-
-A Stage is answered when its bytes are written, so that the sender keeps the
-disk's pace; a Commit when its batch is durable. A part that could not be written
-ends its upload, since what follows would not join what is on the disk.
+A Stage is acknowledged after its data is written, which limits the sender to the disk's speed. A Commit is
+acknowledged after its batch is durable. A failed write aborts the upload, because it would leave a gap.
 """
 
 from collections.abc import Callable
@@ -45,26 +38,26 @@ from dws.webserver.effects import Write, discard
 from dws.webserver.linking import Linking
 
 _RETRY_S: Final = 0.1
-#: Uploads open on one server at once.
+#: The maximum number of open uploads per server.
 _UPLOADS_MAX: Final = 1024
 
 
 class _Page(Struct):
     have: int = 0
-    data: bytes = b""  # in memory, all of it or nothing
+    data: bytes = b""  # the whole page so far, or empty once it is in a file
     handle: int = 0
-    whole: Any = None  # BLAKE3 over all, for a page in a file
+    whole: Any = None  # running BLAKE3 of the whole page, once it is in a file
     digest: bytes = b""
     chunks: list[bytes] = []
-    open_chunk: Any = None  # BLAKE3 over the chunk that is not whole yet, of so many bytes
+    open_chunk: Any = None  # running BLAKE3 of the incomplete chunk, which has `open_bytes` so far
     open_bytes: int = 0
 
     def takes_to_file(self, part: StagePart) -> bool:
-        """Whether with this part there is more than memory is for."""
+        """Return True if the page is in a staged file, or must move to one with this part."""
         return self.handle > 0 or part.offset + part.length > INLINE_MAX_BYTES
 
     def hash(self, data: bytes | memoryview) -> None:
-        """More of a page in a file: nothing that crosses the edge of a chunk."""
+        """Update the page and chunk digests with `data`, which must not cross a chunk boundary."""
         self.whole = self.whole or blake3()
         self.whole.update(data)
         if len(data) == CHUNK_BYTES:
@@ -111,16 +104,16 @@ class Staging:
         return batch in self._uploads
 
     def new_handle(self) -> int:
-        """A name for a staged file, never used before in this life of the server."""
+        """Return a staged file handle that this process has not used before."""
         self._next_handle += 1
         return self._next_handle
 
     def stage(
         self, peer: bytes, request: Stage, data: memoryview, now: float
     ) -> tuple[int, int, list[WriteStaged]]:
-        """Take parts in: (page, bytes it has now, writes to staged files).
+        """Stage the request's parts. Return the last page's index, its staged size, and the writes to do.
 
-        Raises BadRequest, OverBound or TryAgain; then nothing of the request is taken in.
+        Raises BadRequest, OverBound or TryAgain, in which case nothing from the request is staged.
         """
         for part in request.parts:
             _check_part(part)
@@ -150,20 +143,20 @@ class Staging:
         return upload
 
     def open(self, peer: bytes, request: Assemble, now: float) -> None:
-        """Have its upload be there, and not idle. Raises BadRequest or TryAgain."""
+        """Create the request's upload if needed, and reset its idle timer. Raises BadRequest or TryAgain."""
         self._upload(peer, request, now).touched = now
 
     def have(self, batch: bytes, page: int) -> int:
-        """Bytes that are staged of a page."""
+        """Return the number of bytes of a page that are staged."""
         upload = self._uploads.get(batch)
         return upload.pages[page].have if upload is not None and page in upload.pages else 0
 
     def digest(self, batch: bytes, page: int) -> bytes:
-        """Of those bytes."""
+        """Return the digest of a page's staged bytes."""
         return self._uploads[batch].pages.get(page, _Page()).digest_so_far()
 
     def adopt(self, batch: bytes, page: int, link: Linking) -> None:
-        """A link that was made is all of this page. Raises NotHeld."""
+        """Use a completed hard link as the page's staged content. Raises NotHeld."""
         if batch not in self._uploads or self.have(batch, page):
             raise NotHeld("the upload has changed while a page of it was linked")
         size, digest = link.origin.size, link.origin.digest
@@ -202,7 +195,7 @@ class Staging:
         self._memory_by_peer[upload.peer] = peer_bytes + size_bytes
 
     def blobs(self, request: Commit) -> list[Blob]:
-        """What to store for a Commit. Raises NotHeld (stage it again), IntegrityError, BadName."""
+        """Return the blobs to store for a Commit. Raises NotHeld (stage again), IntegrityError or BadName."""
         upload = self._uploads.get(request.batch)
         if upload is None or upload.version != request.version:
             raise NotHeld("nothing is staged under this batch")
@@ -232,7 +225,7 @@ class Staging:
         return Blob(record, None if page.handle else page.data, page.handle, joined)
 
     def end(self, batch: bytes) -> list[int]:
-        """Forget an upload: the handles of its staged files, to discard unless a commit moved them."""
+        """Remove an upload and return its staged file handles, to be discarded unless they were committed."""
         upload = self._uploads.pop(batch, None)
         if upload is None:
             return []
@@ -245,14 +238,14 @@ class Staging:
         return [page.handle for page in upload.pages.values() if page.handle]
 
     def end_of(self, batch: bytes, handle: int) -> list[int]:
-        """`end`, if this staged file is of the upload that is open under this batch id now."""
+        """End the batch's upload as `end` does, but only if the staged file `handle` belongs to it."""
         upload = self._uploads.get(batch)
         if upload is None or all(page.handle != handle for page in upload.pages.values()):
             return []
         return self.end(batch)
 
     def expired(self, now: float, keep_epoch: int) -> list[bytes]:
-        """Uploads without progress for stage_idle_s, or of another epoch."""
+        """Return the batch ids of uploads that were idle for `stage_idle_s` or belong to another epoch."""
         idle = now - self._config.stage_idle_s
         return [
             upload.batch
@@ -275,8 +268,8 @@ def _check_part(part: StagePart) -> None:
 
 
 def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:
-    """What these parts will add to the upload's memory: what has come before adds nothing, and what goes to a
-    file frees it."""
+    """Return the change in the upload's memory use if these parts are staged. Duplicate parts add nothing,
+    and a page that moves to a file frees its memory."""
     added = 0
     pages: dict[int, _Page] = {}
     for part in parts:
@@ -296,7 +289,7 @@ def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:
 
 
 class PartWrite(Purpose, frozen=True):
-    """A part of a Stage goes to its file. answer: to the sender, if it is the last of its message."""
+    """The tag of a write of uploaded data to a staged file. Only a request's last write has an `answer`."""
 
     token: int
     answer: Staged | None
@@ -306,13 +299,13 @@ class PartWrite(Purpose, frozen=True):
 
 
 class BatchCommit(Purpose, frozen=True):
-    """What was uploaded under this batch id becomes pages."""
+    """The tag of the write that commits an uploaded batch to the store."""
 
     batch: bytes
 
 
 class Uploads:
-    """epoch: tells that of the balancer that this server follows."""
+    """The handler of Stage, Commit and Unstage requests. `epoch` returns the current balancer epoch."""
 
     def __init__(self, name: str, store: PageStore, config: Config, epoch: Callable[[], int]) -> None:
         self.expired = 0
@@ -323,12 +316,10 @@ class Uploads:
         self.staging = Staging(config)
         self._committing: dict[bytes, list[int]] = {}  # batch → tokens that wait for its commit
         self._writing_bytes = 0  # handed to the writer, not yet written
-        self._faults: dict[int, Error] = {}  # token → what befell a part of its message
+        self._faults: dict[int, Error] = {}  # token → the first write error of that request
 
     def new_handle(self) -> int:
         return self.staging.new_handle()
-
-    # -- requests ------------------------------------------------------------------------
 
     def stage(self, peer: bytes, token: int, request: Stage, data: memoryview, now: float) -> Effects:
         try:
@@ -372,14 +363,12 @@ class Uploads:
         return [Answer(token, Unstaged()), *self._end(request.batch)]
 
     def fence(self, version: int, incarnation: int) -> None:
-        """Raises Stale for a request of a time that has passed."""
+        """Raise Stale if the request is for another incarnation of this server, or another balancer epoch."""
         epoch = self._epoch()
         if incarnation != self._store.identity.incarnation:
             raise Stale(f"{self._name} has restarted since this batch was placed here")
         if epoch_of(version) != epoch:
             raise Stale(f"the batch is of epoch {epoch_of(version)}, {self._name} is in {epoch}")
-
-    # -- what the writer did ---------------------------------------------------------------
 
     def written(self, write: PartWrite, result: OpResult) -> Effects:
         self._writing_bytes -= write.size_bytes
@@ -396,15 +385,13 @@ class Uploads:
         tokens = self._committing.pop(commit.batch)
         answers: Effects = [Answer(token, error or Committed(self._store.number)) for token in tokens]
         if result.code == TryAgain.code:
-            # It never got to the disk: what is staged is there for the next attempt.
+            # The commit never reached the disk, so keep the staged data for the retry.
             return answers
         handles = self.staging.end(commit.batch)
         return answers + (discard("upload", handles) if error else [])
 
-    # -- time --------------------------------------------------------------------------------
-
     def expire(self, now: float) -> Effects:
-        """Drop uploads without progress, and those of another epoch."""
+        """Discard uploads that are idle or belong to another epoch."""
         effects: Effects = []
         for batch in self.staging.expired(now, self._epoch()):
             if batch not in self._committing:
@@ -421,7 +408,7 @@ class Uploads:
 
 
 def _stage_of(request: Commit) -> Stage:
-    """What a Commit that brings the bytes would have been preceded by."""
+    """Return the Stage request that is equivalent to the inline data of a Commit."""
     for page in request.pages:
         if page.size > INLINE_MAX_BYTES:
             text = f"{page.size:,} bytes, over the bound of {INLINE_MAX_BYTES:,}, must be staged"
@@ -431,5 +418,5 @@ def _stage_of(request: Commit) -> Stage:
 
 
 def error_reply(code: str, text: str) -> Error:
-    """Only what passes by itself is worth asking for again, after a moment."""
+    """Return an Error reply. It suggests a retry delay only for the temporary error `try-again`."""
     return Error(code, text, _RETRY_S if code == TryAgain.code else 0.0)

@@ -1,14 +1,9 @@
-"""Pages that somebody doubts: looked at, looked at again, and set aside if their bytes are wrong.
+"""Pages suspected of corruption: check them repeatedly, and quarantine them if the damage is confirmed.
 
-What lives here: how a doubt becomes a certainty. What must not: reading
-(readback.py's jobs), and the disk's part of setting aside (SetAside, which
-reads once more).
-
-A page is set aside when two looks in a row, AGAIN_S apart, found its bytes wrong,
-or when _UNREAD_MAX in a row could not read them, each twice as long after the
-one before: what a disk refuses once may pass. A page that is set aside is held no
-longer; that is a change, so the balancer learns of it and has it copied again.
-Nothing here deletes what is left of its bytes: they may be the last there are.
+A page is quarantined after two consecutive checks, AGAIN_S apart, find it corrupt, or after _UNREAD_MAX
+consecutive read errors. Read errors may be temporary, so they are retried with exponential backoff.
+Quarantining removes the page's record, so the balancer sees a change and replicates the page again. The
+damaged content is kept, because it may be the last copy.
 """
 
 from collections import Counter
@@ -23,16 +18,17 @@ from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, Damaged, OpResult
 from dws.webserver.effects import Write
 from dws.webserver.readback import Job, Key, Pieces, parts_of
 
-#: Pages doubted at once; more are found again, by the next reader or the scrubber.
+#: The maximum number of suspect pages. Further reports are ignored; a reader or the scrubber will repeat
+#: them.
 SUSPECTS_MAX: Final = 1000
 AGAIN_S: Final = 0.5
 _UNREAD_MAX: Final = 5
-#: When a page that could not be set aside, since the disk is full, is tried again.
+#: The retry delay after a page could not be quarantined because the disk is full.
 _FULL_S: Final = 60.0
 
 LOOKING, RESTING, GOING = "looking", "resting", "going"
 
-#: (state, event) → state; None: it is a suspect no longer.
+#: (state, event) → next state. None means that the page is no longer a suspect.
 TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
     (LOOKING, "right"): None,
     (LOOKING, "not held"): None,
@@ -45,23 +41,23 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
 
 
 class Look(Struct, frozen=True):
-    """A job reads a suspect."""
+    """The tag of a verification job for one suspect page."""
 
     key: Key
 
 
 class PageSetAside(Purpose, frozen=True):
-    """A damaged page is set aside, for this reason."""
+    """The tag of the write that quarantines a damaged page."""
 
     key: Key
     reason: str
 
 
 class _Suspect(Struct):
-    parts: list[tuple[Part, int]]  # what is to be looked at, each with its cost
+    parts: list[tuple[Part, int]]  # the parts to check, each with its cost
     why: str
     state: str = LOOKING
-    wrong: int = 0  # looks in a row
+    wrong: int = 0  # consecutive checks that found corruption
     unread: int = 0
     again_at: float = 0.0
 
@@ -69,7 +65,7 @@ class _Suspect(Struct):
 class Suspects:
     def __init__(self, store: PageStore, counters: Counter[str]) -> None:
         self.set_aside = 0
-        """Pages, in this life."""
+        """The number of pages quarantined since the process started."""
         self._store = store
         self._counters = counters
         self._all: dict[Key, _Suspect] = {}
@@ -80,7 +76,7 @@ class Suspects:
     def doubt(
         self, key: Key, why: str, part: Part | None = None, verdict: int = 0, now: float = 0.0
     ) -> Effects:
-        """Somebody doubts a page; or a part of it, of which this was found just now."""
+        """Mark a page as suspect. Pass `part` and `verdict` if a check of that part has just failed."""
         if key in self._all or verdict == NOT_THERE:
             return []
         record = self._store.record(*key)
@@ -97,7 +93,7 @@ class Suspects:
         return [Log("warning", f"{_title(key)} is looked at: {why}")]
 
     def due(self, now: float) -> list[Job]:
-        """Looks that are to be taken now."""
+        """Return the verification jobs that are due."""
         jobs = []
         for key, suspect in self._all.items():
             if suspect.state == RESTING and suspect.again_at <= now:
@@ -115,7 +111,7 @@ class Suspects:
         return min(waiting, default=None)
 
     def looked(self, job: Job, now: float) -> Effects:
-        """What a look has found."""
+        """Handle the result of a check: clear the suspect, schedule another check, or quarantine the page."""
         key = job.tag.key
         suspect = self._all[key]
         verdict, chunk = job.faults.get(key, (0, 0))
@@ -123,7 +119,7 @@ class Suspects:
             self._step(key, suspect, "not held")
             return []
         if not verdict:
-            # It was misread, or somebody was wrong.
+            # The earlier read error was temporary, or the report was wrong.
             self._counters["doubts without reason"] += 1
             self._step(key, suspect, "right")
             return [Log("info", f"{_title(key)} is as it should be")]
@@ -136,18 +132,18 @@ class Suspects:
         return [Write("drop", op, PageSetAside(key, reason), 0)]
 
     def _in_doubt(self, suspect: _Suspect, verdict: int, now: float) -> bool:
-        """Whether it must be looked at again."""
+        """Record a failed check. Return True if another check is needed to confirm the damage."""
         suspect.wrong = suspect.wrong + 1 if verdict == WRONG else 0
         suspect.unread = suspect.unread + 1 if verdict == UNREADABLE else 0
         certain = suspect.wrong >= 2 or suspect.unread >= _UNREAD_MAX
         suspect.state = TRANSITIONS[suspect.state, "certain" if certain else "in doubt"] or RESTING
-        # Bounded: a page that cannot be set aside is looked at for as long as its disk is full.
+        # Cap the backoff, because checks continue for as long as a full disk prevents quarantining.
         doublings = min(max(0, suspect.unread - 1), _UNREAD_MAX)
         suspect.again_at = now + AGAIN_S * 2.0**doublings
         return not certain
 
     def written(self, page: PageSetAside, result: OpResult, now: float) -> Effects:
-        """It was set aside; or its bytes were right after all, or there was no room for them."""
+        """Handle the result of a quarantine operation: done, page intact after all, or disk full."""
         key = page.key
         suspect = self._all[key]
         if result.code:

@@ -1,11 +1,7 @@
-"""A web server: serves pages, takes uploads in, carries out jobs, reports changes.
-
-What lives here: which part hears of what, and the data plane's `fetch` and
-`read`. What must not: sockets, threads, clocks, and how a store keeps its
-promises (stores/interface.py says what they are).
+"""The web server's state machine: it serves pages, accepts uploads, runs jobs and reports changes.
 
     effects = server.handle(event, now)
-    reply, data = server.fetch(request)      plain methods: no object per hop
+    reply, data = server.fetch(request)      reads are plain methods, to avoid event and effect objects
 """
 
 from collections import Counter
@@ -92,12 +88,12 @@ from patterns.jobs import Gate
 
 
 class PagesDrop(Purpose, frozen=True):
-    """Copies that the balancer has no use for are deleted."""
+    """The tag of a write that deletes replicas that the balancer no longer needs."""
 
 
 class Greeted(Purpose, frozen=True):
-    """What a Ping to another web server is for. token: of the request; heard: how many answers to copies
-    had come from that server before."""
+    """The tag of a Ping that tests whether another web server is reachable. `token` identifies the balancer's
+    request, and `heard` is the number of copy replies received from that server so far."""
 
     token: int
     server: int
@@ -106,7 +102,7 @@ class Greeted(Purpose, frozen=True):
 
 
 class WebServer:
-    """balancers: how many there are at first. One of them leads, and the server follows that one."""
+    """The state machine of a storage node. It registers with the leader among its `balancers`."""
 
     def __init__(
         self,
@@ -122,7 +118,7 @@ class WebServer:
         self.book = LoadBook(config.period_s, now)
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
-        """Where → what the shell's sockets counted, for reports."""
+        """Counters of the I/O layer's sockets, by source, to be included in statistics."""
         self.gate = Gate(store.identity.cluster or bytes(16), store.identity.incarnation)
         self._config = config
         self._beat_s = config.beat_s
@@ -163,13 +159,13 @@ class WebServer:
 
     @property
     def epoch(self) -> int:
-        """Of the balancer that this server follows; 0: none yet."""
+        """The epoch of the current balancer, or 0 before registration."""
         return self._following.epoch
 
     # -- the data plane -----------------------------------------------------------------------
 
     def fetch(self, request: Fetch) -> tuple[Fetched, bytes]:
-        """Whole small pages, as many as one reply may carry."""
+        """Return as many of the requested small pages as fit in one reply."""
         each, visit = self.store.get_each(request.pages), self.book.visit
         pages: list[bytes] = []
         sizes: list[int] = []
@@ -186,7 +182,7 @@ class WebServer:
                 self.book.failed += 1
             elif len(page) > room or room <= 0:
                 sizes.append(NO_ROOM)
-                # Or one request could have a thousand large pages read in vain.
+                # Stop reading, or one request could load a thousand large pages for nothing.
                 room = 0
             else:
                 sizes.append(len(page))
@@ -196,7 +192,7 @@ class WebServer:
         return Fetched(sizes), pages[0] if len(pages) == 1 else b"".join(pages)
 
     def read(self, request: Read) -> tuple[ReadData | Error, bytes]:
-        """One chunk of a page."""
+        """Return the requested byte range of a page, up to one chunk."""
         length = min(request.length, CHUNK_BYTES)
         data = self.store.read(request.name, request.version, request.offset, length)
         if data is None:
@@ -295,13 +291,13 @@ class WebServer:
         return self._copies.add(job, now)
 
     def _greet(self, token: int, server: ServerRef) -> Effects:
-        """Whether another web server answers this one: the balancer asks, to find pairs that cannot talk."""
+        """Ping another web server for the balancer, which uses the result to detect network partitions."""
         tag = Greeted(token, server.number, server.incarnation, self._copies.heard.get(server.number, 0))
         return [AskPeer(server.endpoint, Ping(), tag, REACH_S)]
 
     def _peer_answered(self, event: PeerAnswered, now: float) -> Effects:
         if isinstance(event.tag, Greeted):
-            # Another server at that address, or another life of it, is not the one that was meant.
+            # A different server at that address, or a restarted one, does not count as reached.
             is_meant = isinstance(event.message, Pong) and event.message.incarnation == event.tag.incarnation
             return [Answer(event.tag.token, Reached(is_meant))]
         if isinstance(event.tag, SpanQuestion):
@@ -310,7 +306,7 @@ class WebServer:
 
     def _peer_unanswered(self, event: PeerUnanswered, now: float) -> Effects:
         if isinstance(event.tag, Greeted):
-            # A line that is full of pages may keep the answer waiting, so a part of a copy counts as one.
+            # A saturated link may delay the Pong, so any copy reply from that server counts as one.
             has_sent = self._copies.heard.get(event.tag.server, 0) > event.tag.heard
             return [Answer(event.tag.token, Reached(has_sent))]
         if isinstance(event.tag, SpanQuestion):
@@ -318,13 +314,15 @@ class WebServer:
         return self._copies.unanswered(event.tag, now)
 
     def hoped_until(self, asked: Report | AskPeer) -> float:
-        """Asked when a request's time is over, before PeerUnanswered: until when its answer may still
-        come."""
+        """Return the extended deadline of a request whose timeout has passed, or 0.0 if there is none.
+
+        The I/O layer calls this before it reports PeerUnanswered.
+        """
         if isinstance(asked.tag, SpanQuestion):
             return self._assemblies.hoped_until(asked.tag)
         return self._copies.hoped_until(asked.tag) if isinstance(asked.tag, Question) else 0.0
 
-    # -- what the writer did -----------------------------------------------------------------------------
+    # -- write results -----------------------------------------------------------------------------------
 
     def _written(self, event: Written, now: float) -> Effects:
         tag, result = event.tag, event.result
