@@ -158,7 +158,7 @@ class _Assembly:
     def _stage(self, piece: Piece, now: float) -> None:
         request, page, offset, length = self.request, piece.page, piece.offset, len(piece.data)
         if self._staging.have(request.batch, page) != offset:
-            raise NotHeld("a span does not join what is staged")
+            raise NotHeld("the span does not start where the staged data ends")
         first = min(length, CHUNK_BYTES - offset % CHUNK_BYTES)
         parts = [StagePart(page, offset, first)]
         if first < length:
@@ -166,7 +166,8 @@ class _Assembly:
         stage = Stage(request.batch, request.version, request.incarnation, parts)
         # Copy a partial chunk, because a view would keep the whole chunk in memory until it is written.
         data = piece.data if length == piece.cost_bytes else memoryview(bytes(piece.data))
-        for write in self._staging.stage(self._peer, stage, data, now)[2]:
+        _, _, writes = self._staging.stage(self._peer, stage, data, now)
+        for write in writes:
             self.unwritten_bytes += len(write.data)
             tag = SpanWrite(self.key, request.batch, write.handle, len(write.data))
             self._effects.append(Write("upload", write, tag, len(write.data)))
@@ -191,7 +192,7 @@ class _Assembly:
         """Reply to the waiting request, if there is one, with the result or the current progress."""
         if self.token is None:
             return
-        waiting = error_reply(TryAgain.code, "the bytes of its sources have yet to come")
+        waiting = error_reply(TryAgain.code, "still waiting for data from the source pages")
         news = Assembled(self._done_bytes()) if self.has_moved else waiting
         self._effects.append(Answer(self.token, self.result or news))
         self.token, self.has_moved = None, False
@@ -244,11 +245,11 @@ class Assemblies:
         self._staging.open(peer, request, now)
         known = next((each for each in self._running.values() if each.request.batch == request.batch), None)
         if known is None and len(self._running) >= ASSEMBLIES_MAX:
-            raise TryAgain(f"{ASSEMBLIES_MAX} uploads are being assembled here, the bound")
+            raise TryAgain(f"too many uploads are being assembled (limit: {ASSEMBLIES_MAX}); retry later")
         if known is not None:
             if known.request == request:
                 return known
-            self._drop(known, TryAgain("other spans of the batch were named since"))
+            self._drop(known, TryAgain("superseded by a newer request with other spans for the same batch"))
         key = next(self._keys)
         reading = SpanReading(key, self._store, self._lines, self._doubt, self._effects)
         assembly = self._running[key] = _Assembly(key, peer, request, self._staging, reading, self._effects)
@@ -317,7 +318,7 @@ class Assemblies:
         for assembly in list(self._running.values()):
             with _ending_on_error(assembly):
                 if assembly.request.batch not in self._staging:
-                    raise NotHeld("what was staged under this batch was dropped")
+                    raise NotHeld("the staged data of this batch was discarded")
                 if now >= assembly.work_at:
                     assembly.work(self._config.copy_credit_bytes, now)
             if now >= assembly.answer_at():
@@ -325,7 +326,7 @@ class Assemblies:
                 if assembly.result is not None:
                     del self._running[assembly.key]
             elif now >= assembly.asked_at + _UNASKED_S:
-                self._drop(assembly, TryAgain("the disk is behind"))
+                self._drop(assembly, TryAgain("the server's disk is too slow; retry later"))
         return self._collect()
 
     def _drop(self, assembly: _Assembly, why: DwsError) -> None:
@@ -355,24 +356,24 @@ def _ending_on_error(assembly: _Assembly) -> Iterator[None]:
 
 def _check_parts(parts: list[AssemblePart]) -> None:
     if any(part.span.size < 0 or (part.alone and part.offset) for part in parts):
-        raise BadRequest("a span ends before it starts, or is alone and not at the start of its page")
+        raise BadRequest("a span ends before it starts, or is marked `alone` but has a nonzero offset")
     for before, part in itertools.pairwise(parts):
         joins = part.offset == before.offset + before.span.size and not (before.alone or part.alone)
         if part.page < before.page or (part.page == before.page and not joins):
-            raise BadRequest("parts come in the order of their pages, each where the one before it ends")
+            raise BadRequest("parts must be ordered by page, and contiguous within each page")
 
 
 def _located(reply: Any, names: int) -> Located:
     if reply is None:
-        raise Unreachable("the balancer does not tell the primary where the sources are")
+        raise Unreachable("the balancer did not respond to the primary server's lookup of the source pages")
     try:
         answer = decode_balancer_reply(reply.reply) if isinstance(reply, RelayReply) else reply
     except MalformedMessage as error:
-        raise BadRequest(f"the balancer's answer to a lookup is malformed: {error}") from None
+        raise BadRequest(f"the balancer's reply to a lookup is malformed: {error}") from None
     if isinstance(answer, Error):
         raise TryAgain(answer.text) if answer.retry_s else from_code(answer.code, answer.text)
     if not isinstance(answer, Located) or len(answer.pages) != names:
-        raise BadRequest("the balancer answered a lookup with something else")
+        raise BadRequest("the balancer sent an unexpected reply to a lookup")
     return answer
 
 
@@ -388,7 +389,7 @@ def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[
             versions = f"{format_version(version)}, not {format_version(span.version)}"
             raise SourceChanged(f"the source {span.name} has version {versions}")
         if span.end > size:
-            raise BadRequest(f"a span ends at {span.end:,}, and {span.name} has {size:,} bytes")
+            raise BadRequest(f"a span ends at byte {span.end:,}, but {span.name} has {size:,} bytes")
         if not holders:
             kind = TryAgain if index in coming else Unavailable
             raise kind(f"no live server holds the source {span.name}")

@@ -170,12 +170,12 @@ class Copying:
     def _fetched(self, group: list[Record], answer: Fetched, data: memoryview) -> Effects:
         """Verify and keep the small pages in a Fetch reply."""
         if len(answer.sizes) != len(group) or sum(max(0, size) for size in answer.sizes) != len(data):
-            raise CopyFault("a Fetch was answered with other pages")
+            raise CopyFault("the source's reply to a Fetch does not match the requested pages")
         effects: Effects = []
         begin = 0
         for record, size in zip(group, answer.sizes, strict=True):
             if size != record.size:
-                raise CopyFault(f"{self.source.name} has no {record.name} of {record.size} bytes")
+                raise CopyFault(f"{self.source.name} does not have {record.name} ({record.size} bytes)")
             page = data[begin : begin + size]
             begin += size
             if blake3(page).digest() != record.digest:
@@ -219,7 +219,7 @@ class Copying:
             return []
         self._line.reset()
         if not self._has_come:
-            raise CopyFault(f"{self.source.name} does not answer")
+            raise CopyFault(f"cannot copy pages: {self.source.name} does not respond")
         self._has_come = False
         self.let_go()
         self._share = Share(self._line)
@@ -299,4 +299,4 @@ def _size(record: Record) -> int:
 def _expected(message: Any, kind: type[Expected]) -> Expected:
     if isinstance(message, kind):
         return message
-    raise CopyFault(message.text if isinstance(message, Error) else "unexpected answer")
+    raise CopyFault(message.text if isinstance(message, Error) else "unexpected reply from the source server")

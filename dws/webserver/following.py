@@ -168,7 +168,7 @@ class Following:
         known, balancer.refusal = balancer.refusal, _SILENT
         if known == _SILENT or any(each.refusal != _SILENT for each in self._balancers):
             return []
-        return [Log("warning", "the balancer does not answer; trying on")]
+        return [Log("warning", "the balancer does not respond; retrying")]
 
     def _reported(self, message: Any, now: float) -> None:
         leader = self._balancers[self.leader]
@@ -209,7 +209,7 @@ class Following:
                 return []  # a standby, which already has a newer Hello pending
             # Log only the code, because the message's advice assumes that there is no other balancer. Usually
             # this is the previous leader, which is about to learn that it was replaced.
-            text = f"balancer {index + 1} of {len(self._balancers)} is passed over: {code or refusal}"
+            text = f"ignoring balancer {index + 1} of {len(self._balancers)}: {code or refusal}"
             return [] if known else [Log("info" if code == BehindCatalog.code else "warning", text)]
         if refusal != known:
             balancer.is_refusal_told = False
@@ -224,17 +224,17 @@ class Following:
     def _refuse(self, welcome: Any) -> str:
         """Return the reason to reject a balancer's Welcome, or an empty string if it is acceptable."""
         if not isinstance(welcome, Welcome):
-            return f"unexpected answer {type(welcome).__name__}"
+            return f"unexpected reply to Hello: {type(welcome).__name__}"
         identity = self._store.identity
         if identity.cluster and welcome.cluster != identity.cluster:
-            return f"the balancer is of cluster {welcome.cluster.hex()}, we are of {identity.cluster.hex()}"
+            return f"the balancer is in cluster {welcome.cluster.hex()}, not {identity.cluster.hex()}"
         if (welcome.epoch, welcome.nonce) == (identity.start_epoch, identity.start_nonce):
             # Skip the decision check, because a job that overtook this Welcome may have raised the number.
             return ""
         if welcome.epoch <= identity.start_epoch or welcome.decision < identity.decision:
             return (
                 f"the balancer's catalog is behind, at epoch {welcome.epoch}, decision {welcome.decision}; "
-                f"this server was told epoch {identity.start_epoch}, decision {identity.decision}"
+                f"this server has already seen epoch {identity.start_epoch}, decision {identity.decision}"
             )
         return ""
 
@@ -287,4 +287,4 @@ def changes_after(store: PageStore, since: int) -> list[Change]:
 def _refusal_in(error: Error) -> str:
     if error.code != WrongCluster.code:
         return error.text
-    return f"{error.text}; nothing is dropped. Start the balancer on its right catalog, or with --rebuild"
+    return f"{error.text}; no pages were deleted. Start the balancer with the right catalog, or use --rebuild"

@@ -20,7 +20,7 @@ from dws.webserver.suspects import Look, Suspects
 _REQUESTS_MAX: Final = 16
 _RETRY_S: Final = 1.0
 
-_WHAT: Final = {WRONG: "wrong bytes", UNREADABLE: "unreadable"}
+_WHAT: Final = {WRONG: "corrupt", UNREADABLE: "unreadable"}
 
 
 class JobsRead(Purpose, frozen=True):
@@ -65,13 +65,13 @@ class Integrity:
     def verify(self, token: int, request: Verify) -> Effects:
         """Queue the requested pages for verification. The reply is sent after all of them were read."""
         if self._verifying >= _REQUESTS_MAX:
-            text = f"{_REQUESTS_MAX} requests to verify are worked on, the bound"
+            text = f"too many concurrent verify requests (limit: {_REQUESTS_MAX}); retry later"
             return [Answer(token, Error(TryAgain.code, text, _RETRY_S))]
         found = [self._store.record(*key) for key in dict.fromkeys(request.records)]
         records = [record for record in found if record is not None]
         size_bytes = sum(record.size for record in records)
         if len(records) > 1 and size_bytes > VERIFY_MAX_BYTES:
-            text = f"{size_bytes:,} bytes to verify at once, over the bound of {VERIFY_MAX_BYTES:,}"
+            text = f"verify request is too large: {size_bytes:,} bytes (limit: {VERIFY_MAX_BYTES:,})"
             return [Answer(token, Error(OverBound.code, text))]
         if not records:
             return [Answer(token, Verified([], []))]
@@ -128,7 +128,7 @@ class Integrity:
     def _scrubbed(self, verdicts: list[int], now: float) -> Effects:
         effects: Effects = []
         for part, verdict in self.scrubber.found(verdicts):
-            why = f"the scrubber found it: {_WHAT.get(verdict, '')}"
+            why = f"the scrubber found it {_WHAT.get(verdict, '')}"
             effects += self.suspects.doubt((part.name, part.version), why, part, verdict, now)
         return effects
 
@@ -152,7 +152,7 @@ class Integrity:
             elif verdict == WRONG:
                 damaged.append(index)
             if verdict not in (0, NOT_THERE):
-                effects += self.suspects.doubt(key, f"a request to verify it found it: {_WHAT[verdict]}")
+                effects += self.suspects.doubt(key, f"a verify request found it {_WHAT[verdict]}")
         return [Answer(request.token, Verified(good, damaged)), *effects]
 
     def written(self, write: SmallWrite, result: OpResult) -> None:

@@ -175,7 +175,7 @@ class SpanReading:
         if not chunk.untried:
             if chunk.damaged_copies and not chunk.missed_copies:
                 raise IntegrityError(f"every live copy of the source {source.name} is damaged")
-            raise Unreachable(f"no holder of the source {source.name} delivers it")
+            raise Unreachable(f"cannot read the source {source.name} from any of its replicas")
         holder = min(chunk.untried, key=lambda each: each.number in self._failed)
         chunk.untried.remove(holder)
         chunk.is_remote = True

@@ -118,7 +118,7 @@ class Staging:
         for part in request.parts:
             _check_part(part)
         if sum(part.length for part in request.parts) != len(data):
-            raise BadRequest("the data frame is not as long as its parts")
+            raise BadRequest("the data frame's length does not match the total length of the parts")
         upload = self._upload(peer, request, now)
         self._charge(upload, _new_memory_bytes(upload, request.parts))
         writes: list[WriteStaged] = []
@@ -134,10 +134,10 @@ class Staging:
     def _upload(self, peer: bytes, request: Stage | Assemble, now: float) -> Upload:
         upload = self._uploads.get(request.batch)
         if upload is not None and upload.version != request.version:
-            raise BadRequest("under this batch id another version is being staged")
+            raise BadRequest("a different version is already being staged under this batch id")
         if upload is None:
             if len(self._uploads) >= _UPLOADS_MAX:
-                raise TryAgain(f"{_UPLOADS_MAX} uploads are open here, the bound")
+                raise TryAgain(f"too many open uploads on this server (limit: {_UPLOADS_MAX}); retry later")
             upload = Upload(request.batch, request.version, peer, now)
             self._uploads[request.batch] = upload
         return upload
@@ -158,7 +158,7 @@ class Staging:
     def adopt(self, batch: bytes, page: int, link: Linking) -> None:
         """Use a completed hard link as the page's staged content. Raises NotHeld."""
         if batch not in self._uploads or self.have(batch, page):
-            raise NotHeld("the upload has changed while a page of it was linked")
+            raise NotHeld("the upload changed while one of its pages was being linked")
         size, digest = link.origin.size, link.origin.digest
         staged = _Page(size, handle=link.handle, digest=digest, chunks=[link.digest_list])
         self._uploads[batch].pages[page] = staged
@@ -185,11 +185,11 @@ class Staging:
         config = self._config
         peer_bytes = self._memory_by_peer.get(upload.peer, 0)
         if upload.memory_bytes + size_bytes > BATCH_MAX_BYTES:
-            raise OverBound(f"a batch has at most {BATCH_MAX_BYTES:,} bytes")
+            raise OverBound(f"batch is too large (limit: {BATCH_MAX_BYTES:,} bytes)")
         if peer_bytes + size_bytes > config.staged_memory_peer_bytes:
-            raise TryAgain("too many bytes are staged by this peer")
+            raise TryAgain("this client has too much uncommitted upload data on the server; retry later")
         if self._memory_bytes + size_bytes > config.staged_memory_bytes:
-            raise TryAgain("too many bytes are staged here")
+            raise TryAgain("the server has too much uncommitted upload data in memory; retry later")
         upload.memory_bytes += size_bytes
         self._memory_bytes += size_bytes
         self._memory_by_peer[upload.peer] = peer_bytes + size_bytes
@@ -198,15 +198,15 @@ class Staging:
         """Return the blobs to store for a Commit. Raises NotHeld (stage again), IntegrityError or BadName."""
         upload = self._uploads.get(request.batch)
         if upload is None or upload.version != request.version:
-            raise NotHeld("nothing is staged under this batch")
+            raise NotHeld("no data is staged for this batch; upload it again")
         return [self._blob(upload, said, request.copies) for said in request.pages]
 
     def _blob(self, upload: Upload, said: CommitPage, copies: int) -> Blob:
         check_name(said.name)
         if not is_content_type(said.content_type):
-            raise BadRequest(f"{said.name}: a content type is printable ASCII")
+            raise BadRequest(f"{said.name}: the content type must be printable ASCII")
         if said.packed_extra and not is_extra(said.packed_extra):
-            raise BadRequest(f"{said.name}: an extra is a msgpack map of texts to texts")
+            raise BadRequest(f"{said.name}: extra (user metadata) must be a msgpack map of str to str")
         page = upload.pages.get(said.page)
         if page is None and said.size == 0:
             page = _Page()
@@ -215,7 +215,7 @@ class Staging:
             raise NotHeld(f"{said.name}: {have} of {said.size} bytes are staged")
         page.digest = page.digest_so_far()
         if page.digest != said.digest:
-            raise IntegrityError(f"{said.name}: staged bytes have another digest, {page.digest.hex()}")
+            raise IntegrityError(f"{said.name}: digest mismatch: the staged data has {page.digest.hex()}")
         joined = page.digest_list if said.size > CHUNK_BYTES else b""
         record = Record(
             said.name, upload.version, upload.batch, said.size, page.digest,
@@ -262,9 +262,9 @@ class Staging:
 def _check_part(part: StagePart) -> None:
     empty_tail = part.offset > 0 and part.length == 0
     if part.offset % CHUNK_BYTES + part.length > CHUNK_BYTES or empty_tail:
-        raise BadRequest(f"a part has some bytes of one chunk of {CHUNK_BYTES}, and none of the next")
+        raise BadRequest(f"a part must not be empty or cross a chunk boundary (every {CHUNK_BYTES} bytes)")
     if part.offset + part.length > PAGE_MAX_BYTES:
-        raise OverBound(f"a page has at most {PAGE_MAX_BYTES:,} bytes")
+        raise OverBound(f"page is too large (limit: {PAGE_MAX_BYTES:,} bytes)")
 
 
 def _new_memory_bytes(upload: Upload, parts: list[StagePart]) -> int:
@@ -325,7 +325,7 @@ class Uploads:
         try:
             self.fence(request.version, request.incarnation)
             if self._writing_bytes + len(data) > self._config.write_queue_bytes:
-                raise TryAgain("the disk is behind")
+                raise TryAgain("the server's disk is too slow; retry later")
             page, have, writes = self.staging.stage(peer, request, data, now)
         except DwsError as error:
             return [Answer(token, error_reply(error.code, str(error)))]
@@ -368,7 +368,7 @@ class Uploads:
         if incarnation != self._store.identity.incarnation:
             raise Stale(f"{self._name} has restarted since this batch was placed here")
         if epoch_of(version) != epoch:
-            raise Stale(f"the batch is of epoch {epoch_of(version)}, {self._name} is in {epoch}")
+            raise Stale(f"the batch is from epoch {epoch_of(version)}, but {self._name} is in epoch {epoch}")
 
     def written(self, write: PartWrite, result: OpResult) -> Effects:
         self._writing_bytes -= write.size_bytes
@@ -411,7 +411,7 @@ def _stage_of(request: Commit) -> Stage:
     """Return the Stage request that is equivalent to the inline data of a Commit."""
     for page in request.pages:
         if page.size > INLINE_MAX_BYTES:
-            text = f"{page.size:,} bytes, over the bound of {INLINE_MAX_BYTES:,}, must be staged"
+            text = f"{page.size:,} bytes is over the limit of {INLINE_MAX_BYTES:,}: must be staged"
             raise OverBound(f"{page.name[:200]!r}: {text}")
     parts = [StagePart(page.page, 0, page.size) for page in request.pages]
     return Stage(request.batch, request.version, request.incarnation, parts)

@@ -90,7 +90,7 @@ class Suspects:
         suspect = self._all[key] = _Suspect(parts, why)
         if verdict:
             self._in_doubt(suspect, verdict, now)
-        return [Log("warning", f"{_title(key)} is looked at: {why}")]
+        return [Log("warning", f"checking {_title(key)} for corruption: {why}")]
 
     def due(self, now: float) -> list[Job]:
         """Return the verification jobs that are due."""
@@ -122,11 +122,11 @@ class Suspects:
             # The earlier read error was temporary, or the report was wrong.
             self._counters["doubts without reason"] += 1
             self._step(key, suspect, "right")
-            return [Log("info", f"{_title(key)} is as it should be")]
+            return [Log("info", f"{_title(key)} passed the corruption check")]
         suspect.parts = [each for each in suspect.parts if each[0].chunk == chunk]
         if self._in_doubt(suspect, verdict, now):
             return []
-        what = "cannot be read" if suspect.unread >= _UNREAD_MAX else "does not have its digest"
+        what = "cannot be read" if suspect.unread >= _UNREAD_MAX else "does not match its digest"
         reason = f"chunk {chunk} {what}; {suspect.why}"
         op = SetAside([Damaged(key[0], key[1], chunk, reason)])
         return [Write("drop", op, PageSetAside(key, reason), 0)]
@@ -150,13 +150,13 @@ class Suspects:
             self._counters[f"not set aside: {result.code}"] += 1
             self._step(key, suspect, "refused")
             suspect.again_at = now + _FULL_S
-            return [Log("error", f"{_title(key)} is damaged and cannot be set aside: {result.text}")]
+            return [Log("error", f"{_title(key)} is damaged and cannot be quarantined: {result.text}")]
         self._step(key, suspect, "settled")
         if result.change is None:
             self._counters["doubts without reason"] += 1
             return []
         self.set_aside += 1
-        return [Log("error", f"{_title(key)} is damaged and was set aside: {page.reason}")]
+        return [Log("error", f"{_title(key)} is damaged and was quarantined: {page.reason}")]
 
     def _step(self, key: Key, suspect: _Suspect, event: str) -> None:
         after = TRANSITIONS[suspect.state, event]

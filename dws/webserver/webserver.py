@@ -128,7 +128,7 @@ class WebServer:
         self._integrity = Integrity(store, config, self.counters, now)
         self._assemblies = Assemblies(
             store, self._uploads, config, endpoints.place, lambda: self._following.leader, self._copies.lines,
-            lambda name, version: self._integrity.doubt([(name, version)], "a put met wrong bytes of it"),
+            lambda name, version: self._integrity.doubt([(name, version)], "a put read corrupt data from it"),
         )  # fmt: skip
         self._beat_at = now
         self._sums_digest = (-1, 0)
@@ -141,7 +141,7 @@ class WebServer:
             PeerUnanswered: self._peer_unanswered,
             Written: self._written,
             Inspected: self._inspected,
-            Doubted: lambda event, now: self._integrity.doubt(event.pages, "its file is not as it should be"),
+            Doubted: lambda event, now: self._integrity.doubt(event.pages, "its data is missing or damaged"),
             BalancerAdded: lambda event, now: self._following.add(now),
             BalancerUp: self._balancer_up,
             HttpUp: self._http_up,
@@ -223,19 +223,19 @@ class WebServer:
                     return [Answer(token, self._not_held(message.name))]
                 return [AnswerData(token, DigestList(len(joined) // 32), joined)]
             case Doubt():
-                return [self._pong(token), *self._integrity.doubt(message.pages, "a reader met wrong bytes")]
+                return [self._pong(token), *self._integrity.doubt(message.pages, "a reader got corrupt data")]
             case Ping():
                 return [self._pong(token)]
             case Visits():
                 self.book.report(message)
-                doubts = self._integrity.doubt(message.damaged, "the HTTP endpoint met wrong bytes")
+                doubts = self._integrity.doubt(message.damaged, "the HTTP endpoint read corrupt data")
                 return [Answer(token, Counted(self._following.number, self.epoch)), *doubts]
             case NodeStats():
                 return [Answer(token, self._stats(message, now))]
             case Sums() | Manifest() | Changes() | Verify() | Reach() if (
                 message.incarnation != self.store.identity.incarnation
             ):
-                return [Answer(token, Error(Stale.code, "another incarnation of this server is meant"))]
+                return [Answer(token, Error(Stale.code, "request is for another incarnation of this server"))]
             case Sums():
                 return [Answer(token, SumsAre(*self.store.summary()))]
             case Manifest():
@@ -283,7 +283,7 @@ class WebServer:
         identity = self.store.identity
         if job.start_nonce != identity.start_nonce:
             self.counters["jobs of another catalog"] += 1
-            return [Log("error", "refused a job of a start of the balancer that this server does not follow")]
+            return [Log("error", "rejected a job from a balancer run that this server has not joined")]
         if isinstance(job, Drop):
             op = DropRecords(job.records, identity.incarnation, self.epoch, job.decision)
             return [Write("drop", op, PagesDrop(), 0)]
