@@ -41,7 +41,7 @@ _END_MAX_BYTES: Final = 4096
 _Line = TypeVar("_Line")
 
 
-class Head(Struct):
+class BackupHeader(Struct):
     """The first line of a backup manifest: the format version, and the cluster id in hex."""
 
     dws_backup: int
@@ -110,7 +110,7 @@ class Archive:
                     number += 1
                     yield _decoded(decode, last, f"{file.name}, line {number}")
                 last = line
-            end = _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, its last line")
+            end = _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, last line")
             if end.pages != number - 1:
                 raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {end.pages:,}")
 
@@ -120,7 +120,7 @@ class Archive:
             _check_head(file)
             file.seek(max(file.tell(), file.seek(0, os.SEEK_END) - _END_MAX_BYTES))
             last = file.read().rstrip(b"\n").rpartition(b"\n")[2]
-            return _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, its last line")
+            return _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, last line")
 
     def baseline(self) -> str:
         """Return the name that `set_baseline` stored, or an empty string."""
@@ -189,9 +189,9 @@ class WritableArchive(Archive):
         self._waiting_bytes += size
         self.new_bytes += size
         if len(self._waiting) >= _WAITING_MAX or self._waiting_bytes >= _WAITING_BYTES_MAX:
-            self._settle()
+            self._flush()
 
-    def _settle(self) -> None:
+    def _flush(self) -> None:
         """Sync the pending objects, rename them to their final names, and sync their directories."""
         _sync(self._waiting.values())
         folders = set()
@@ -210,7 +210,7 @@ class WritableArchive(Archive):
         path = self.new_path()
         end = End(0, 0, False)
         with path.open("xb") as file:
-            file.write(encode(Head(FORMAT, cluster)) + b"\n")
+            file.write(encode(BackupHeader(FORMAT, cluster)) + b"\n")
             for entry in entries:
                 file.write(encode(entry) + b"\n")
                 end.pages += 1
@@ -221,7 +221,7 @@ class WritableArchive(Archive):
         """Make the pending objects durable, then publish the manifest. Return the new backup's name."""
         with manifest.open("ab") as file:
             file.write(msgspec.json.encode(end) + b"\n")
-        self._settle()
+        self._flush()
         _sync([manifest])
         backup = datetime.now(UTC).strftime(_NAME)
         # The new backup must sort last even if the clock went back, or `keep` would delete it.
@@ -302,7 +302,7 @@ def _fsync(path: Path) -> None:
 
 
 def _check_head(file: BinaryIO) -> None:
-    head = _decoded(msgspec.json.Decoder(Head).decode, file.readline(), f"{file.name}, its first line")
+    head = _decoded(msgspec.json.Decoder(BackupHeader).decode, file.readline(), f"{file.name}, line 1")
     if head.dws_backup > FORMAT:
         raise DwsError(f"{file.name} has backup format {head.dws_backup}, which requires a newer dws release")
 

@@ -21,10 +21,10 @@ from dws.stores.catalog_tables import (
     RandomBytes,
     new_nonce,
     number_key,
-    of_one,
     open_catalog,
     put_records,
     put_server,
+    standalone_head,
     start_key,
     write_start,
 )
@@ -33,7 +33,7 @@ from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directo
 from dws.temporary_pages import expiry_after_rebuild
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
-_TRANSACTION: Final = 10_000  # records in one transaction
+_RECORDS_PER_TRANSACTION: Final = 10_000  # records in one transaction
 
 
 def write_rebuilt(
@@ -64,14 +64,15 @@ def write_rebuilt(
         environment, tables = open_catalog(path / _REBUILDING, map_bytes)
         try:
             with environment.begin(write=True) as txn:
-                write_start(txn, tables, of_one(cluster, epoch, rebuilt=True), new_nonce(random_bytes))
+                head = standalone_head(cluster, epoch, rebuilt=True)
+                write_start(txn, tables, head, new_nonce(random_bytes))
                 txn.put(b"decision", number_key(decision), db=tables.meta)
                 for start in starts:
                     txn.put(start_key(*start), b"", db=tables.starts)
                 for server in servers:
                     put_server(txn, tables, server)
             remaining = (replace(each, expires=expiry_after_rebuild(each)) for each in records)
-            while some := list(itertools.islice(remaining, _TRANSACTION)):
+            while some := list(itertools.islice(remaining, _RECORDS_PER_TRANSACTION)):
                 with environment.begin(write=True) as txn:
                     put_records(txn, tables, some)
         except (lmdb.MapFullError, lmdb.DiskError) as error:
@@ -90,11 +91,11 @@ def _swap(path: Path) -> Path | None:
             name for n in numbers if not (name := path / f"{CATALOG_NAME}.before-rebuild-{n}").exists()
         )
         os.link(current, kept)
-    put_in_place(path, path / _REBUILDING)
+    install_catalog(path, path / _REBUILDING)
     return kept
 
 
-def put_in_place(path: Path, made: Path) -> None:
+def install_catalog(path: Path, made: Path) -> None:
     """Rename a complete, synced catalog file over the directory's catalog, which must not be open."""
     # The lock file belongs to the old catalog. LMDB creates a new one.
     (path / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)

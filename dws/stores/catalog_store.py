@@ -27,19 +27,19 @@ from dws.stores.catalog_tables import (
     JOURNAL_FORMAT,
     MAP_BYTES,
     POSITION,
-    Fixed,
     RandomBytes,
+    StoredHead,
     decision_number,
     forget_key,
     head_of,
     last_nonce,
     new_nonce,
     number_key,
-    of_one,
     open_catalog,
     put_records,
     put_server,
-    read_fixed,
+    read_stored_head,
+    standalone_head,
     start_key,
     write_start,
 )
@@ -60,32 +60,32 @@ FORGET_FACTOR: Final = 4
 #: The file that holds decisions not yet checkpointed to LMDB.
 JOURNAL_NAME: Final = "catalog.journal"
 #: A larger commit bypasses the journal and gets its own LMDB transaction.
-_NOTED_MAX_BYTES: Final = 64 * KIB
+_JOURNAL_RECORD_MAX_BYTES: Final = 64 * KIB
 #: The journal is checkpointed to LMDB after this long without a commit.
-_REST_S: Final = 0.05
+_IDLE_S: Final = 0.05
 
 _decode_batch = msgspec.msgpack.Decoder(RememberedBatch).decode
 
 
-class Decided(Struct, array_like=True):
+class DecisionGroup(Struct, array_like=True):
     """Decisions that were committed together, and the wall-clock time of the commit."""
 
     at: float
     decisions: list[Decision]
 
 
-_decode_decided = msgspec.msgpack.Decoder(Decided).decode
+_decode_group = msgspec.msgpack.Decoder(DecisionGroup).decode
 
 
 def _remembered(decision: Decision, decided_at: float) -> RememberedBatch:
     return RememberedBatch(decision.version, decided_at + decision.keep_s)
 
 
-class _Newer:
+class _JournalOnly:
     """Decisions that are only in the journal. Replaced rather than cleared, because readers take no lock."""
 
     def __init__(self) -> None:
-        self.steps: list[Decided] = []
+        self.groups: list[DecisionGroup] = []
         self.outcomes: dict[bytes, RememberedBatch] = {}
 
 
@@ -114,8 +114,8 @@ class LmdbCatalogStore:
         self._wall_clock = wall_clock
         self._failure: Exception | None = None
         self._journal: Journal | None = None
-        self._newer = _Newer()
-        self._writing_down = threading.Lock()
+        self._pending = _JournalOnly()
+        self._checkpoint_lock = threading.Lock()
         self._committed_at = 0.0
         make_directory(path)
         with ExitStack() as undo:
@@ -125,7 +125,7 @@ class LmdbCatalogStore:
             clear_rebuilding(path)
             self._environment, self._tables = open_catalog(path / CATALOG_NAME, map_bytes)
             undo.callback(self._environment.close)
-            self._take_in_journal()
+            self._replay_journal()
             self.head = self._open_head(random_bytes)
             sync_directory(path)
             undo.pop_all()
@@ -139,30 +139,30 @@ class LmdbCatalogStore:
         try:
             journal, self._journal = self._journal, None
             if journal is not None:
-                self._end_journal(journal)
+                self._close_journal(journal)
         finally:
             self._environment.close()
             self._lock.close()
 
     def load(self) -> Iterator[Record]:
         """Yield all records in arbitrary order, from a snapshot taken when iteration starts."""
-        with self._writing_down:
-            steps, txn = list(self._newer.steps), self._environment.begin()
-        newer: dict[str, Record | None] = {}
-        for step in steps:
-            for decision in step.decisions:
-                newer |= {record.name: record for record in decision.puts}
-                newer |= dict.fromkeys(decision.removes)
+        with self._checkpoint_lock:
+            groups, txn = list(self._pending.groups), self._environment.begin()
+        pending: dict[str, Record | None] = {}
+        for group in groups:
+            for decision in group.decisions:
+                pending |= {record.name: record for record in decision.puts}
+                pending |= dict.fromkeys(decision.removes)
         with txn, txn.cursor(db=self._tables.pages) as cursor:
             for raw in cursor.iternext(keys=False):
                 record = decode_record(raw)
-                if record.name not in newer:
+                if record.name not in pending:
                     yield record
-        yield from (each for each in newer.values() if each is not None)
+        yield from (each for each in pending.values() if each is not None)
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         """Return the result of a committed batch, or None if the batch is unknown or past its `forget_at`."""
-        remembered = self._newer.outcomes.get(batch)
+        remembered = self._pending.outcomes.get(batch)
         if remembered is None:
             with self._environment.begin() as txn:
                 raw = txn.get(batch, db=self._tables.batches)
@@ -183,31 +183,31 @@ class LmdbCatalogStore:
         full. Nothing is written in either case. Raises lmdb.Error if the disk fails, and then Refused on
         every later call until the catalog is reopened.
         """
-        step = Decided(self._wall_clock(), list(decisions))
-        if self._failure is None and self._note(step, epoch):
+        group = DecisionGroup(self._wall_clock(), list(decisions))
+        if self._failure is None and self._append_to_journal(group, epoch):
             return
-        self._write_down()
+        self._checkpoint()
         with self._writing(decisions) as txn:
             self._check_epoch(txn, epoch)
-            self._decide(txn, step)
+            self._apply(txn, group)
 
     def rest(self) -> float | None:
         """Checkpoint the journal if the writer has been idle long enough. Return the seconds until the next
         call, or None if no call is needed before the next commit. Raises the same errors as `commit`."""
-        if not self._newer.steps or self._failure is not None:
+        if not self._pending.groups or self._failure is not None:
             return None
-        wait_s = self._committed_at + _REST_S - time.monotonic()
+        wait_s = self._committed_at + _IDLE_S - time.monotonic()
         if wait_s > 0:
             return wait_s
-        self._write_down()
+        self._checkpoint()
         return None
 
     # -- the journal ---------------------------------------------------------------------
 
-    def _note(self, step: Decided, epoch: int) -> bool:
+    def _append_to_journal(self, group: DecisionGroup, epoch: int) -> bool:
         """Append the decisions to the journal. Return False if they do not fit or there is no journal."""
-        text = encode(step)
-        if self._journal is None or len(text) > _NOTED_MAX_BYTES:
+        text = encode(group)
+        if self._journal is None or len(text) > _JOURNAL_RECORD_MAX_BYTES:
             return False
         # This transaction writes nothing. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as txn:
@@ -218,54 +218,56 @@ class LmdbCatalogStore:
             except (OSError, SyncFailed) as failure:
                 self._failure = failure
                 raise
-        for decision in step.decisions:
+        for decision in group.decisions:
             if any(decision.batch):
-                self._newer.outcomes[decision.batch] = _remembered(decision, step.at)
-        self._newer.steps.append(step)
+                self._pending.outcomes[decision.batch] = _remembered(decision, group.at)
+        self._pending.groups.append(group)
         self._committed_at = time.monotonic()
         return True
 
-    def _write_down(self) -> None:
+    def _checkpoint(self) -> None:
         """Copy the journal's decisions to LMDB and rewind the journal."""
-        if self._journal is not None and self._newer.steps:
-            self._take_in_newer(self._journal)
-            self._journal.begin_again()
+        if self._journal is not None and self._pending.groups:
+            self._flush_journal(self._journal)
+            self._journal.rewind()
 
-    def _take_in_newer(self, journal: Journal, head: Fixed | None = None) -> None:
-        with self._writing_down:
-            self._take_in(self._newer.steps, journal.number, head)
-            self._newer = _Newer()
+    def _flush_journal(self, journal: Journal, head: StoredHead | None = None) -> None:
+        with self._checkpoint_lock:
+            self._apply_groups(self._pending.groups, journal.number, head)
+            self._pending = _JournalOnly()
 
-    def _take_in(self, steps: Sequence[Decided], number: int, head: Fixed | None = None) -> None:
+    def _apply_groups(
+        self, groups: Sequence[DecisionGroup], number: int, head: StoredHead | None = None
+    ) -> None:
         """Write decisions to LMDB, with the last journal record's `number` and an optional new header."""
-        with self._writing([decision for step in steps for decision in step.decisions]) as txn:
-            for step in steps:
-                self._decide(txn, step)
+        with self._writing([decision for group in groups for decision in group.decisions]) as txn:
+            for group in groups:
+                self._apply(txn, group)
             txn.put(JOURNAL, number_key(number), db=self._tables.meta)
             if head is not None:
                 txn.put(b"head", encode(head), db=self._tables.meta)
 
-    def _take_in_journal(self) -> None:
+    def _replay_journal(self) -> None:
         """Apply and delete the journal that a killed balancer left behind, if there is one."""
         path = self.path / JOURNAL_NAME
         with self._environment.begin() as txn:
-            last = read_fixed(txn, self._tables)
+            last = read_stored_head(txn, self._tables)
             nonce = last_nonce(txn, self._tables)
             taken = int.from_bytes(txn.get(JOURNAL, b"", db=self._tables.meta))
         if last is not None:
-            steps = [_decode_decided(text) for text in read(path, start_key(last.epoch, nonce), taken)]
-            if steps:
-                self._take_in(steps, taken + len(steps))
+            groups = [_decode_group(text) for text in read(path, start_key(last.epoch, nonce), taken)]
+            if groups:
+                self._apply_groups(groups, taken + len(groups))
         path.unlink(missing_ok=True)
 
-    def _end_journal(self, journal: Journal) -> None:
+    def _close_journal(self, journal: Journal) -> None:
         """Checkpoint and delete the journal. If the disk is full, the next open replays it instead."""
         journal.close()
         if self._failure is not None:
             return
         head = self.head
         with suppress(Full):
-            self._take_in_newer(journal, of_one(head.cluster, head.epoch, rebuilt=head.rebuilt))
+            self._flush_journal(journal, standalone_head(head.cluster, head.epoch, rebuilt=head.rebuilt))
             (self.path / JOURNAL_NAME).unlink()
 
     # -- transactions --------------------------------------------------------------------
@@ -278,7 +280,7 @@ class LmdbCatalogStore:
         try:
             with self._environment.begin(write=True) as txn:
                 yield txn
-                self._forget(txn, FORGET_FACTOR * len(decisions))
+                self._expire_batches(txn, FORGET_FACTOR * len(decisions))
         except (lmdb.MapFullError, lmdb.DiskError) as error:
             records = sum(len(decision.puts) for decision in decisions)
             raise Full(f"{self.path}: not enough space for {records:,} catalog entries: {error}") from error
@@ -287,20 +289,20 @@ class LmdbCatalogStore:
             raise
 
     def _check_epoch(self, txn: "lmdb.Transaction[bytes]", epoch: int) -> None:
-        last = read_fixed(txn, self._tables)
+        last = read_stored_head(txn, self._tables)
         if last is None or last.epoch != epoch:
             found = "none" if last is None else last.epoch
-            raise Stale(f"{self.path}: cannot commit in epoch {epoch}: the catalog's latest epoch is {found}")
+            raise Stale(f"{self.path}: cannot commit in epoch {epoch}: the catalog is at epoch {found}")
 
-    def _decide(self, txn: "lmdb.Transaction[bytes]", step: Decided) -> None:
+    def _apply(self, txn: "lmdb.Transaction[bytes]", group: DecisionGroup) -> None:
         tables = self._tables
-        for decision in step.decisions:
+        for decision in group.decisions:
             if decision.puts:
                 put_records(txn, tables, decision.puts)
             for name in decision.removes:
                 txn.delete(page_key(name), db=tables.pages)
             if any(decision.batch):
-                remembered = _remembered(decision, step.at)
+                remembered = _remembered(decision, group.at)
                 txn.put(decision.batch, encode(remembered), db=tables.batches)
                 txn.put(forget_key(remembered.forget_at, decision.batch), b"", db=tables.forget)
             if decision.server is not None:
@@ -310,7 +312,7 @@ class LmdbCatalogStore:
             if decision.number > decision_number(txn, tables):
                 txn.put(b"decision", number_key(decision.number), db=tables.meta)
 
-    def _forget(self, txn: "lmdb.Transaction[bytes]", limit: int) -> None:
+    def _expire_batches(self, txn: "lmdb.Transaction[bytes]", limit: int) -> None:
         """Delete up to `limit` expired batch ids, oldest first."""
         now = self._wall_clock()
         cursor = txn.cursor(db=self._tables.forget)
@@ -335,8 +337,8 @@ class LmdbCatalogStore:
                     "other balancers. To run this one alone, stop the others and pass `--peers none`"
                 )
             txn.delete(POSITION, db=tables.meta)
-            last = read_fixed(txn, tables) or of_one(random_bytes(16), 0)
-            now = Fixed(JOURNAL_FORMAT, last.cluster, last.epoch + 1, last.rebuilt)
+            last = read_stored_head(txn, tables) or standalone_head(random_bytes(16), 0)
+            now = StoredHead(JOURNAL_FORMAT, last.cluster, last.epoch + 1, last.rebuilt)
             nonce = new_nonce(random_bytes)
             write_start(txn, tables, now, nonce)
             txn.delete(JOURNAL, db=tables.meta)

@@ -48,7 +48,7 @@ _NONCE_MASK: Final = (1 << 63) - 1
 RandomBytes = Callable[[int], bytes]
 
 
-class Fixed(Struct):
+class StoredHead(Struct):
     """The catalog header as stored on disk."""
 
     format: int
@@ -57,9 +57,9 @@ class Fixed(Struct):
     rebuilt: bool
 
 
-def of_one(cluster: bytes, epoch: int, *, rebuilt: bool = False) -> Fixed:
+def standalone_head(cluster: bytes, epoch: int, *, rebuilt: bool = False) -> StoredHead:
     """Return the catalog header for a single balancer (not in HA mode)."""
-    return Fixed(FORMAT, cluster, epoch, rebuilt)
+    return StoredHead(FORMAT, cluster, epoch, rebuilt)
 
 
 class _Format(Struct):
@@ -68,7 +68,7 @@ class _Format(Struct):
     format: int
 
 
-class Tables(NamedTuple):
+class CatalogTables(NamedTuple):
     """Handles of the catalog's LMDB databases."""
 
     meta: Any
@@ -80,11 +80,11 @@ class Tables(NamedTuple):
 
 
 _decode_format = msgspec.msgpack.Decoder(_Format).decode
-_decode_fixed = msgspec.msgpack.Decoder(Fixed).decode
+_decode_head = msgspec.msgpack.Decoder(StoredHead).decode
 _decode_server = msgspec.msgpack.Decoder(KnownServer).decode
 
 
-def open_catalog(file: Path, map_bytes: int) -> tuple[lmdb.Environment, Tables]:
+def open_catalog(file: Path, map_bytes: int) -> tuple[lmdb.Environment, CatalogTables]:
     """Open or create the catalog file. Raises Refused, without writing, if its format is unknown."""
     environment = open_environment(file, map_bytes=map_bytes, databases=8, readahead=True)
     try:
@@ -96,28 +96,30 @@ def open_catalog(file: Path, map_bytes: int) -> tuple[lmdb.Environment, Tables]:
                 since = txn.get(READ_SINCE, db=meta)
                 raise wrong_format(file, "catalog", str(found), str(FORMAT), since)
             txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
-            return environment, Tables(
-                *(environment.open_db(name.encode(), txn=txn) for name in Tables._fields)
+            return environment, CatalogTables(
+                *(environment.open_db(name.encode(), txn=txn) for name in CatalogTables._fields)
             )
     except BaseException:
         environment.close()
         raise
 
 
-def read_fixed(txn: "lmdb.Transaction[bytes]", tables: Tables) -> Fixed | None:
+def read_stored_head(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> StoredHead | None:
     raw = txn.get(b"head", db=tables.meta)
-    return None if raw is None else _decode_fixed(raw)
+    return None if raw is None else _decode_head(raw)
 
 
-def decision_number(txn: "lmdb.Transaction[bytes]", tables: Tables) -> int:
+def decision_number(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> int:
     return int.from_bytes(txn.get(b"decision", b"", db=tables.meta))
 
 
-def _last_number(txn: "lmdb.Transaction[bytes]", tables: Tables) -> int:
+def _last_number(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> int:
     return int.from_bytes(txn.get(b"last-number", b"", db=tables.meta))
 
 
-def head_of(txn: "lmdb.Transaction[bytes]", tables: Tables, last: Fixed, nonce: int) -> CatalogHead:
+def head_of(
+    txn: "lmdb.Transaction[bytes]", tables: CatalogTables, last: StoredHead, nonce: int
+) -> CatalogHead:
     cursor = txn.cursor(db=tables.servers)
     servers = [_decode_server(raw) for raw in cursor.iternext(keys=False)]
     last_number = max([_last_number(txn, tables), *(server.number for server in servers)])
@@ -129,21 +131,21 @@ def new_nonce(random_bytes: RandomBytes) -> int:
     return int.from_bytes(random_bytes(8)) & _NONCE_MASK
 
 
-def write_start(txn: "lmdb.Transaction[bytes]", tables: Tables, fixed: Fixed, nonce: int) -> None:
+def write_start(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, head: StoredHead, nonce: int) -> None:
     """Write the catalog header and record a balancer start for its epoch."""
-    if fixed.epoch >= 1 << EPOCH_BITS:
-        raise Refused(f"the catalog has run out of epochs: {fixed.epoch} does not fit in {EPOCH_BITS} bits")
-    txn.put(b"head", encode(fixed), db=tables.meta)
-    txn.put(start_key(fixed.epoch, nonce), b"", db=tables.starts)
+    if head.epoch >= 1 << EPOCH_BITS:
+        raise Refused(f"the catalog has run out of epochs: {head.epoch} does not fit in {EPOCH_BITS} bits")
+    txn.put(b"head", encode(head), db=tables.meta)
+    txn.put(start_key(head.epoch, nonce), b"", db=tables.starts)
 
 
-def put_records(txn: "lmdb.Transaction[bytes]", tables: Tables, records: Sequence[Record]) -> None:
+def put_records(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, records: Sequence[Record]) -> None:
     by_key = {page_key(record.name): encode(record) for record in records}
     # With sorted keys, the cursor is usually already on the right B-tree leaf.
     txn.cursor(db=tables.pages).putmulti(sorted(by_key.items()))
 
 
-def put_server(txn: "lmdb.Transaction[bytes]", tables: Tables, server: KnownServer) -> None:
+def put_server(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, server: KnownServer) -> None:
     txn.put(number_key(server.number), encode(server), db=tables.servers)
     if server.number > _last_number(txn, tables):
         txn.put(b"last-number", number_key(server.number), db=tables.meta)
@@ -162,7 +164,7 @@ def forget_key(forget_at: float, batch: bytes) -> bytes:
     return number_key(max(0, math.ceil(forget_at))) + batch
 
 
-def last_nonce(txn: "lmdb.Transaction[bytes]", tables: Tables) -> int:
+def last_nonce(txn: "lmdb.Transaction[bytes]", tables: CatalogTables) -> int:
     """Return the nonce of the last balancer start, or 0 if there was none."""
     cursor = txn.cursor(db=tables.starts)
     return int.from_bytes(cursor.key()[8:]) if cursor.last() else 0

@@ -8,30 +8,30 @@ from collections.abc import Iterator
 from typing import Final
 
 from dws.stores import segments
-from dws.stores.page_index import Edits, Live
-from dws.stores.page_log import Entry, Lying, pages_in
+from dws.stores.page_index import Edits, LiveBytes
+from dws.stores.page_log import FrameMetadata, PageLocation, pages_in
 from dws.stores.segments import Draft, Segments, unpack_extent
 
 #: The tolerated fraction of garbage in all segments together.
 WASTE_SHARE: Final = 1 / 3
 #: The cost, in bytes of the move budget, of examining one page even if it is not moved.
-_LOOK_BYTES: Final = 256
+_SCAN_COST_BYTES: Final = 256
 
 
-class Cleaner:
+class Compactor:
     """The compactor of a page store's segments. Only `waste` may be called outside the writer thread.
 
     `has_inline` is True if LMDB may still hold page content (format 2).
     """
 
-    def __init__(self, of: Segments, live: Live, *, has_inline: bool) -> None:
+    def __init__(self, of: Segments, live: LiveBytes, *, has_inline: bool) -> None:
         self._segments = of
         self._live = live
         self._has_inline = has_inline
         # The key at which the scan of pages inside LMDB continues.
         self._inline_after = b""
         self._victim = 0
-        self._left: Iterator[Lying] | None = None
+        self._left: Iterator[PageLocation] | None = None
         # Segments that cannot be emptied because part of them is unreadable.
         self._stuck: set[int] = set()
 
@@ -50,13 +50,13 @@ class Cleaner:
         size_bytes = self._segments.sizes.get(last, 0)
         return self._live.by_segment.get(last, 0) < size_bytes * (1 - WASTE_SHARE / 2)
 
-    def start_anew(self) -> None:
+    def restart_scan(self) -> None:
         """Restart the scan, because the transaction with the last moves was aborted."""
         self._left = None
         self._inline_after = b""
 
     def move(
-        self, edits: Edits, draft: Draft, entry: Entry, bytes_max: int, *, all_waste: bool = False
+        self, edits: Edits, draft: Draft, entry: FrameMetadata, bytes_max: int, *, all_waste: bool = False
     ) -> None:
         """Copy about `bytes_max` bytes of live pages into the frame that is being built."""
         left_bytes = bytes_max
@@ -66,23 +66,23 @@ class Cleaner:
                 if victim is None:
                     break
                 self._victim, self._left = victim, self._pages(victim)
-            lying = next(self._left, None)
-            if lying is None:
+            located = next(self._left, None)
+            if located is None:
                 if edits.live_in(self._victim):
                     self._stuck.add(self._victim)
                 self._left = None
                 continue
-            left_bytes -= _LOOK_BYTES
+            left_bytes -= _SCAN_COST_BYTES
             if (
-                edits.get("places", lying.key) == lying.extent
-                and (data := self._read(lying.extent)) is not None
+                edits.get("places", located.key) == located.extent
+                and (data := self._read(located.extent)) is not None
             ):
-                self._put(edits, draft, entry, lying.key, data)
+                self._put(edits, draft, entry, located.key, data)
                 left_bytes -= len(data)
         if self._has_inline and left_bytes > 0:
             self._move_inline(edits, draft, entry, left_bytes)
 
-    def _move_inline(self, edits: Edits, draft: Draft, entry: Entry, left_bytes: int) -> None:
+    def _move_inline(self, edits: Edits, draft: Draft, entry: FrameMetadata, left_bytes: int) -> None:
         cursor = edits.txn.cursor(db=edits.tables.inline)
         more = cursor.set_range(self._inline_after)
         while more and left_bytes > 0:
@@ -91,12 +91,12 @@ class Cleaner:
                 data = cursor.value()
                 self._put(edits, draft, entry, key, data)
                 left_bytes -= len(data)
-            left_bytes -= _LOOK_BYTES
+            left_bytes -= _SCAN_COST_BYTES
             self._inline_after = key + b"\0"
             more = cursor.next()
         self._has_inline = more
 
-    def _put(self, edits: Edits, draft: Draft, entry: Entry, key: bytes, data: bytes) -> None:
+    def _put(self, edits: Edits, draft: Draft, entry: FrameMetadata, key: bytes, data: bytes) -> None:
         edits.move(key, draft.add(data))
         entry.moved.append((key, len(data)))
 
@@ -116,7 +116,7 @@ class Cleaner:
         share, victim = min(shares, default=(1.0, 0))
         return victim if share < 1 - WASTE_SHARE / 2 else None
 
-    def _pages(self, segment: int) -> Iterator[Lying]:
+    def _pages(self, segment: int) -> Iterator[PageLocation]:
         for frame in self._segments.frames(segment):
             yield from pages_in(frame)
 

@@ -18,7 +18,7 @@ _BLOCK_BYTES: Final = 4096
 _PROBE_BYTES: Final = 4096
 
 
-class Doubts:
+class DirectReadCheck:
     """A one-time check that direct reads really reach a disk. It logs a warning if they do not."""
 
     def __init__(self) -> None:
@@ -50,8 +50,8 @@ class DiskReads:
     the read itself. If the file system does not support direct reads, the data may come from the cache.
     """
 
-    def __init__(self, doubts: Doubts) -> None:
-        self._doubts = doubts
+    def __init__(self, direct_check: DirectReadCheck) -> None:
+        self._direct_check = direct_check
         self._path: Path | None = None
         self._descriptor = -1
         self._is_direct = False
@@ -83,7 +83,7 @@ class DiskReads:
         self._descriptor, self._is_direct = _open_direct(path)
         self._path = path
         if not self._is_direct:
-            self._doubts.warn(path, "does not support O_DIRECT")
+            self._direct_check.warn(path, "does not support O_DIRECT")
 
     def _close(self) -> None:
         if self._descriptor >= 0:
@@ -94,7 +94,7 @@ class DiskReads:
         """Fill `buffer` from `offset` and return the number of bytes read."""
         if not self._is_direct:
             os.posix_fadvise(self._descriptor, offset, len(buffer), os.POSIX_FADV_DONTNEED)
-        before = self._doubts.before()
+        before = self._direct_check.before()
         length = 0
         while length < len(buffer):
             count = os.preadv(self._descriptor, [buffer[length:]], offset + length)
@@ -102,11 +102,11 @@ class DiskReads:
             if not count or length % _BLOCK_BYTES:
                 break  # the end of the file
         if length:
-            self._doubts.after(path, before)
+            self._direct_check.after(path, before)
         return length
 
 
-def put_out_of_memory(path: Path) -> None:
+def evict_from_cache(path: Path) -> None:
     """Evict a file from the kernel's page cache, except for dirty or mapped parts. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -121,9 +121,9 @@ class DiskProbe:
     It keeps the file open, so that running out of file descriptors is not mistaken for a disk failure.
     """
 
-    def __init__(self, path: Path, doubts: Doubts) -> None:
+    def __init__(self, path: Path, direct_check: DirectReadCheck) -> None:
         self._path = path
-        self._doubts = doubts
+        self._direct_check = direct_check
         self._descriptor = -1
         self._buffer = mmap.mmap(-1, _PROBE_BYTES)  # aligned, as O_DIRECT requires
 
@@ -132,10 +132,10 @@ class DiskProbe:
         if self._descriptor < 0:
             self._descriptor, is_direct = _open_direct(self._path)
             if not is_direct:
-                self._doubts.warn(self._path, "does not support O_DIRECT")
-        before = self._doubts.before()
+                self._direct_check.warn(self._path, "does not support O_DIRECT")
+        before = self._direct_check.before()
         os.preadv(self._descriptor, [self._buffer], 0)
-        self._doubts.after(self._path, before)
+        self._direct_check.after(self._path, before)
 
     def close(self) -> None:
         if self._descriptor >= 0:

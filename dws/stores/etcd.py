@@ -54,8 +54,8 @@ _FILES: Final = ("ca", "cert", "key")
 _CONNECTIONS_MAX: Final = 16
 
 #: The interval between probes of the local member after it failed, and the timeout of each probe.
-_HOME_AGAIN_S: Final = 10.0
-_HOME_WITHIN_S: Final = 0.1
+_LOCAL_RETRY_S: Final = 10.0
+_LOCAL_PROBE_S: Final = 0.1
 
 #: The gRPC codes of temporary failures: cancelled, unknown, deadline exceeded, resource exhausted, internal
 #: and unavailable. All other codes are permanent errors.
@@ -164,7 +164,7 @@ class _Member:
         self.port = port
         self.protocol = protocol
         self.session = session
-        self.is_local = _is_here(host)
+        self.is_local = _is_local(host)
         self.in_flight = 0
         """The number of requests in flight to this member."""
 
@@ -196,7 +196,7 @@ class Etcd:
         # Members are in order of preference. A member that fails moves to the end.
         self._members.sort(key=lambda member: not member.is_local)
         self._local = self._members[0] if self._members[0].is_local else None
-        self._local_retry_at = 0.0
+        self._probe_at = 0.0
         self._prefix = f"{address.prefix}/"
 
     @classmethod
@@ -266,15 +266,15 @@ class Etcd:
             self._members.remove(member)
             self._members.append(member)
             if member is self._local:
-                self._local_retry_at = time.monotonic() + _HOME_AGAIN_S
+                self._probe_at = time.monotonic() + _LOCAL_RETRY_S
 
     def _prefer_local(self, timeout_s: float) -> None:
         """Prefer the member on this host again, once a probe shows that it can reach the other members."""
         with self._lock:
-            if self._local is None or self._members[0] is self._local or time.monotonic() < self._local_retry_at:
+            if self._local is None or self._members[0] is self._local or time.monotonic() < self._probe_at:
                 return
-            self._local_retry_at = time.monotonic() + _HOME_AGAIN_S
-        within_s = min(_HOME_WITHIN_S, timeout_s / 4)
+            self._probe_at = time.monotonic() + _LOCAL_RETRY_S
+        within_s = min(_LOCAL_PROBE_S, timeout_s / 4)
         try:
             _post(self._local, "kv/range", {"key": self._key(""), "count_only": True}, within_s, within_s)
         except (_Unavailable, DwsError):
@@ -377,7 +377,7 @@ def _response_error(detail: str) -> Exception:
     return Refused(f"etcd rejected the request: {decoded.message}")
 
 
-def _is_here(host: str) -> bool:
+def _is_local(host: str) -> bool:
     """Return True if `host` is a local address, which is tested by binding a socket to it."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -7,7 +7,7 @@ writer thread calls `commit`, and one checker thread verifies stored pages.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import Struct, field
 
@@ -125,6 +125,14 @@ class OpResult(Struct):
     text: str = ""
 
 
+class StoreUsage(NamedTuple):
+    """A page store's usage. `bytes_free` is the smaller of the remaining quota and the free disk space."""
+
+    pages: int
+    bytes_stored: int
+    bytes_free: int
+
+
 class PageStore(Protocol):
     """A store of pages, keyed by (name, version). One version never overwrites another.
 
@@ -168,7 +176,7 @@ class PageStore(Protocol):
     def changes(self, since: int, limit: int) -> list[Change] | None:
         """Return up to `limit` changes after number `since`, or None if they were trimmed from the log."""
 
-    def usage(self) -> tuple[int, int, int]:
+    def usage(self) -> StoreUsage:
         """Return the number of pages, their total size, and the free space."""
 
     def place(self) -> bytes:

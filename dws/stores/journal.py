@@ -50,21 +50,21 @@ class Journal:
             self.close()
             raise
 
-    def append(self, text: bytes) -> bool:
+    def append(self, payload: bytes) -> bool:
         """Durably append a record, or return False if it does not fit.
 
         Raises SyncFailed or OSError, in which case the record may or may not have been written.
         """
-        step = _framed(self._key, self.number + 1, text)
-        if self._end + len(step) > JOURNAL_BYTES:
+        record = _framed(self._key, self.number + 1, payload)
+        if self._end + len(record) > JOURNAL_BYTES:
             return False
-        self._write(step, self._end)
+        self._write(record, self._end)
         sync_file(self._descriptor, self._path)
-        self._end += len(step)
+        self._end += len(record)
         self.number += 1
         return True
 
-    def begin_again(self) -> None:
+    def rewind(self) -> None:
         """Reuse the file from its start. The store must have durably saved all records and `number` first."""
         self._end = 0
 
@@ -85,14 +85,14 @@ def read(path: Path, key: bytes, after: int) -> Iterator[bytes]:
         return
     begin, number = 0, after + 1
     while begin + _HEAD_BYTES <= len(data):
-        text_begin = begin + _HEAD_BYTES
-        end = text_begin + int.from_bytes(data[begin + _DIGEST_BYTES : text_begin])
-        if _framed(key, number, data[text_begin:end]) != data[begin:end]:
+        payload_begin = begin + _HEAD_BYTES
+        end = payload_begin + int.from_bytes(data[begin + _DIGEST_BYTES : payload_begin])
+        if _framed(key, number, data[payload_begin:end]) != data[begin:end]:
             return
-        yield data[text_begin:end]
+        yield data[payload_begin:end]
         begin, number = end, number + 1
 
 
-def _framed(key: bytes, number: int, text: bytes) -> bytes:
-    digest = blake3(key + number.to_bytes(8) + text).digest(_DIGEST_BYTES)
-    return digest + len(text).to_bytes(4) + text
+def _framed(key: bytes, number: int, payload: bytes) -> bytes:
+    digest = blake3(key + number.to_bytes(8) + payload).digest(_DIGEST_BYTES)
+    return digest + len(payload).to_bytes(4) + payload

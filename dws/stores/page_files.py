@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.limits import MIB
-from dws.stores.disk_reads import put_out_of_memory
+from dws.stores.disk_reads import evict_from_cache
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
 OPEN_FILES_MAX: Final = 64  # for staged files and page files each; others are reopened on demand
@@ -180,7 +180,7 @@ class PageFiles:
     def path(self, key: bytes) -> Path:
         return self._fanout[key[0]] / f"{key[9:].hex()}-{key[1:9].hex()}"
 
-    def settle(self, number: int, held: set[bytes]) -> set[bytes]:
+    def reconcile(self, number: int, held: set[bytes]) -> set[bytes]:
         """Delete the files in bucket `number` that a crash left without a record in `held`.
 
         Return the keys in `held` whose files are missing.
@@ -196,7 +196,7 @@ class PageFiles:
         """
         staged.rename(self.path(key))
 
-    def take_out(self, key: bytes, staged: Path) -> None:
+    def undo_add(self, key: bytes, staged: Path) -> None:
         """Move a page's file back to its staging path, undoing `add`."""
         self.path(key).rename(staged)
 
@@ -213,11 +213,11 @@ class PageFiles:
 
     def read(self, key: bytes, offset: int, length: int) -> bytes:
         """Return `length` bytes of a page (fewer at end of file). Raises OSError, including ENOENT."""
-        opened = self._borrow(key)
+        opened = self._acquire(key)
         try:
             return os.pread(opened.descriptor, length, offset)
         finally:
-            self._give_back(opened)
+            self._release(opened)
 
     def size(self, key: bytes) -> int:
         """Return the size of a page's file. Raises OSError."""
@@ -241,7 +241,7 @@ class PageFiles:
 
     def forget(self, key: bytes) -> None:
         """Evict a page's file from the kernel's page cache. Raises OSError."""
-        put_out_of_memory(self.path(key))
+        evict_from_cache(self.path(key))
 
     def close(self) -> None:
         with self._lock:
@@ -249,7 +249,7 @@ class PageFiles:
                 os.close(opened.descriptor)
             self._open.clear()
 
-    def _borrow(self, key: bytes) -> _Open:
+    def _acquire(self, key: bytes) -> _Open:
         oldest = None
         with self._lock:
             opened = self._open.get(key)
@@ -264,7 +264,7 @@ class PageFiles:
             self._drop(oldest)
         return opened
 
-    def _give_back(self, opened: _Open) -> None:
+    def _release(self, opened: _Open) -> None:
         with self._lock:
             opened.readers -= 1
             last = opened.dropped and not opened.readers

@@ -16,24 +16,24 @@ import lmdb
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record, decode_record
 from dws.names import bucket_of, record_hash
-from dws.stores.page_tables import State, Tables, change_key, inline_key, page_key_of
+from dws.stores.page_tables import PageTables, StoreState, change_key, inline_key, page_key_of
 from dws.stores.segments import unpack_extent
 
 #: The number of changes kept for reports. A balancer that is further behind compares buckets instead.
 LOG_MAX_CHANGES: Final = 1024
 #: The oldest changes are trimmed in groups. Trimming one per commit cost two more LMDB page writes each time.
-_FORGOTTEN_CHANGES: Final = 64
+_TRIM_CHANGES: Final = 64
 # A change of 1,000 pages with the longest names takes 1.4 MiB, so the log also needs a size limit.
 LOG_MAX_BYTES: Final = 64 * MIB
 #: The approximate size of one page's metadata in a frame.
-TEXT_BYTES: Final = 200
+METADATA_BYTES: Final = 200
 _MASK_64: Final = (1 << 64) - 1
 
 #: Updated values by key. None marks a deleted key.
 Layer = dict[bytes, bytes | None]
 
 
-class Newer:
+class PendingIndex:
     """Index updates that are not yet checkpointed to LMDB, by table."""
 
     __slots__ = ("changes", "inline", "lists", "places", "records")
@@ -46,7 +46,7 @@ class Newer:
         self.changes: Layer = {}
 
 
-class Live:
+class LiveBytes:
     """The live bytes in each segment: every page counts its size plus METADATA_BYTES.
 
     Only the total, `bytes`, may be read outside the writer thread.
@@ -65,10 +65,10 @@ class Live:
             del self.by_segment[segment]
 
 
-class Counted(NamedTuple):
+class IndexCounters(NamedTuple):
     """The store's counters, and the number of the oldest change that is still in the change log."""
 
-    state: State
+    state: StoreState
     oldest: int
 
 
@@ -76,26 +76,27 @@ class Edits:
     """The index updates of one transaction. They are invisible to other readers until `merge`."""
 
     def __init__(
-        self, tables: Tables, txn: "lmdb.Transaction[bytes]", newer: Newer, counted: Counted, live: Live
-    ) -> None:
+        self, tables: PageTables, txn: "lmdb.Transaction[bytes]", pending: PendingIndex,
+        counters: IndexCounters, live: LiveBytes,
+    ) -> None:  # fmt: skip
         """Start a set of updates. `txn` is used to read the checkpoint in LMDB."""
-        state, self._oldest = counted
+        state, self._oldest = counters
         self.txn = txn
         self.tables = tables
         self._live = live
         self._growth: dict[int, int] = {}
-        self._newer = newer
-        self._mine = Newer()
+        self._pending = pending
+        self._mine = PendingIndex()
         self.number = state.number
         self._pages = state.pages
         self._bytes = state.bytes
         self._log_bytes = state.log_bytes
         self._sums = list(state.sums)
-        self.left_bytes = 0
+        self.freed_bytes = 0
         """The bytes in segments that this transaction turned into garbage."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        for layers in (self._mine, self._newer):
+        for layers in (self._mine, self._pending):
             layer: Layer = getattr(layers, table)
             if key in layer:
                 return layer[key]
@@ -111,7 +112,7 @@ class Edits:
 
     def held(self, keys: Iterable[bytes]) -> set[bytes]:
         """Return the keys that have a record."""
-        known = [self._mine.records, self._newer.records]
+        known = [self._mine.records, self._pending.records]
         written, found = [], set()
         for key in keys:
             for layer in known:
@@ -124,13 +125,13 @@ class Edits:
         found.update(key for key, _ in self.txn.cursor(db=self.tables.records).getmulti(written))
         return found
 
-    def add(self, key: bytes, record: Record, encoded: bytes, lies: bytes) -> None:
+    def add(self, key: bytes, record: Record, encoded: bytes, location: bytes) -> None:
         """Add a page. `location` is its extent if the page is small, otherwise its list of chunk digests."""
         self._mine.records[key] = encoded
         if record.size > INLINE_MAX_BYTES:
-            self._mine.lists[key] = lies
+            self._mine.lists[key] = location
         else:
-            self._settle(inline_key(key), lies)
+            self._set_extent(inline_key(key), location)
         self._count(key, record, 1)
 
     def drop(self, key: bytes) -> Record | None:
@@ -142,14 +143,14 @@ class Edits:
         if record.size > INLINE_MAX_BYTES:
             self._mine.lists[key] = None
         else:
-            self._leave(inline_key(key))
+            self._clear_extent(inline_key(key))
         self._count(key, record, -1)
         return record
 
     def move(self, key: bytes, extent: bytes) -> None:
         """Record that a small page's content has moved to `extent`."""
-        self._leave(key)
-        self._settle(key, extent)
+        self._clear_extent(key)
+        self._set_extent(key, extent)
 
     def log(self, encoded: bytes) -> None:
         """Append an encoded change to the change log."""
@@ -157,20 +158,20 @@ class Edits:
         self._mine.changes[change_key(self.number)] = encoded
         self._log_bytes += len(encoded)
 
-    def _settle(self, key: bytes, extent: bytes) -> None:
+    def _set_extent(self, key: bytes, extent: bytes) -> None:
         segment, _, size = unpack_extent(extent)
         self._mine.places[key] = extent
-        self._growth[segment] = self._growth.get(segment, 0) + TEXT_BYTES + size
+        self._growth[segment] = self._growth.get(segment, 0) + METADATA_BYTES + size
 
-    def _leave(self, key: bytes) -> None:
+    def _clear_extent(self, key: bytes) -> None:
         extent = self.get("places", key)
         if extent is None:
             self._mine.inline[key] = None
             return
         segment, _, size = unpack_extent(extent)
         self._mine.places[key] = None
-        self._growth[segment] = self._growth.get(segment, 0) - TEXT_BYTES - size
-        self.left_bytes += size
+        self._growth[segment] = self._growth.get(segment, 0) - METADATA_BYTES - size
+        self.freed_bytes += size
 
     def _count(self, key: bytes, record: Record, sign: int) -> None:
         bucket = bucket_of(record.version)
@@ -179,27 +180,27 @@ class Edits:
         self._pages += sign
         self._bytes += sign * record.size
 
-    def merge(self) -> Counted:
+    def merge(self) -> IndexCounters:
         """Publish the updates to readers and return the new counters. The transaction must be durable."""
         self._trim_log()
-        mine, newer = self._mine, self._newer
+        mine, pending = self._mine, self._pending
         # The order matters to lock-free readers: a record must be visible only while its content is.
-        newer.records.update({key: None for key, value in mine.records.items() if value is None})
-        newer.places.update(mine.places)
-        newer.inline.update(mine.inline)
-        newer.lists.update(mine.lists)
-        newer.changes.update(mine.changes)
-        newer.records.update(mine.records)
+        pending.records.update({key: None for key, value in mine.records.items() if value is None})
+        pending.places.update(mine.places)
+        pending.inline.update(mine.inline)
+        pending.lists.update(mine.lists)
+        pending.changes.update(mine.changes)
+        pending.records.update(mine.records)
         for segment, size in self._growth.items():
             self._live.add(segment, size)
-        state = State(self.number, self._pages, self._bytes, self._log_bytes, tuple(self._sums))
-        return Counted(state, self._oldest)
+        state = StoreState(self.number, self._pages, self._bytes, self._log_bytes, tuple(self._sums))
+        return IndexCounters(state, self._oldest)
 
     def _trim_log(self) -> None:
         """Drop the oldest changes that exceed the log's limits. The newest change is always kept."""
         kept = LOG_MAX_CHANGES
         if self.number - self._oldest >= kept:
-            kept -= _FORGOTTEN_CHANGES
+            kept -= _TRIM_CHANGES
         while self._oldest < self.number and (
             self.number - self._oldest >= kept or self._log_bytes > LOG_MAX_BYTES
         ):
@@ -209,11 +210,13 @@ class Edits:
             self._oldest += 1
 
 
-def write_down(environment: lmdb.Environment, tables: Tables, newer: Newer, meta: dict[bytes, bytes]) -> None:
+def write_index(
+    environment: lmdb.Environment, tables: PageTables, pending: PendingIndex, meta: dict[bytes, bytes]
+) -> None:
     """Durably write the pending index updates and the `meta` entries to LMDB. Raises lmdb.Error."""
     with environment.begin(write=True) as txn:
-        for name in Newer.__slots__:
-            layer: Layer = getattr(newer, name)
+        for name in PendingIndex.__slots__:
+            layer: Layer = getattr(pending, name)
             # With sorted keys, the cursor is usually already on the right B-tree leaf.
             cursor = txn.cursor(db=getattr(tables, name))
             cursor.putmulti(sorted((key, value) for key, value in layer.items() if value is not None))

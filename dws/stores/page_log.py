@@ -16,7 +16,7 @@ from dws.stores.page_tables import inline_key, record_key
 from dws.stores.segments import Frame, pack_extent
 
 
-class Entry(Struct, array_like=True):
+class FrameMetadata(Struct, array_like=True):
     """The metadata of one frame: encoded changes, the chunk digests of each added large page, and the keys
     and sizes of moved small pages. `identity` and `cursor` are set only if they changed."""
 
@@ -28,49 +28,49 @@ class Entry(Struct, array_like=True):
 
 
 encode_entry = msgspec.msgpack.encode
-_decode = msgspec.msgpack.Decoder(Entry).decode
+_decode = msgspec.msgpack.Decoder(FrameMetadata).decode
 
 
-class Lying(NamedTuple):
+class PageLocation(NamedTuple):
     """A small page's index key, and the location of its content in a segment."""
 
     key: bytes
     extent: bytes
 
 
-def pages_in(frame: Frame) -> Iterator[Lying]:
+def pages_in(frame: Frame) -> Iterator[PageLocation]:
     """Yield every small page whose content is in the frame, including pages deleted since."""
-    entry = _decode(frame.text)
+    entry = _decode(frame.metadata)
     changes = [decode_change(raw) for raw in entry.changes]
-    yield from _lying(frame, entry, changes)
+    yield from _locations(frame, entry, changes)
 
 
-def do_again(frame: Frame, edits: Edits) -> Entry:
+def replay_frame(frame: Frame, edits: Edits) -> FrameMetadata:
     """Apply a frame's metadata to the index and return that metadata. Raises msgspec.DecodeError."""
-    entry = _decode(frame.text)
+    entry = _decode(frame.metadata)
     changes = [decode_change(raw) for raw in entry.changes]
-    lying = _lying(frame, entry, changes)
+    located = _locations(frame, entry, changes)
     lists = iter(entry.lists)
     for raw, change in zip(entry.changes, changes, strict=True):
         for record in change.added:
-            lies = next(lists) if record.size > INLINE_MAX_BYTES else next(lying).extent
-            edits.add(record_key(record.name, record.version), record, encode(record), lies)
+            location = next(lists) if record.size > INLINE_MAX_BYTES else next(located).extent
+            edits.add(record_key(record.name, record.version), record, encode(record), location)
         for gone in change.dropped:
             edits.drop(record_key(gone.name, gone.version))
         edits.log(raw)
-    for key, extent in lying:
+    for key, extent in located:
         edits.move(key, extent)
     return entry
 
 
-def _lying(frame: Frame, entry: Entry, changes: list[Change]) -> Iterator[Lying]:
+def _locations(frame: Frame, entry: FrameMetadata, changes: list[Change]) -> Iterator[PageLocation]:
     segment, offset, _ = frame.data
     for change in changes:
         for record in change.added:
             if record.size <= INLINE_MAX_BYTES:
                 key = inline_key(record_key(record.name, record.version))
-                yield Lying(key, pack_extent(segment, offset, record.size))
+                yield PageLocation(key, pack_extent(segment, offset, record.size))
                 offset += record.size
     for key, size in entry.moved:
-        yield Lying(key, pack_extent(segment, offset, size))
+        yield PageLocation(key, pack_extent(segment, offset, size))
         offset += size

@@ -21,11 +21,11 @@ from blake3 import blake3
 from dws.errors import OverBound, Refused
 from dws.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
 from dws.messages import Change, Dropped, Record, decode_change, decode_record
-from dws.stores.disk_reads import DiskProbe, DiskReads, Doubts
+from dws.stores.disk_reads import DirectReadCheck, DiskProbe, DiskReads
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.page_files import PageFiles
-from dws.stores.page_index import Layer, Newer
-from dws.stores.page_tables import Tables, change_key, find_tables, inline_key, record_key
+from dws.stores.page_index import Layer, PendingIndex
+from dws.stores.page_tables import PageTables, change_key, find_tables, inline_key, record_key
 from dws.stores.segments import SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
@@ -37,9 +37,9 @@ DAMAGED_MAX: Final = 1000
 #: Sorts after every key.
 _LAST: Final = b"\xff" * 32
 #: Errors that mean this process is out of resources. They do not indicate that a page is damaged.
-_OUR_LACK: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+_RESOURCE_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 #: The minimum interval between log messages about these errors, because every read may fail at once.
-_TELL_LACK_S: Final = 10.0
+_RESOURCE_LOG_S: Final = 10.0
 
 _DIGEST_BYTES: Final = 32
 
@@ -104,18 +104,18 @@ class PageReader:
     """
 
     def __init__(
-        self, environment: lmdb.Environment, tables: Tables, files: PageFiles, segments: SegmentReader
+        self, environment: lmdb.Environment, tables: PageTables, files: PageFiles, segments: SegmentReader
     ) -> None:
         self.damaged: list[Dropped] = []
         self._environment = environment
         self._tables = tables
-        self._newer = Newer()
+        self._pending = PendingIndex()
         """Readers must take a reference to this object before they begin an LMDB transaction."""
         self._files = files
         self._segments = segments
-        self._doubts = Doubts()
-        self._probe = DiskProbe(Path(environment.path()), self._doubts)
-        self._lack_told_at = -_TELL_LACK_S
+        self._direct_check = DirectReadCheck()
+        self._probe = DiskProbe(Path(environment.path()), self._direct_check)
+        self._resource_logged_at = -_RESOURCE_LOG_S
 
     def close(self) -> None:
         self._probe.close()
@@ -140,8 +140,8 @@ class PageReader:
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
         """Lazily yield the `get` result for each page. All reads share one transaction, because starting a
         transaction costs as much as reading a page."""
-        newer = self._newer
-        extents, table, read = newer.places, self._tables.places, self._read_extent
+        pending = self._pending
+        extents, table, read = pending.places, self._tables.places, self._read_extent
         with self._environment.begin() as txn:
             for name, version in pages:
                 key = record_key(name, version)
@@ -150,19 +150,23 @@ class PageReader:
                 if extent is not None:
                     yield read(key, extent)
                     continue
-                data = self._get("inline", small, newer, txn)
-                yield self._get_file(name, key, newer, txn) if data is None else data
+                data = self._get("inline", small, pending, txn)
+                yield self._get_file(name, key, pending, txn) if data is None else data
 
-    def _get(self, table: str, key: bytes, newer: Newer, txn: "lmdb.Transaction[bytes]") -> bytes | None:
-        layer: Layer = getattr(newer, table)
+    def _get(
+        self, table: str, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
+    ) -> bytes | None:
+        layer: Layer = getattr(pending, table)
         if key in layer:
             return layer[key]
         found: bytes | None = txn.get(key, db=getattr(self._tables, table))
         return found
 
-    def _get_file(self, name: str, key: bytes, newer: Newer, txn: "lmdb.Transaction[bytes]") -> bytes | None:
+    def _get_file(
+        self, name: str, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
+    ) -> bytes | None:
         """Return the content of a page that has its own file, looking up its record in `txn`."""
-        raw = self._get("records", key, newer, txn)
+        raw = self._get("records", key, pending, txn)
         if raw is None:
             return None
         record = decode_record(raw)
@@ -187,20 +191,20 @@ class PageReader:
 
     def digest_list(self, name: str, version: int) -> bytes | None:
         """Return the page's concatenated chunk digests (b"" for one chunk), or None if it is not stored."""
-        key, newer = record_key(name, version), self._newer
+        key, pending = record_key(name, version), self._pending
         with self._environment.begin() as txn:
-            digests = self._get("lists", key, newer, txn)
-            if digests is None and self._get("records", key, newer, txn) is not None:
+            digests = self._get("lists", key, pending, txn)
+            if digests is None and self._get("records", key, pending, txn) is not None:
                 return b""
         return digests
 
     def look(self, name: str, version: int) -> tuple[Record, bytes | None] | None:
         """Return a page's record and, up to INLINE_MAX_BYTES, its unverified content. None if not stored."""
-        key, newer = record_key(name, version), self._newer
+        key, pending = record_key(name, version), self._pending
         with self._environment.begin() as txn:
-            raw = self._get("records", key, newer, txn)
-            extent = self._get("places", inline_key(key), newer, txn)
-            data = None if extent is not None else self._get("inline", inline_key(key), newer, txn)
+            raw = self._get("records", key, pending, txn)
+            extent = self._get("places", inline_key(key), pending, txn)
+            data = None if extent is not None else self._get("inline", inline_key(key), pending, txn)
         if raw is None:
             return None
         return decode_record(raw), data if extent is None else self._read_extent(key, extent)
@@ -243,9 +247,9 @@ class PageReader:
         """Return a bucket's records after the cursor `after`, and the next cursor (empty at the end)."""
         records: list[Record] = []
         start = last = bytes((bucket,)) + after
-        newer = self._newer
+        pending = self._pending
         with self._environment.begin() as txn:
-            for key, raw in self._walk("records", start, bytes((bucket,)) + _LAST, newer, txn):
+            for key, raw in self._walk("records", start, bytes((bucket,)) + _LAST, pending, txn):
                 if key == start:
                     continue
                 if len(records) == limit:
@@ -260,13 +264,13 @@ class PageReader:
         """
         found: list[Change] = []
         size = 0
-        newer = self._newer
+        pending = self._pending
         with self._environment.begin() as txn:
             cursor = txn.cursor(db=self._tables.changes)
             written = cursor.key() if cursor.last() else b""
-            if since == int.from_bytes(max([written, *list(newer.changes)])):
+            if since == int.from_bytes(max([written, *list(pending.changes)])):
                 return found
-            for key, encoded in self._walk("changes", change_key(since + 1), _LAST, newer, txn):
+            for key, encoded in self._walk("changes", change_key(since + 1), _LAST, pending, txn):
                 size += len(encoded)
                 if key != change_key(since + 1 + len(found)) or len(found) == limit:
                     break
@@ -276,10 +280,10 @@ class PageReader:
         return found or None
 
     def _walk(
-        self, table: str, first: bytes, last: bytes, newer: Newer, txn: "lmdb.Transaction[bytes]"
+        self, table: str, first: bytes, last: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and values from `first` to `last` in order, merging pending updates with LMDB."""
-        layer: Layer = getattr(newer, table)
+        layer: Layer = getattr(pending, table)
         # `list` takes an atomic snapshot while the writer may be adding items.
         ahead = deque(sorted(item for item in list(layer.items()) if first <= item[0] <= last))
         cursor: Any = txn.cursor(db=getattr(self._tables, table))
@@ -305,7 +309,7 @@ class PageReader:
     def check(self, parts: Sequence[Part]) -> list[int]:
         """Verify the parts against their digests and return a verdict for each (see PageChecker)."""
         found = [NOT_THERE] * len(parts)
-        with DiskReads(self._doubts) as disk:
+        with DiskReads(self._direct_check) as disk:
             checks = PageChecks(self._files, self._segments, disk)
             # Read in disk order.
             extents = [self._extent(record_key(part.name, part.version)) or b"" for part in parts]
@@ -314,30 +318,30 @@ class PageReader:
         return found
 
     def _check_part(self, part: Part, checks: PageChecks) -> int:
-        key, newer = record_key(part.name, part.version), self._newer
+        key, pending = record_key(part.name, part.version), self._pending
         with self._environment.begin() as txn:
-            raw = self._get("records", key, newer, txn)
-            extent = self._get("places", inline_key(key), newer, txn)
-            data = self._get("inline", inline_key(key), newer, txn)
-            digests = self._get("lists", key, newer, txn)
+            raw = self._get("records", key, pending, txn)
+            extent = self._get("places", inline_key(key), pending, txn)
+            data = self._get("inline", inline_key(key), pending, txn)
+            digests = self._get("lists", key, pending, txn)
         if raw is None:
             return NOT_THERE
         record = decode_record(raw)
         try:
             if record.size > INLINE_MAX_BYTES:
-                is_right = digests is not None and checks.large(key, record, digests, part)
+                is_intact = digests is not None and checks.large(key, record, digests, part)
             elif extent is not None:
-                is_right = checks.small(record, extent, part)
+                is_intact = checks.small(record, extent, part)
             else:
-                is_right = _has_digest(data or b"", record)
+                is_intact = _has_digest(data or b"", record)
         except FileNotFoundError:
             if extent is not None and self._extent(key) not in (None, extent):
                 return self._check_part(part, checks)  # compaction moved the page
-            is_right = False
+            is_intact = False
         except OSError as error:
             # A lack of resources must not be reported as lost data.
-            return NOT_THERE if error.errno in _OUR_LACK else UNREADABLE
-        if is_right:
+            return NOT_THERE if error.errno in _RESOURCE_ERRORS else UNREADABLE
+        if is_intact:
             return GOOD
         # A concurrent delete of the page also removes its file, which is not damage.
         return WRONG if self._record(key) == record else NOT_THERE
@@ -360,16 +364,16 @@ class PageReader:
             self.damaged.append(found)
 
     def _record(self, key: bytes) -> Record | None:
-        newer = self._newer
+        pending = self._pending
         with self._environment.begin() as txn:
-            raw = self._get("records", key, newer, txn)
+            raw = self._get("records", key, pending, txn)
         return None if raw is None else decode_record(raw)
 
     def _extent(self, key: bytes) -> bytes | None:
         """Return the location of a small page in the segments, given its record key."""
-        newer = self._newer
+        pending = self._pending
         with self._environment.begin() as txn:
-            return self._get("places", inline_key(key), newer, txn)
+            return self._get("places", inline_key(key), pending, txn)
 
     def _read_extent(self, key: bytes, extent: bytes) -> bytes | None:
         """Return a small page's content, or None if the page was deleted meanwhile or is unreadable."""
@@ -378,8 +382,8 @@ class PageReader:
         try:
             data = self._segments.read(segment, offset, size)
         except OSError as error:
-            if error.errno in _OUR_LACK:
-                self._tell_lack(error)
+            if error.errno in _RESOURCE_ERRORS:
+                self._log_resource_error(error)
                 return None
         if len(data) == size:
             return data
@@ -398,9 +402,9 @@ class PageReader:
         try:
             data = self._files.read(key, offset, wanted)
         except OSError as error:
-            if error.errno in _OUR_LACK:
+            if error.errno in _RESOURCE_ERRORS:
                 # Report the page as absent. The client tries another replica and may return later.
-                self._tell_lack(error)
+                self._log_resource_error(error)
                 return None
             data = None
         if data is None or len(data) < wanted:
@@ -410,10 +414,10 @@ class PageReader:
             return None
         return data
 
-    def _tell_lack(self, error: OSError) -> None:
+    def _log_resource_error(self, error: OSError) -> None:
         now = time.monotonic()
-        if now >= self._lack_told_at + _TELL_LACK_S:
-            self._lack_told_at = now
+        if now >= self._resource_logged_at + _RESOURCE_LOG_S:
+            self._resource_logged_at = now
             _log.error("cannot read page files: out of file descriptors or memory: %s", error)
 
 

@@ -39,7 +39,7 @@ FORMAT_SINCE: Final = b"0.1.0"
 _KEYS_MAX: Final = 16_384
 
 
-class State(Struct, frozen=True, array_like=True):
+class StoreState(Struct, frozen=True, array_like=True):
     """A page store's counters, which are updated in the same transactions as its records."""
 
     number: int = 0  # of the last change
@@ -49,7 +49,7 @@ class State(Struct, frozen=True, array_like=True):
     sums: tuple[int, ...] = (0,) * MANIFEST_BUCKETS
 
 
-class Head(Struct, frozen=True, array_like=True):
+class IndexCheckpoint(Struct, frozen=True, array_like=True):
     """The segment position that the LMDB index covers, and the live bytes of each segment at that point."""
 
     segment: int = 0
@@ -58,7 +58,7 @@ class Head(Struct, frozen=True, array_like=True):
     live: dict[int, int] = {}
 
 
-class Tables(NamedTuple):
+class PageTables(NamedTuple):
     """Handles of the page index's LMDB databases."""
 
     meta: Any
@@ -69,7 +69,7 @@ class Tables(NamedTuple):
     changes: Any
 
 
-def open_tables(environment: lmdb.Environment) -> Tables:
+def open_tables(environment: lmdb.Environment) -> PageTables:
     """Open or create the index's databases. Raises Refused if the store's format is unknown."""
     with environment.begin(write=True) as txn:
         meta = environment.open_db(b"meta", txn=txn)
@@ -77,17 +77,17 @@ def open_tables(environment: lmdb.Environment) -> Tables:
             _check_format(environment, txn, meta)
         txn.put(b"format", FORMAT, db=meta)
         txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
-        return Tables(*(environment.open_db(name.encode(), txn=txn) for name in Tables._fields))
+        return PageTables(*(environment.open_db(name.encode(), txn=txn) for name in PageTables._fields))
 
 
-def find_tables(environment: lmdb.Environment) -> Tables:
+def find_tables(environment: lmdb.Environment) -> PageTables:
     """Open an existing store's databases read-only. Raises Refused if missing or of an unknown format."""
     try:
         # Use separate transactions: a read transaction is never committed, so its handles would be lost.
         meta = environment.open_db(b"meta", create=False)
         with environment.begin() as txn:
             _check_format(environment, txn, meta)
-        return Tables(*(environment.open_db(name.encode(), create=False) for name in Tables._fields))
+        return PageTables(*(environment.open_db(name.encode(), create=False) for name in PageTables._fields))
     except lmdb.NotFoundError:
         raise Refused(f"{environment.path()} is not a page store") from None
 
@@ -122,5 +122,5 @@ def change_key(number: int) -> bytes:
 
 encode_identity = encode_state = encode_head = msgspec.msgpack.encode
 decode_identity = msgspec.msgpack.Decoder(Identity).decode
-decode_state = msgspec.msgpack.Decoder(State).decode
-decode_head = msgspec.msgpack.Decoder(Head).decode
+decode_state = msgspec.msgpack.Decoder(StoreState).decode
+decode_head = msgspec.msgpack.Decoder(IndexCheckpoint).decode

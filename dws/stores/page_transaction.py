@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dws.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
 from dws.messages import Change, Dropped, Record, encode
-from dws.stores.cleaning import Cleaner
+from dws.stores.cleaning import Compactor
 from dws.stores.interface import (
     UNREADABLE,
     WRONG,
@@ -32,7 +32,7 @@ from dws.stores.interface import (
 )
 from dws.stores.page_files import PageFiles, StagedFiles
 from dws.stores.page_index import Edits
-from dws.stores.page_log import Entry, encode_entry
+from dws.stores.page_log import FrameMetadata, encode_entry
 from dws.stores.page_tables import encode_identity, inline_key, record_key
 from dws.stores.quarantine import Quarantine
 from dws.stores.segments import Segments, unpack_extent
@@ -44,12 +44,12 @@ _RECORD_BYTES: Final = 4 * KIB
 _RECORD_WRITES: Final = 3
 
 
-class Parts(NamedTuple):
+class StoreParts(NamedTuple):
     """The components of a page store that a transaction uses. `check` verifies pages as they were before the
     transaction. `report_links` is called with the record key of a damaged file before it is quarantined."""
 
     segments: Segments
-    cleaner: Cleaner
+    compactor: Compactor
     files: PageFiles
     staged: StagedFiles
     quarantine: Quarantine
@@ -57,7 +57,7 @@ class Parts(NamedTuple):
     report_links: Callable[[bytes], None]
 
 
-class Room(NamedTuple):
+class FreeSpace(NamedTuple):
     """The free bytes at the start of a transaction. A value may be negative if a limit was lowered."""
 
     quota: int  # the quota minus stored and staged bytes
@@ -67,15 +67,17 @@ class Room(NamedTuple):
 class PageTransaction:
     """A write transaction: call `apply`, then `commit` and `finish`, or `abandon`. Writer thread only."""
 
-    def __init__(self, parts: Parts, edits: Edits, identity: Identity, room: Room, *, anew: bool) -> None:
+    def __init__(
+        self, parts: StoreParts, edits: Edits, identity: Identity, space: FreeSpace, *, rotate: bool
+    ) -> None:
         """Begin a transaction. With `rotate`, its frame starts a new segment."""
         self._parts = parts
         self._edits = edits
         self._before = identity
         self._identity = identity
-        self._quota_room, self._disk_room = room
-        self._draft = parts.segments.draft(anew=anew)
-        self._entry = Entry()
+        self._quota_free, self._disk_free = space
+        self._draft = parts.segments.draft(rotate=rotate)
+        self._entry = FrameMetadata()
         self._consumed: set[int] = set()  # handles of the staged files that this transaction uses up
         self._added: dict[bytes, int] = {}  # record key → staged handle, for each added file
         self._removed: list[bytes] = []  # record keys whose files are to be deleted
@@ -103,11 +105,11 @@ class PageTransaction:
             self._identity = replace(self._identity, decision=operation.decision)
         return result
 
-    def clean(self, bytes_max: int, *, all_waste: bool = False) -> None:
+    def compact(self, bytes_max: int, *, all_waste: bool = False) -> None:
         """Add up to about `bytes_max` bytes of compaction work to this transaction."""
-        self._parts.cleaner.move(self._edits, self._draft, self._entry, bytes_max, all_waste=all_waste)
+        self._parts.compactor.move(self._edits, self._draft, self._entry, bytes_max, all_waste=all_waste)
 
-    def commit(self) -> Entry | None:
+    def commit(self) -> FrameMetadata | None:
         """Make the transaction durable and return its metadata, or None if it is empty. Raises like `apply`.
         """
         if self._added:
@@ -140,9 +142,9 @@ class PageTransaction:
 
     def abandon(self) -> None:
         """Roll back after an error that guarantees nothing became durable. Staged files remain staged."""
-        self._parts.cleaner.start_anew()
+        self._parts.compactor.restart_scan()
         for key, handle in self._added.items():
-            self._parts.files.take_out(key, self._parts.staged.path(handle))
+            self._parts.files.undo_add(key, self._parts.staged.path(handle))
 
     def _stale(self, operation: StoreBatch | DropRecords) -> str:
         """Return an error message if the operation has the wrong incarnation or epoch, else an empty string.
@@ -154,22 +156,22 @@ class PageTransaction:
             return f"stale write for epoch {operation.epoch}; this server is in epoch {mine.start_epoch}"
         return ""
 
-    def _remember(self, told: Remember) -> OpResult:
+    def _remember(self, operation: Remember) -> OpResult:
         self._identity = replace(
             self._identity,
-            cluster=told.cluster,
-            start_epoch=told.start_epoch,
-            start_nonce=told.start_nonce,
-            decision=max(told.decision, self._identity.decision),
+            cluster=operation.cluster,
+            start_epoch=operation.start_epoch,
+            start_nonce=operation.start_nonce,
+            decision=max(operation.decision, self._identity.decision),
         )
         return OpResult()
 
     def _store(self, batch: StoreBatch) -> OpResult:
         handles = {blob.staged for blob in batch.blobs if blob.data is None}
         missing = self._missing(batch.blobs)
-        fault = self._fault(missing.values()) or self._lack(missing.values())
-        if fault is not None:
-            return fault
+        error = self._validate(missing.values()) or self._reserve_space(missing.values())
+        if error is not None:
+            return error
         self._consumed |= handles
         if not missing:
             return OpResult()
@@ -190,12 +192,12 @@ class PageTransaction:
                 continue
             if record.size > INLINE_MAX_BYTES:
                 self._parts.report_links(key)
-            self._keep(key, record, page)
+            self._quarantine(key, record, page)
             self._delete(key)
             gone.append(Dropped(page.name, page.version))
         return OpResult(change=self._log([], gone)) if gone else OpResult()
 
-    def _keep(self, key: bytes, record: Record, page: Damaged) -> None:
+    def _quarantine(self, key: bytes, record: Record, page: Damaged) -> None:
         """Quarantine a page's content. This happens before its record is deleted, so if the transaction
         fails, the page is missing its content rather than serving corrupt content."""
         file = self._parts.files.path(key)
@@ -218,7 +220,7 @@ class PageTransaction:
             return False
         if record.size > INLINE_MAX_BYTES:
             self._removed.append(key)
-        self._quota_room += record.size
+        self._quota_free += record.size
         return True
 
     def _missing(self, blobs: Sequence[Blob]) -> dict[bytes, Blob]:
@@ -228,7 +230,7 @@ class PageTransaction:
             del missing[key]
         return missing
 
-    def _fault(self, blobs: Collection[Blob]) -> OpResult | None:
+    def _validate(self, blobs: Collection[Blob]) -> OpResult | None:
         """Return an error result if any blob does not match its record, otherwise None."""
         used = set(self._consumed)
         for blob in blobs:
@@ -253,32 +255,32 @@ class PageTransaction:
             return OpResult(code="bad-request", text=f"{record.name[:200]!r}: {text}")
         return None
 
-    def _lack(self, blobs: Collection[Blob]) -> OpResult | None:
+    def _reserve_space(self, blobs: Collection[Blob]) -> OpResult | None:
         """Reserve space for the blobs, or return an error result if they do not fit. Staged files were
         already charged to the quota when they were written."""
         wanted = sum(blob.record.size for blob in blobs if blob.data is not None)
         inline = sum(blob.record.size for blob in blobs if blob.record.size <= INLINE_MAX_BYTES)
         extras = sum(len(blob.record.packed_extra) for blob in blobs)
         written = inline + len(blobs) * _RECORD_BYTES + extras * _RECORD_WRITES
-        if wanted and wanted > self._quota_room:
-            return full(wanted, self._quota_room, "under the quota")
-        if written > self._disk_room:
-            return full(written, self._disk_room, "on the disk")
-        self._quota_room -= wanted
-        self._disk_room -= written
+        if wanted and wanted > self._quota_free:
+            return full(wanted, self._quota_free, "under the quota")
+        if written > self._disk_free:
+            return full(written, self._disk_free, "on the disk")
+        self._quota_free -= wanted
+        self._disk_free -= written
         return None
 
     def _write_pages(self, blobs: dict[bytes, Blob]) -> None:
         for key, blob in blobs.items():
             record = blob.record
             if record.size > INLINE_MAX_BYTES:
-                lies = blob.digest_list
-                self._entry.lists.append(lies)
+                location = blob.digest_list
+                self._entry.lists.append(location)
                 self._add_file(key, blob.staged)
             else:
                 data = self._parts.staged.read(blob.staged) if blob.data is None else blob.data
-                lies = self._draft.add(data)
-            self._edits.add(key, record, encode(record), lies)
+                location = self._draft.add(data)
+            self._edits.add(key, record, encode(record), location)
 
     def _add_file(self, key: bytes, handle: int) -> None:
         staged = self._parts.staged

@@ -59,7 +59,7 @@ class Quarantine:
         elif bytes_left is not None:
             _write(target, bytes_left)
             size = len(bytes_left)
-        told = {
+        details = {
             "name": record.name,
             "version": format_version(record.version),
             "reason": page.reason,
@@ -68,7 +68,7 @@ class Quarantine:
             "digest": record.digest.hex(),
             "set_aside": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         }
-        _write(self.directory / f"{stem}.json", json.dumps(told, indent=2).encode() + b"\n")
+        _write(self.directory / f"{stem}.json", json.dumps(details, indent=2).encode() + b"\n")
         sync_directory(self.directory)
         self._note(stem, size)
         self._evict()

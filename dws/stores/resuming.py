@@ -5,12 +5,12 @@ from typing import NamedTuple
 import lmdb
 
 from dws.stores.interface import Identity
-from dws.stores.page_index import Counted, Edits, Live, Newer, write_down
-from dws.stores.page_log import do_again
+from dws.stores.page_index import Edits, IndexCounters, LiveBytes, PendingIndex, write_index
+from dws.stores.page_log import replay_frame
 from dws.stores.page_tables import (
-    Head,
-    State,
-    Tables,
+    IndexCheckpoint,
+    PageTables,
+    StoreState,
     decode_head,
     decode_identity,
     decode_state,
@@ -18,21 +18,21 @@ from dws.stores.page_tables import (
     encode_identity,
     encode_state,
 )
-from dws.stores.segments import Position, Segments
+from dws.stores.segments import FramePosition, Segments
 
 
-class Known(NamedTuple):
+class RecoveredState(NamedTuple):
     """A page store's in-memory state. `pending` holds the index updates that are not in LMDB yet, `identity`
     is None in a new store, and `cursor` is the scrubber's position."""
 
-    counted: Counted
-    live: Live
-    newer: Newer
+    counters: IndexCounters
+    live: LiveBytes
+    pending: PendingIndex
     identity: Identity | None
     cursor: bytes
 
 
-def resume(environment: lmdb.Environment, tables: Tables, segments: Segments) -> Known:
+def resume(environment: lmdb.Environment, tables: PageTables, segments: Segments) -> RecoveredState:
     """Load the last checkpoint and replay the frames after it.
 
     Raises ValueError or msgspec.DecodeError if the store is damaged, and lmdb.Error or OSError on I/O errors.
@@ -42,27 +42,30 @@ def resume(environment: lmdb.Environment, tables: Tables, segments: Segments) ->
         cursor = txn.get(b"place") or b""
         changes = txn.cursor(db=tables.changes)
         oldest = int.from_bytes(changes.key()) if changes.first() else 0
-    state = State() if raw_state is None else decode_state(raw_state)
+    state = StoreState() if raw_state is None else decode_state(raw_state)
     identity = None if raw_identity is None else decode_identity(raw_identity)
-    head = Head() if raw_head is None else decode_head(raw_head)
-    counted, live, newer = Counted(state, oldest or state.number + 1), Live(head.live), Newer()
-    for frame in segments.resume(Position(head.segment, head.offset, head.number)):
+    head = IndexCheckpoint() if raw_head is None else decode_head(raw_head)
+    counters = IndexCounters(state, oldest or state.number + 1)
+    live, pending = LiveBytes(head.live), PendingIndex()
+    for frame in segments.resume(FramePosition(head.segment, head.offset, head.number)):
         with environment.begin() as txn:
-            edits = Edits(tables, txn, newer, counted, live)
-            entry = do_again(frame, edits)
-            counted = edits.merge()
+            edits = Edits(tables, txn, pending, counters, live)
+            entry = replay_frame(frame, edits)
+            counters = edits.merge()
         identity = identity if entry.identity is None else decode_identity(entry.identity)
         cursor = cursor if entry.cursor is None else entry.cursor
-    return Known(counted, live, newer, identity, cursor)
+    return RecoveredState(counters, live, pending, identity, cursor)
 
 
-def write_all_down(environment: lmdb.Environment, tables: Tables, known: Known, end: Position) -> None:
+def write_checkpoint(
+    environment: lmdb.Environment, tables: PageTables, known: RecoveredState, end: FramePosition
+) -> None:
     """Write the state to LMDB, so that the next recovery replays from `end`. Raises lmdb.Error."""
     meta = {
-        b"state": encode_state(known.counted.state),
-        b"log": encode_head(Head(*end, known.live.by_segment)),
+        b"state": encode_state(known.counters.state),
+        b"log": encode_head(IndexCheckpoint(*end, known.live.by_segment)),
         b"place": known.cursor,
     }
     if known.identity is not None:
         meta[b"identity"] = encode_identity(known.identity)
-    write_down(environment, tables, known.newer, meta)
+    write_index(environment, tables, known.pending, meta)

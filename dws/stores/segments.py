@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 
 from dws.limits import KIB, MIB
-from dws.stores.disk_reads import put_out_of_memory
+from dws.stores.disk_reads import evict_from_cache
 from dws.stores.store_directory import SyncFailed, make_directory, sync_directory, sync_file
 
 #: When a segment reaches this size, the next frame starts a new segment.
@@ -34,7 +34,7 @@ SEGMENT_BYTES: Final = 64 * MIB
 #: The maximum number of segments open for reading. Others are reopened on demand.
 _OPEN_MAX: Final = 256
 #: The zeros preallocated after a frame that extends the file, unless the frame is larger than this.
-_ROOM_BYTES: Final = 256 * KIB
+_PREALLOCATE_BYTES: Final = 256 * KIB
 #: Linux's limit on buffers per system call (IOV_MAX).
 _PIECES_MAX: Final = 1024
 
@@ -49,7 +49,7 @@ _EXTENT: Final = struct.Struct(">III")
 _ANY: Final = -1
 
 
-class Position(NamedTuple):
+class FramePosition(NamedTuple):
     """The location of a frame in the segments, and its frame number."""
 
     segment: int = 0
@@ -60,15 +60,15 @@ class Position(NamedTuple):
 class Frame(NamedTuple):
     """A stored frame: the position of its data, its encoded metadata, and the position of the next frame."""
 
-    data: Position
-    text: bytes
-    end: Position
+    data: FramePosition
+    metadata: bytes
+    end: FramePosition
 
 
 class Draft:
     """A frame being built in memory, and the position where it will be appended."""
 
-    def __init__(self, at: Position) -> None:
+    def __init__(self, at: FramePosition) -> None:
         self.at = at
         self.pieces: list[bytes | memoryview] = []
         self.data_bytes = 0
@@ -133,7 +133,7 @@ class SegmentReader:
     def forget(self, segment: int) -> None:
         """Evict a segment from the page cache, unless another process has it mapped. Raises OSError."""
         self._open.pop(segment, None)
-        put_out_of_memory(self.path(segment))
+        evict_from_cache(self.path(segment))
 
     def close(self) -> None:
         self._open.clear()
@@ -160,7 +160,7 @@ class Segments(SegmentReader):
         make_directory(directory)
         self.sizes = sizes_in(directory)
         self.bytes = sum(self.sizes.values())
-        self.end = Position()
+        self.end = FramePosition()
         # The active segment, which is opened on the first append.
         self._path = directory
         self._descriptor = -1
@@ -170,22 +170,22 @@ class Segments(SegmentReader):
         self._end_segment()
         super().close()
 
-    def draft(self, *, anew: bool = False) -> Draft:
+    def draft(self, *, rotate: bool = False) -> Draft:
         """Start a frame at the end of the log. With `rotate`, start a new segment even if there is space."""
-        if self.end.offset >= SEGMENT_BYTES or (anew and self.end.offset):
+        if self.end.offset >= SEGMENT_BYTES or (rotate and self.end.offset):
             self._end_segment()
-            self.end = Position(self.end.segment + 1, 0, self.end.number)
+            self.end = FramePosition(self.end.segment + 1, 0, self.end.number)
         return Draft(self.end)
 
-    def append(self, draft: Draft, text: bytes) -> None:
+    def append(self, draft: Draft, metadata: bytes) -> None:
         """Durably append a frame. On SyncFailed or OSError, the partial frame is removed."""
         assert draft.at == self.end
         segment, offset, number = self.end
-        head = _HEAD.pack(_MAGIC, number, draft.data_bytes, len(text))
+        head = _HEAD.pack(_MAGIC, number, draft.data_bytes, len(metadata))
         hashed = blake3(head)
         for piece in draft.pieces:
             hashed.update(piece)
-        pieces = [head, hashed.update(text).digest(_DIGEST_BYTES), *draft.pieces, text]
+        pieces = [head, hashed.update(metadata).digest(_DIGEST_BYTES), *draft.pieces, metadata]
         if self._descriptor < 0:
             self._path = self.path(segment)
             self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)
@@ -195,9 +195,9 @@ class Segments(SegmentReader):
             end = _write(self._descriptor, pieces, offset)
             if end > self._file_bytes:
                 self._file_bytes = end
-                if end - offset < _ROOM_BYTES and end < SEGMENT_BYTES:
-                    room = bytes(min(_ROOM_BYTES, SEGMENT_BYTES - end))
-                    self._file_bytes += os.pwrite(self._descriptor, room, end)
+                if end - offset < _PREALLOCATE_BYTES and end < SEGMENT_BYTES:
+                    space = bytes(min(_PREALLOCATE_BYTES, SEGMENT_BYTES - end))
+                    self._file_bytes += os.pwrite(self._descriptor, space, end)
             sync_file(self._descriptor, self._path)
         except (OSError, SyncFailed):
             os.ftruncate(self._descriptor, offset)
@@ -205,7 +205,7 @@ class Segments(SegmentReader):
             raise
         self.sizes[segment] = end
         self.bytes += end - offset
-        self.end = Position(segment, end, number + 1)
+        self.end = FramePosition(segment, end, number + 1)
 
     def remove(self, segment: int) -> None:
         """Delete a segment that has no live pages. Reads in progress still complete."""
@@ -222,7 +222,7 @@ class Segments(SegmentReader):
 
     # -- recovery and scanning ----------------------------------------------------------------
 
-    def resume(self, position: Position) -> Iterator[Frame]:
+    def resume(self, position: FramePosition) -> Iterator[Frame]:
         """Yield each valid frame from `position` on, then truncate the log after the last one.
 
         Raises ValueError if a damaged frame is followed by valid frames.
@@ -230,22 +230,22 @@ class Segments(SegmentReader):
         while True:
             frame = self._frame(position, checked=True)
             if frame is None:
-                following = Position(position.segment + 1, 0, position.number)
+                following = FramePosition(position.segment + 1, 0, position.number)
                 if (frame := self._frame(following, checked=True)) is None:
                     break
             yield frame
             position = frame.end
-        self._refuse_gap(position)
-        self._cut_off(position)
+        self._check_no_gap(position)
+        self._truncate_log(position)
 
     def frames(self, segment: int) -> Iterator[Frame]:
         """Yield the frames of a segment without verifying their checksums."""
-        position = Position(segment, 0, _ANY)
+        position = FramePosition(segment, 0, _ANY)
         while frame := self._frame(position, checked=False):
             yield frame
             position = frame.end
 
-    def _frame(self, at: Position, *, checked: bool) -> Frame | None:
+    def _frame(self, at: FramePosition, *, checked: bool) -> Frame | None:
         """Return the frame at this position, or None if it is absent or incomplete."""
         segment, offset, number = at
         try:
@@ -255,31 +255,31 @@ class Segments(SegmentReader):
         front = os.pread(descriptor, _FRONT_BYTES, offset)
         if len(front) < _FRONT_BYTES:
             return None
-        magic, its_number, data_bytes, text_bytes = _HEAD.unpack_from(front)
+        magic, its_number, data_bytes, metadata_bytes = _HEAD.unpack_from(front)
         if magic != _MAGIC or number not in (its_number, _ANY):
             return None
         start = offset + _FRONT_BYTES
-        text = os.pread(descriptor, text_bytes, start + data_bytes)
-        if len(text) < text_bytes:
+        metadata = os.pread(descriptor, metadata_bytes, start + data_bytes)
+        if len(metadata) < metadata_bytes:
             return None
         if checked:
             hashed = blake3(front[: _HEAD.size])
             for at_byte in range(0, data_bytes, MIB):
                 hashed.update(os.pread(descriptor, min(MIB, data_bytes - at_byte), start + at_byte))
-            if hashed.update(text).digest(_DIGEST_BYTES) != front[_HEAD.size :]:
+            if hashed.update(metadata).digest(_DIGEST_BYTES) != front[_HEAD.size :]:
                 return None
-        end = Position(segment, start + data_bytes + text_bytes, its_number + 1)
-        return Frame(Position(segment, start, its_number), text, end)
+        end = FramePosition(segment, start + data_bytes + metadata_bytes, its_number + 1)
+        return Frame(FramePosition(segment, start, its_number), metadata, end)
 
-    def _refuse_gap(self, end: Position) -> None:
+    def _check_no_gap(self, end: FramePosition) -> None:
         """Raise ValueError if a valid frame follows `end`, because only the last frame may be incomplete."""
-        last = (end, Position(end.segment + 1, 0, end.number))
-        later = [Position(segment, 0, _ANY) for segment in self.sizes if segment > end.segment + 1]
-        for at in (*filter(None, map(self._behind, last)), *later):
+        last = (end, FramePosition(end.segment + 1, 0, end.number))
+        later = [FramePosition(segment, 0, _ANY) for segment in self.sizes if segment > end.segment + 1]
+        for at in (*filter(None, map(self._next_position, last)), *later):
             if self._frame(at, checked=True):
                 raise ValueError(f"{self.path(end.segment)} is damaged at byte {end.offset:,}")
 
-    def _behind(self, at: Position) -> Position | None:
+    def _next_position(self, at: FramePosition) -> FramePosition | None:
         """Return the position after the frame at `at` according to its header, or None if it has no header.
         """
         if self.sizes.get(at.segment, 0) <= at.offset:
@@ -287,10 +287,10 @@ class Segments(SegmentReader):
         head = os.pread(self._opened(at.segment).descriptor, _HEAD.size, at.offset)
         if len(head) < _HEAD.size or not head.startswith(_MAGIC):
             return None
-        _, _, data_bytes, text_bytes = _HEAD.unpack(head)
-        return Position(at.segment, at.offset + _FRONT_BYTES + data_bytes + text_bytes, _ANY)
+        _, _, data_bytes, metadata_bytes = _HEAD.unpack(head)
+        return FramePosition(at.segment, at.offset + _FRONT_BYTES + data_bytes + metadata_bytes, _ANY)
 
-    def _cut_off(self, end: Position) -> None:
+    def _truncate_log(self, end: FramePosition) -> None:
         for segment in [segment for segment in self.sizes if segment > end.segment]:
             self.path(segment).unlink()
             self.bytes -= self.sizes.pop(segment)
@@ -299,11 +299,11 @@ class Segments(SegmentReader):
         if size < end.offset:
             # The file was truncated externally. Start a new segment, so that reads of the lost range fail
             # instead of returning new data.
-            self.end = Position(end.segment + 1, 0, end.number)
+            self.end = FramePosition(end.segment + 1, 0, end.number)
         elif size:
-            self._settle(end, size)
+            self._truncate(end, size)
 
-    def _settle(self, end: Position, size: int) -> None:
+    def _truncate(self, end: FramePosition, size: int) -> None:
         """Truncate the segment at `end` and sync it, because its writer may have been killed before syncing.
         """
         descriptor = os.open(self.path(end.segment), os.O_WRONLY)

@@ -13,16 +13,16 @@ import msgspec
 
 from dws.errors import Refused
 from dws.messages import encode
-from dws.stores.catalog_rebuild import put_in_place
-from dws.stores.catalog_store import Decided, LmdbCatalogStore
+from dws.stores.catalog_rebuild import install_catalog
+from dws.stores.catalog_store import DecisionGroup, LmdbCatalogStore
 from dws.stores.catalog_tables import (
     POSITION,
     SHARED_FORMAT,
-    Fixed,
     RandomBytes,
+    StoredHead,
     head_of,
     last_nonce,
-    read_fixed,
+    read_stored_head,
     write_start,
 )
 from dws.stores.interface import CatalogHead, Position, RememberedBatch, Step
@@ -43,16 +43,16 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
     position: Position
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:
-        self._coming: dict[bytes, RememberedBatch] = {}
+        self._unapplied: dict[bytes, RememberedBatch] = {}
         with self._environment.begin() as txn:
             raw = txn.get(POSITION, db=self._tables.meta)
             self.position = Position() if raw is None else _decode_position(raw)
-            last = read_fixed(txn, self._tables) or Fixed(SHARED_FORMAT, b"", 0, False)
+            last = read_stored_head(txn, self._tables) or StoredHead(SHARED_FORMAT, b"", 0, False)
             return head_of(txn, self._tables, last, last_nonce(txn, self._tables))
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         # Check unapplied entries first: a batch leaves that map only after it is in LMDB.
-        return self._coming.get(batch) or super().outcome(batch)
+        return self._unapplied.get(batch) or super().outcome(batch)
 
     def coming(self, steps: Sequence[Step]) -> None:
         """Let `outcome` report the batches of unapplied log entries. Call this on the thread that reads."""
@@ -60,7 +60,7 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
         for step in steps:
             for decision in step.entry.decisions:
                 if any(decision.batch):
-                    self._coming[decision.batch] = RememberedBatch(decision.version, now + decision.keep_s)
+                    self._unapplied[decision.batch] = RememberedBatch(decision.version, now + decision.keep_s)
 
     def take_in(self, steps: Sequence[Step]) -> None:
         """Durably apply log entries in order, either all or none. Raises the same errors as `commit`."""
@@ -76,17 +76,17 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
             for step in steps:
                 entry = step.entry
                 if (entry.epoch, entry.nonce) != (head.epoch, head.nonce):
-                    last = Fixed(SHARED_FORMAT, entry.cluster, entry.epoch, head.rebuilt)
+                    last = StoredHead(SHARED_FORMAT, entry.cluster, entry.epoch, head.rebuilt)
                     write_start(txn, self._tables, last, entry.nonce)
                     head = head_of(txn, self._tables, last, entry.nonce)
-                self._decide(txn, Decided(self._wall_clock(), entry.decisions))
+                self._apply(txn, DecisionGroup(self._wall_clock(), entry.decisions))
             txn.put(POSITION, encode(position), db=self._tables.meta)
-            last = read_fixed(txn, self._tables) or last
+            last = read_stored_head(txn, self._tables) or last
             head = head_of(txn, self._tables, last, head.nonce)
         self.position, self.head = position, head
         for step in steps:
             for decision in step.entry.decisions:
-                self._coming.pop(decision.batch, None)
+                self._unapplied.pop(decision.batch, None)
 
     def copy_to(self, target: Path) -> None:
         """Write a consistent snapshot of the catalog to one file. May be slow; any thread may call it."""
@@ -111,6 +111,6 @@ def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
         if current.exists():
             replaced.unlink(missing_ok=True)
             os.link(current, replaced)
-        put_in_place(path, copying)
+        install_catalog(path, copying)
     finally:
         lock.close()

@@ -34,7 +34,7 @@ from dws.stores.store_directory import (
     refuse_foreign,
     sync_directory,
 )
-from dws.stores.store_walk import Walked
+from dws.stores.store_walk import CheckResult
 from dws.stores.whole_files import write_whole
 
 _log = logging.getLogger("dws.store")
@@ -43,7 +43,7 @@ _log = logging.getLogger("dws.store")
 FAULTS_WITHIN_S: Final = 60.0
 #: With this many stores moved aside in one directory, the server refuses to start until an operator acts.
 ASIDE_MAX: Final = 16
-_LIFE: Final = "life.json"
+_MARKER: Final = "life.json"
 _FAULTS: Final = "faults.log"
 _ASIDE: Final = "aside"
 _REASON: Final = "reason.json"
@@ -52,10 +52,10 @@ _UNFINISHED: Final = ".part"
 #: delete page files that have no index.
 _STORE: Final = ("staging", "pages", "quarantine", SEGMENTS_NAME, f"{STORE_NAME}-lock", STORE_NAME)
 #: The maximum number of characters of a crash traceback to log.
-_SHOWN: Final = 2000
+_TRACEBACK_MAX_CHARS: Final = 2000
 
 #: A function that checks a store's consistency after an unclean shutdown.
-Walk = Callable[[Path], Walked]
+Walk = Callable[[Path], CheckResult]
 
 
 class StoreLife:
@@ -87,8 +87,8 @@ class StoreLife:
 
     def _begin(self, walk: Walk) -> None:
         self._finish_setting_aside()
-        last = self._last_life()
-        died_at = self._died_of_a_fault() if last is not None else None
+        last = self._previous_run()
+        died_at = self._previous_crash() if last is not None else None
         before = _fault_before(last or {})
         if not (self.path / STORE_NAME).exists():
             if any((self.path / "pages").glob("*/*")) or any((self.path / SEGMENTS_NAME).glob("*")):
@@ -96,15 +96,16 @@ class StoreLife:
         elif last is not None:
             # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
             again = died_at is not None and before is not None and died_at != before
-            self._judge("was killed or failed" if died_at is None else "crashed (fatal signal)", again, walk)
+            how = "was killed or failed" if died_at is None else "crashed with a fatal signal"
+            self._check_after_unclean_stop(how, again, walk)
         self._fault_before = None if self.set_aside else died_at
         self._began = time.monotonic()
-        write_whole(self.path / _LIFE, self._marker())
+        write_whole(self.path / _MARKER, self._marker())
         (self.path / _FAULTS).unlink(missing_ok=True)
 
     def _marker(self) -> str:
-        told = {"pid": os.getpid(), "began": time.time(), "fault_before": self._fault_before}
-        return json.dumps(told) + "\n"
+        content = {"pid": os.getpid(), "began": time.time(), "fault_before": self._fault_before}
+        return json.dumps(content) + "\n"
 
     def tick(self, now: float) -> None:
         """Forget the previous run's crash once this run has lasted FAULTS_WITHIN_S."""
@@ -112,13 +113,13 @@ class StoreLife:
             return
         self._fault_before = None
         # No fsync, because this runs in the serving loop. A truncated marker also means no earlier crash.
-        partial = self.path / f"{_LIFE}.new"
+        partial = self.path / f"{_MARKER}.new"
         try:
             partial.write_text(self._marker(), "utf-8")
-            os.replace(partial, self.path / _LIFE)
+            os.replace(partial, self.path / _MARKER)
         except OSError as error:
             # The disk may be full. Serving continues, but the next run may count the old crash as recent.
-            _log.warning("cannot clear the record of an earlier crash in %s: %s", self.path / _LIFE, error)
+            _log.warning("cannot clear the record of an earlier crash in %s: %s", self.path / _MARKER, error)
 
     def note_faults(self) -> None:
         """Write a traceback to faults.log if this process crashes with a fatal signal during this run."""
@@ -126,24 +127,24 @@ class StoreLife:
         self._faults_file = open(self.path / _FAULTS, "wb")  # noqa: SIM115
         faulthandler.enable(self._faults_file)
 
-    def _judge(self, how: str, again: bool, walk: Walk) -> None:
+    def _check_after_unclean_stop(self, how: str, again: bool, walk: Walk) -> None:
         """After an unclean shutdown, check the store and move it aside if it is unusable."""
         if again:
             within = f"the second time within {FAULTS_WITHIN_S:.0f} s of its start"
             self._set_aside(f"the server crashed twice with a fatal signal, {within}")
             return
         began = time.monotonic()
-        walked = walk(self.path)
+        result = walk(self.path)
         took_s = time.monotonic() - began
-        if walked.fault:
-            self._set_aside(f"after the server {how}: {walked.fault}")
+        if result.fault:
+            self._set_aside(f"after the server {how}: {result.fault}")
             return
-        self.lost = walked.damaged
-        _log.warning("the previous run %s; consistency check: %s, in %.2f s", how, walked.text, took_s)
+        self.lost = result.damaged
+        _log.warning("the previous run %s; consistency check: %s, in %.2f s", how, result.text, took_s)
 
     def end(self) -> None:
         """Record a clean shutdown and unlock the directory. The store must be closed already."""
-        (self.path / _LIFE).unlink()
+        (self.path / _MARKER).unlink()
         sync_directory(self.path)
         self.let_go()
 
@@ -155,17 +156,17 @@ class StoreLife:
             self._faults_file = None
         self.lock.close()
 
-    def _last_life(self) -> dict[str, Any] | None:
+    def _previous_run(self) -> dict[str, Any] | None:
         """Return the previous run's marker, or None if it shut down cleanly or there was no previous run."""
         try:
-            told = json.loads((self.path / _LIFE).read_bytes())
+            content = json.loads((self.path / _MARKER).read_bytes())
         except FileNotFoundError:
             return None
         except ValueError:
             return {}  # truncated by a power loss
-        return told if isinstance(told, dict) else {}
+        return content if isinstance(content, dict) else {}
 
-    def _died_of_a_fault(self) -> float | None:
+    def _previous_crash(self) -> float | None:
         """Log the previous run's crash and return the crash log's mtime, or None if it did not crash.
 
         The mtime is used only to distinguish one crash from another.
@@ -176,7 +177,7 @@ class StoreLife:
             return None
         if not log.st_size:
             return None
-        text = (self.path / _FAULTS).read_text("utf-8", "replace")[:_SHOWN]
+        text = (self.path / _FAULTS).read_text("utf-8", "replace")[:_TRACEBACK_MAX_CHARS]
         _log.error("the previous run crashed with a fatal signal:\n%s", text.rstrip())
         return log.st_mtime
 
@@ -192,12 +193,12 @@ class StoreLife:
             )
         target = directory / f"{max(numbers, default=0) + 1}{_UNFINISHED}"
         make_directory(target)
-        told = {"reason": reason, "set_aside": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}
-        write_whole(target / _REASON, json.dumps(told, indent=2) + "\n")
+        content = {"reason": reason, "set_aside": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}
+        write_whole(target / _REASON, json.dumps(content, indent=2) + "\n")
         self._move_into(target)
         self.set_aside = reason
         _log.error(
-            "%s: moved the damaged store to %s and starting empty: %s. Its pages will be copied back from "
+            "%s: the damaged store was set aside in %s; starting empty: %s. Its pages are copied back from "
             "the other servers; delete the old store once `dws status` shows nothing missing",
             self.path, target.with_suffix(""), reason,
         )  # fmt: skip

@@ -37,8 +37,8 @@ from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.page_files import PageFiles
 from dws.stores.page_reader import PageReader
 from dws.stores.page_tables import (
-    State,
-    Tables,
+    PageTables,
+    StoreState,
     decode_identity,
     decode_state,
     find_tables,
@@ -46,7 +46,7 @@ from dws.stores.page_tables import (
     page_key_of,
     record_key,
 )
-from dws.stores.resuming import resume, write_all_down
+from dws.stores.resuming import resume, write_checkpoint
 from dws.stores.segments import SegmentReader, Segments, sizes_in, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 from patterns.zeromq.lifeline import tie
@@ -63,7 +63,7 @@ FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIG
 _HANGS_S: Final = 60.0
 
 
-class Walked(Struct):
+class CheckResult(Struct):
     """The result of a consistency check. `fault` is set if the store is unusable, and `refused` if its format
     needs another release. `damaged` lists individual pages as (name, version)."""
 
@@ -73,11 +73,11 @@ class Walked(Struct):
     refused: str = ""
 
 
-class WalkFailed(DwsError):
+class CheckFailed(DwsError):
     """The consistency check was killed or timed out, so the state of the store is unknown."""
 
 
-def walk(path: Path, within_s: float) -> Walked:
+def walk(path: Path, within_s: float) -> CheckResult:
     """Check the store at `path` in a child process. The caller must hold the directory's lock.
 
     Raises CheckFailed, or Refused if the store's format is unknown.
@@ -97,35 +97,35 @@ def walk(path: Path, within_s: float) -> Walked:
         except subprocess.TimeoutExpired:
             child.kill()
             child.communicate()
-            raise WalkFailed(f"{path}: consistency check timed out after {within_s + _HANGS_S:g} s") from None
+            raise CheckFailed(f"{path}: consistency check timed out in {within_s + _HANGS_S:g} s") from None
     finally:
         os.close(read)
         os.close(lifeline)
     code = child.returncode
     if -code in FAULT_SIGNALS:
-        return Walked(f"the consistency check crashed with {signal.Signals(-code).name}")
+        return CheckResult(f"the consistency check crashed with {signal.Signals(-code).name}")
     if code:
-        raise WalkFailed(f"{path}: consistency check exited with status {code}; the store was not modified")
-    walked = msgspec.json.decode(output, type=Walked)
-    if walked.refused:
-        raise Refused(walked.refused)
-    return walked
+        raise CheckFailed(f"{path}: consistency check exited with status {code}; the store was not modified")
+    result = msgspec.json.decode(output, type=CheckResult)
+    if result.refused:
+        raise Refused(result.refused)
+    return result
 
 
-def look(path: Path, within_s: float) -> Walked:
+def look(path: Path, within_s: float) -> CheckResult:
     """Check the store in this process, which may crash it. Raises Refused if the format is unknown."""
     try:
         if _was_never_used(path):
-            return Walked(text="the store was never used")
-        _read_on(path)
-        return _Look(path, time.monotonic() + within_s).walk()
+            return CheckResult(text="the store was never used")
+        _replay(path)
+        return _Checker(path, time.monotonic() + within_s).walk()
     except (lmdb.Error, msgspec.DecodeError, ValueError) as error:
-        return Walked(f"{type(error).__name__}: {error}")
+        return CheckResult(f"{type(error).__name__}: {error}")
     except OSError as error:
         # Only EIO indicates a damaged store. Other errors, such as ENOMEM, are unrelated to it.
         if error.errno != errno.EIO:
             raise
-        return Walked(f"disk read error: {error}")
+        return CheckResult(f"disk read error: {error}")
 
 
 def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
@@ -136,14 +136,14 @@ def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
     )  # fmt: skip
 
 
-def _read_on(path: Path) -> None:
+def _replay(path: Path) -> None:
     """Replay the segments into the index, so that the index is consistent with the page files."""
     environment = _open(path, readonly=False)
     try:
         tables, segments = open_tables(environment), Segments(path / SEGMENTS_NAME)
         try:
             known = resume(environment, tables, segments)
-            write_all_down(environment, tables, known, segments.end)
+            write_checkpoint(environment, tables, known, segments.end)
         finally:
             segments.close()
     finally:
@@ -163,11 +163,11 @@ def _was_never_used(path: Path) -> bool:
         environment.close()
 
 
-class _Look:
+class _Checker:
     def __init__(self, path: Path, until: float) -> None:
         self._until = until
         self._environment = _open(path, readonly=True)
-        self._tables: Tables = find_tables(self._environment)
+        self._tables: PageTables = find_tables(self._environment)
         self._files = PageFiles(path / "pages", make=False)
         segments = SegmentReader(path / SEGMENTS_NAME)
         self._reader = PageReader(self._environment, self._tables, self._files, segments)
@@ -178,12 +178,12 @@ class _Look:
         self._files_seen = 0
         self._checked = 0
 
-    def walk(self) -> Walked:
+    def walk(self) -> CheckResult:
         state = self._state()
         fault, whole = self._walk_records(state)
         if not fault:
             self._touch_all()
-            self._look_at_extents()
+            self._check_extents()
             self._check_last()
         text = f"{self._seen:,} of {state.pages:,} records read, {self._files_seen:,} files found, "
         text += f"{self._checked:,} of the latest pages verified"
@@ -191,18 +191,18 @@ class _Look:
             text += "; stopped at the time limit"
         if self._damaged:
             text += f"; {len(self._damaged):,} pages are damaged"
-        return Walked(fault, list(self._damaged), text)
+        return CheckResult(fault, list(self._damaged), text)
 
-    def _state(self) -> State:
+    def _state(self) -> StoreState:
         with self._environment.begin(db=self._tables.meta) as txn:
             identity, state = txn.get(b"identity"), txn.get(b"state")
         if identity is not None:
             decode_identity(identity)
         elif state is not None:
             raise ValueError("the store's server identity is missing")
-        return State() if state is None else decode_state(state)
+        return StoreState() if state is None else decode_state(state)
 
-    def _walk_records(self, state: State) -> tuple[str, bool]:
+    def _walk_records(self, state: StoreState) -> tuple[str, bool]:
         """Scan the records. Return an error message (empty if none) and whether the scan completed."""
         sums = [0] * MANIFEST_BUCKETS
         size_bytes = large = 0
@@ -216,19 +216,19 @@ class _Look:
                 self._seen += 1
                 if record.size > INLINE_MAX_BYTES:
                     large += 1
-                    self._look_at_file(key, record)
+                    self._check_file(key, record)
                 if not self._seen % 1000 and self._is_late():
                     return "", False
             small = txn.stat(self._tables.inline)["entries"] + txn.stat(self._tables.places)["entries"]
             lists = txn.stat(self._tables.lists)["entries"]
-        counted = (self._seen, size_bytes, [each & _MASK_64 for each in sums])
-        if counted != (state.pages, state.bytes, list(state.sums)):
+        counters = (self._seen, size_bytes, [each & _MASK_64 for each in sums])
+        if counters != (state.pages, state.bytes, list(state.sums)):
             return "the store's records do not match its counters", True
         if (small, lists) != (self._seen - large, large):
             return "the index has records without content, or content without a record", True
         return "", True
 
-    def _look_at_file(self, key: bytes, record: Record) -> None:
+    def _check_file(self, key: bytes, record: Record) -> None:
         try:
             size = self._files.size(key)
         except OSError:
@@ -248,7 +248,7 @@ class _Look:
                 if not number % 1000 and self._is_late():
                     return
 
-    def _look_at_extents(self) -> None:
+    def _check_extents(self) -> None:
         """Mark small pages as damaged if their segment is missing or too short."""
         with self._environment.begin() as txn:
             for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
@@ -293,11 +293,11 @@ def main(arguments: list[str]) -> int:
     path, within_s, lifeline = arguments
     tie(int(lifeline))
     try:
-        walked = look(Path(path), float(within_s))
+        result = look(Path(path), float(within_s))
     except Refused as refused:
-        walked = Walked(refused=str(refused))
-    told: Any = msgspec.to_builtins(walked)
-    print(json.dumps(told))
+        result = CheckResult(refused=str(refused))
+    output: Any = msgspec.to_builtins(result)
+    print(json.dumps(output))
     return 0
 
 

@@ -49,16 +49,16 @@ from dws.roles import NODE
 from dws.stores.interface import OpResult, PageStore
 from dws.webserver.effects import Report, Write, discard
 from dws.webserver.linking import Linking, linking_to
-from dws.webserver.span_reading import Piece, Source, SpanQuestion, SpanReading
+from dws.webserver.span_reading import Piece, SpanQuestion, SpanReading, SpanSource
 from dws.webserver.staging import Staging, Uploads, error_reply
 from patterns.line import Line
 
 #: Concurrent assemblies per server, each with up to 16 chunks in memory. Further requests get `try-again`.
 ASSEMBLIES_MAX: Final = 16
-_NEWS_S: Final = 0.5
+_PROGRESS_S: Final = 0.5
 _LOOKUP_S: Final = 2.0
 #: An assembly stops if its client has not polled for this long. Its staged data is kept, as for any upload.
-_UNASKED_S: Final = 5.0
+_ABANDONED_S: Final = 5.0
 
 
 class SourcesLookup(Purpose, frozen=True):
@@ -97,14 +97,14 @@ class _Assembly:
         """The token of the request that is waiting for a reply, if any."""
         self.asked_at = 0.0
         self.work_at = inf
-        self.has_moved = False
+        self.has_progress = False
         """True if there was progress since the last reply."""
         self.unwritten_bytes = 0
         self.result: Assembled | Error | None = None
         self._peer = peer
         self._staging = staging
         self._effects = effects
-        self._links: dict[int, tuple[Linking, Source, AssemblePart]] = {}
+        self._links: dict[int, tuple[Linking, SpanSource, AssemblePart]] = {}
         self.unlocated = [part for part in request.parts if self._is_wanted(part)]
 
     def _is_wanted(self, part: AssemblePart) -> bool:
@@ -114,7 +114,7 @@ class _Assembly:
     def _staged_bytes(self, part: AssemblePart) -> int:
         return min(part.span.size, max(0, self._staging.have(self.request.batch, part.page) - part.offset))
 
-    def begin(self, sources: list[Source], store: PageStore) -> None:
+    def begin(self, sources: list[SpanSource], store: PageStore) -> None:
         """Start linking or reading the `unlocated` parts, given one source for each."""
         parts, self.unlocated = self.unlocated, []
         for part, source in zip(parts, sources, strict=True):
@@ -132,7 +132,7 @@ class _Assembly:
         if result.code:
             self.reading.add(source, part, 0)
         else:
-            self.has_moved = True
+            self.has_progress = True
             if not link.is_asked:
                 self._effects.append(link.step("upload", SpanLink(self.key, page)))
                 return
@@ -171,7 +171,7 @@ class _Assembly:
             self.unwritten_bytes += len(write.data)
             tag = SpanWrite(self.key, request.batch, write.handle, len(write.data))
             self._effects.append(Write("upload", write, tag, len(write.data)))
-        self.has_moved = True
+        self.has_progress = True
 
     @property
     def _waits_for_disk(self) -> bool:
@@ -186,21 +186,21 @@ class _Assembly:
             return inf
         if self.result is not None:
             return self.asked_at
-        return self.asked_at + _NEWS_S if self.has_moved or not self._waits_for_disk else inf
+        return self.asked_at + _PROGRESS_S if self.has_progress or not self._waits_for_disk else inf
 
     def answer(self) -> None:
         """Reply to the waiting request, if there is one, with the result or the current progress."""
         if self.token is None:
             return
         waiting = error_reply(TryAgain.code, "still waiting for data from the source pages")
-        news = Assembled(self._done_bytes()) if self.has_moved else waiting
-        self._effects.append(Answer(self.token, self.result or news))
-        self.token, self.has_moved = None, False
+        progress = Assembled(self._done_bytes()) if self.has_progress else waiting
+        self._effects.append(Answer(self.token, self.result or progress))
+        self.token, self.has_progress = None, False
 
     def end(self, result: Assembled | Error) -> None:
         self.result = self.result or result
         self.work_at = inf
-        self.reading.let_go()
+        self.reading.cancel()
         self._effects += discard("upload", [link.handle for link, _, _ in self._links.values()])
         self._links.clear()
 
@@ -214,7 +214,7 @@ class Assemblies:
 
     def __init__(
         self, store: PageStore, uploads: Uploads, config: Config, place: str, leader: Callable[[], int],
-        lines: dict[str, Line], doubt: Callable[[str, int], Effects],
+        lines: dict[str, Line], report_corrupt: Callable[[str, int], Effects],
     ) -> None:  # fmt: skip
         self._store = store
         self._uploads = uploads
@@ -223,7 +223,7 @@ class Assemblies:
         self._place = place
         self._leader = leader
         self._lines = lines
-        self._doubt = doubt
+        self._report_corrupt = report_corrupt
         self._running: dict[int, _Assembly] = {}
         self._keys = itertools.count(1)
         self._effects: Effects = []
@@ -251,7 +251,7 @@ class Assemblies:
                 return known
             self._drop(known, TryAgain("superseded by a newer request with other spans for the same batch"))
         key = next(self._keys)
-        reading = SpanReading(key, self._store, self._lines, self._doubt, self._effects)
+        reading = SpanReading(key, self._store, self._lines, self._report_corrupt, self._effects)
         assembly = self._running[key] = _Assembly(key, peer, request, self._staging, reading, self._effects)
         assembly.work_at = now
         if assembly.unlocated:
@@ -272,7 +272,7 @@ class Assemblies:
     def answered(self, question: SpanQuestion, message: Any, data: memoryview, now: float) -> Effects:
         if assembly := self._wake(question.key, now):
             with _ending_on_error(assembly):
-                assembly.has_moved |= assembly.reading.answered(question, message, data, now)
+                assembly.has_progress |= assembly.reading.answered(question, message, data, now)
         return self._collect()
 
     def unanswered(self, question: SpanQuestion, now: float) -> Effects:
@@ -290,7 +290,7 @@ class Assemblies:
             self._effects += discard("upload", self._staging.end_of(write.batch, write.handle))
         if assembly := self._wake(write.key, now):
             assembly.unwritten_bytes -= write.size_bytes
-            assembly.has_moved = True
+            assembly.has_progress = True
             if result.code:
                 assembly.end(error_reply(result.code, result.text))
         return self._collect()
@@ -325,7 +325,7 @@ class Assemblies:
                 assembly.answer()
                 if assembly.result is not None:
                     del self._running[assembly.key]
-            elif now >= assembly.asked_at + _UNASKED_S:
+            elif now >= assembly.asked_at + _ABANDONED_S:
                 self._drop(assembly, TryAgain("the server's disk is too slow; retry later"))
         return self._collect()
 
@@ -377,7 +377,7 @@ def _located(reply: Any, names: int) -> Located:
     return answer
 
 
-def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[Source]:
+def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[SpanSource]:
     others = {each.number: each for each in located.servers or () if each.incarnation != own_incarnation}
     coming = {later.index for later in located.later if later.retry_s}
     sources = []
@@ -394,5 +394,5 @@ def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[
             kind = TryAgain if index in coming else Unavailable
             raise kind(f"no live server holds the source {span.name}")
         known = [others[number] for number in holders if number in others]
-        sources.append(Source(span.name, version, size, digest, list_digest, known))
+        sources.append(SpanSource(span.name, version, size, digest, list_digest, known))
     return sources

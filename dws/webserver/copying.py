@@ -50,7 +50,7 @@ class CopyLink(Purpose, frozen=True):
     name: str
 
 
-class CopyFault(IntegrityError):
+class CopyError(IntegrityError):
     """The source server did not deliver the pages that the copy job listed."""
 
 
@@ -94,7 +94,7 @@ class Copying:
         """The subject of each request in flight: whole pages, a digest list, or a piece."""
         self._links: dict[str, tuple[Record, Linking]] = {}
         self._serials = itertools.count(1)
-        self._has_come = False
+        self._has_replied = False
         """True if any reply has arrived since the last timeout."""
 
     @property
@@ -130,7 +130,7 @@ class Copying:
         """Return the requests that can be sent now."""
         effects: Effects = []
         for page in self._open.values():
-            effects += self._read_on(page, now)
+            effects += self._request_pieces(page, now)
         while self._waiting and self._has_room():
             record = self._waiting[0]
             if record.size <= self._line.piece_bytes:
@@ -141,7 +141,7 @@ class Copying:
             page = self._open[record.name] = _InPieces(record, PageReading(record), handle)
             if record.size > CHUNK_BYTES:
                 effects.append(self._ask_digests(page, now))
-            effects += self._read_on(page, now)
+            effects += self._request_pieces(page, now)
         return effects
 
     def answered(self, question: Question, message: Any, data: memoryview, now: float) -> Effects:
@@ -149,7 +149,7 @@ class Copying:
         about = self._asked.pop(question.serial, None)
         if about is None:
             return []  # the request timed out and was sent again
-        self._has_come = True
+        self._has_replied = True
         if isinstance(about, list):
             self._share.came(sum(map(_size, about)), question.asked_at, now)
             return self._fetched(about, _expected(message, Fetched), data)
@@ -165,21 +165,21 @@ class Copying:
             page.reading.came(read, data, self.source.number)
             return self._keep_ready(page)
         except WrongBytes as wrong:
-            raise CopyFault(f"{self.source.name}: {wrong}") from None
+            raise CopyError(f"{self.source.name}: {wrong}") from None
 
     def _fetched(self, group: list[Record], answer: Fetched, data: memoryview) -> Effects:
         """Verify and keep the small pages in a Fetch reply."""
         if len(answer.sizes) != len(group) or sum(max(0, size) for size in answer.sizes) != len(data):
-            raise CopyFault("the source's reply to a Fetch does not match the requested pages")
+            raise CopyError("the source's reply to a Fetch does not match the requested pages")
         effects: Effects = []
         begin = 0
         for record, size in zip(group, answer.sizes, strict=True):
             if size != record.size:
-                raise CopyFault(f"{self.source.name} does not have {record.name} ({record.size} bytes)")
+                raise CopyError(f"{self.source.name} does not have {record.name} ({record.size} bytes)")
             page = data[begin : begin + size]
             begin += size
             if blake3(page).digest() != record.digest:
-                raise CopyFault(f"{record.name} from {self.source.name} has a wrong digest")
+                raise CopyError(f"{record.name} from {self.source.name} has a wrong digest")
             if size <= INLINE_MAX_BYTES:
                 self.blobs[record.name] = Blob(record, bytes(page))
             else:
@@ -218,10 +218,10 @@ class Copying:
         if question.serial not in self._asked:
             return []
         self._line.reset()
-        if not self._has_come:
-            raise CopyFault(f"cannot copy pages: {self.source.name} does not respond")
-        self._has_come = False
-        self.let_go()
+        if not self._has_replied:
+            raise CopyError(f"cannot copy pages: {self.source.name} does not respond")
+        self._has_replied = False
+        self.cancel()
         self._share = Share(self._line)
         lost = list(self._asked.values())
         self._asked.clear()
@@ -235,7 +235,7 @@ class Copying:
             page.reading.lost()
         return effects + self.ask(now)
 
-    def let_go(self) -> None:
+    def cancel(self) -> None:
         """Stop waiting for the requests in flight, and release their share of the send window."""
         self._share.end()
 
@@ -267,7 +267,7 @@ class Copying:
     def _ask_digests(self, page: _InPieces, now: float) -> AskPeer:
         return self._ask(Digests(page.record.name, page.record.version), page, 0, now)
 
-    def _read_on(self, page: _InPieces, now: float) -> Effects:
+    def _request_pieces(self, page: _InPieces, now: float) -> Effects:
         if page.reading.is_asked or not self._has_room():
             return []
         return [self._ask(read, (page, read), None, now) for read in page.reading.ask(self._share)]
@@ -299,4 +299,4 @@ def _size(record: Record) -> int:
 def _expected(message: Any, kind: type[Expected]) -> Expected:
     if isinstance(message, kind):
         return message
-    raise CopyFault(message.text if isinstance(message, Error) else "unexpected reply from the source server")
+    raise CopyError(message.text if isinstance(message, Error) else "unexpected reply from the source server")

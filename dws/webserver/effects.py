@@ -60,7 +60,6 @@ class Publish(Effect):
     beat: Beat
 
 
-
 #: The maximum number of bytes that the writer thread commits together.
 WRITE_BATCH_BYTES: Final = 16 << 20
 
@@ -71,8 +70,8 @@ def write_classes(queue_bytes: int) -> dict[str, tuple[int, int]]:
     `queue_bytes` is Config.write_queue_bytes.
     """
     # An upload's commit may carry a whole batch, which must fit in the queue along with the chunks.
-    bound = 8 * queue_bytes
-    return {"upload": (4 << 20, bound), "copy": (4 << 20, bound), "drop": (1 << 20, 1 << 20)}
+    limit = 8 * queue_bytes
+    return {"upload": (4 << 20, limit), "copy": (4 << 20, limit), "drop": (1 << 20, 1 << 20)}
 
 
 class FilesDiscard(Purpose, frozen=True):

@@ -23,11 +23,11 @@ from patterns.snapshot import Feed
 REPORT_TIMEOUT_S: Final = 2.0
 _HELLO_RETRY_S: Final = 0.5
 #: Hello is repeated periodically. It is cheap, and repairs the effects of lost messages.
-_HELLO_AGAIN_S: Final = 5.0
+_HELLO_REPEAT_S: Final = 5.0
 #: Hello is repeated sooner after a change. The reply carries the latest decision number, which lets the
 #: server reject an outdated copy of the catalog.
 _HELLO_CHANGED_S: Final = 1.0
-_REFUSED_AGAIN_S: Final = 1.0
+_REFUSED_RETRY_S: Final = 1.0
 _REPORT_PAUSE_S: Final = 0.05
 _CHANGES_MAX: Final = 64
 _SILENT: Final = "silent"
@@ -63,8 +63,8 @@ class _Balancer(Struct):
     hello_at: float
     refusal: str = ""
     """The reason why registration with this balancer failed, or an empty string."""
-    is_refusal_told: bool = False
-    counts_on_us: bool = False
+    is_refusal_logged: bool = False
+    is_confirmed: bool = False
     """True if the balancer knows that this server has accepted its epoch."""
 
 
@@ -91,7 +91,7 @@ class Following:
         self._store = store
         self._endpoints = endpoints
         self._feed = Feed(_REPORT_PAUSE_S)
-        self._remembering = 0  # epoch whose start is being written
+        self._saving_epoch = 0  # epoch whose start is being written
 
     def wake_at(self) -> float:
         hello_at = min(each.hello_at for each in self._balancers)
@@ -111,11 +111,11 @@ class Following:
     def hello(self, index: int, now: float) -> Report:
         """Announce this server to one of the balancers."""
         balancer = self._balancers[index]
-        if self._leads_not(index):
+        if self._follows_another(index):
             # A standby should always have a Hello pending, so send the next when this one times out.
             balancer.hello_at = now + REPORT_TIMEOUT_S
         else:
-            balancer.hello_at = now + (_HELLO_AGAIN_S if balancer.counts_on_us else _HELLO_RETRY_S)
+            balancer.hello_at = now + (_HELLO_REPEAT_S if balancer.is_confirmed else _HELLO_RETRY_S)
         identity = self._store.identity
         pages, bytes_stored, bytes_free = self._store.usage()
         hello = Hello(
@@ -147,23 +147,23 @@ class Following:
             return []
         match tag:
             case Greeting():
-                return self._met_silence(index, now)
+                return self._hello_timed_out(index, now)
             case ChangesReport():
                 self._feed.unanswered(now)
                 return []
         assert_never(tag)
 
-    def _leads_not(self, index: int) -> bool:
+    def _follows_another(self, index: int) -> bool:
         """Return True if the server is registered with a balancer other than `index`."""
         return self.epoch != 0 and index != self.leader
 
-    def _met_silence(self, index: int, now: float) -> Effects:
+    def _hello_timed_out(self, index: int, now: float) -> Effects:
         balancer = self._balancers[index]
         if self.epoch:
-            if len(self._balancers) == 1 or not balancer.counts_on_us:
+            if len(self._balancers) == 1 or not balancer.is_confirmed:
                 return []
             # The leader is down, or restarted as a standby and needs a pending Hello like the others.
-            balancer.counts_on_us = False
+            balancer.is_confirmed = False
             return [self.hello(index, now)]
         known, balancer.refusal = balancer.refusal, _SILENT
         if known == _SILENT or any(each.refusal != _SILENT for each in self._balancers):
@@ -180,31 +180,31 @@ class Following:
             self._feed.unanswered(now)
             leader.hello_at = min(leader.hello_at, now + _REPORT_PAUSE_S)
 
-    def _welcomed(self, index: int, message: Any, named: int, now: float) -> Effects:
+    def _welcomed(self, index: int, message: Any, sent_nonce: int, now: float) -> Effects:
         """Handle the reply to a Hello. `sent_nonce` is the start nonce that the Hello carried."""
         refusal = _refusal_in(message) if isinstance(message, Error) else self._refuse(message)
         if refusal:
             return self._refused(index, message, refusal, now)
-        if message.epoch < self._remembering:
+        if message.epoch < self._saving_epoch:
             return []  # a newer leader has already replied
         balancer = self._balancers[index]
         balancer.refusal = ""
-        balancer.counts_on_us = named == message.nonce
+        balancer.is_confirmed = sent_nonce == message.nonce
         self.leader = index
         self.number = message.number
-        told_before = message.epoch == self.epoch and message.decision <= self._store.identity.decision
-        if told_before or message.epoch == self._remembering:
+        already_saved = message.epoch == self.epoch and message.decision <= self._store.identity.decision
+        if already_saved or message.epoch == self._saving_epoch:
             return []
-        self._remembering = message.epoch
+        self._saving_epoch = message.epoch
         op = Remember(message.cluster, message.epoch, message.nonce, message.decision)
         return [Write("upload", op, StartWrite(message), 0)]
 
     def _refused(self, index: int, message: Any, refusal: str, now: float) -> Effects:
         balancer = self._balancers[index]
-        balancer.hello_at = now + _REFUSED_AGAIN_S
+        balancer.hello_at = now + _REFUSED_RETRY_S
         known, balancer.refusal = balancer.refusal, refusal
         code = message.code if isinstance(message, Error) else ""
-        if self._leads_not(index):
+        if self._follows_another(index):
             if code == TryAgain.code:
                 return []  # a standby, which already has a newer Hello pending
             # Log only the code, because the message's advice assumes that there is no other balancer. Usually
@@ -212,12 +212,12 @@ class Following:
             text = f"ignoring balancer {index + 1} of {len(self._balancers)}: {code or refusal}"
             return [] if known else [Log("info" if code == BehindCatalog.code else "warning", text)]
         if refusal != known:
-            balancer.is_refusal_told = False
+            balancer.is_refusal_logged = False
             if len(self._balancers) > 1:
                 return []  # another balancer may accept this server soon; if not, log it next time
-        if balancer.is_refusal_told:
+        if balancer.is_refusal_logged:
             return []
-        balancer.is_refusal_told = True
+        balancer.is_refusal_logged = True
         level, what = ("info", "waiting") if code == TryAgain.code else ("error", "not joining")
         return [Log(level, f"{what}: {refusal}")]
 
@@ -240,7 +240,7 @@ class Following:
 
     def remembered(self, welcome: Welcome, result: OpResult) -> bool:
         """Handle the result of saving a Welcome. Return True if it was saved and starts a new epoch."""
-        self._remembering = 0
+        self._saving_epoch = 0
         return not result.code and welcome.epoch != self.epoch
 
     def begin(self, welcome: Welcome, now: float) -> Effects:
@@ -255,7 +255,7 @@ class Following:
         self._feed.follow(self._store.number)
         log = Log("info", f"{self._name} follows epoch {welcome.epoch} as server {welcome.number}")
         # Notify the other balancers too, so that the previous leader learns that it was replaced.
-        unaware = [index for index, each in enumerate(self._balancers) if not each.counts_on_us]
+        unaware = [index for index, each in enumerate(self._balancers) if not each.is_confirmed]
         return [log, *(self.hello(index, now) for index in unaware)]
 
     def changed(self) -> None:

@@ -14,13 +14,13 @@ from dws.messages import Error, Verified, Verify
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, PageStore
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.readback import Job, Key, Pieces, Readback, Scrubber, parts_of
-from dws.webserver.suspects import Look, Suspects
+from dws.webserver.suspects import SuspectCheck, Suspects
 
 #: The maximum number of concurrent Verify requests. Each one is limited in size too.
 _REQUESTS_MAX: Final = 16
 _RETRY_S: Final = 1.0
 
-_WHAT: Final = {WRONG: "corrupt", UNREADABLE: "unreadable"}
+_VERDICT_TEXT: Final = {WRONG: "corrupt", UNREADABLE: "unreadable"}
 
 
 class JobsRead(Purpose, frozen=True):
@@ -60,7 +60,7 @@ class Integrity:
         self._readback = Readback(config.verify_bytes_s, now)
         self._verifying = 0  # Verify requests in progress
         self._check_at = now + config.disk_check_s
-        self._owed: set[Purpose] = set()  # tags of the disk probes in progress
+        self._probes: set[Purpose] = set()  # tags of the disk probes in progress
 
     def verify(self, token: int, request: Verify) -> Effects:
         """Queue the requested pages for verification. The reply is sent after all of them were read."""
@@ -109,8 +109,8 @@ class Integrity:
         """Return a write probe and a read probe, omitting any whose previous probe has not finished."""
         write = Write("drop", KeepCursor(self.scrubber.cursor), SmallWrite(), 0)
         read = Inspect([], SmallRead())
-        effects: Effects = [each for each in (write, read) if each.tag not in self._owed]
-        self._owed = {write.tag, read.tag}
+        effects: Effects = [each for each in (write, read) if each.tag not in self._probes]
+        self._probes = {write.tag, read.tag}
         return effects
 
     def inspected(self, tag: Inspection, verdicts: list[int], now: float) -> Effects:
@@ -121,14 +121,14 @@ class Integrity:
             case ScrubRead():
                 return self._scrubbed(verdicts, now)
             case SmallRead():
-                self._owed.discard(tag)
+                self._probes.discard(tag)
                 return []
         assert_never(tag)
 
     def _scrubbed(self, verdicts: list[int], now: float) -> Effects:
         effects: Effects = []
         for part, verdict in self.scrubber.found(verdicts):
-            why = f"the scrubber found it {_WHAT.get(verdict, '')}"
+            why = f"the scrubber found it {_VERDICT_TEXT.get(verdict, '')}"
             effects += self.suspects.doubt((part.name, part.version), why, part, verdict, now)
         return effects
 
@@ -137,8 +137,8 @@ class Integrity:
         match job.tag:
             case _Verification():
                 return self._verified(job.tag, job)
-            case Look():
-                return self.suspects.looked(job, now)
+            case SuspectCheck():
+                return self.suspects.checked(job, now)
         raise AssertionError(f"no such job: {job.tag}")
 
     def _verified(self, request: _Verification, job: Job) -> Effects:
@@ -152,15 +152,15 @@ class Integrity:
             elif verdict == WRONG:
                 damaged.append(index)
             if verdict not in (0, NOT_THERE):
-                effects += self.suspects.doubt(key, f"a verify request found it {_WHAT[verdict]}")
+                effects += self.suspects.doubt(key, f"a verify request found it {_VERDICT_TEXT[verdict]}")
         return [Answer(request.token, Verified(good, damaged)), *effects]
 
     def written(self, write: SmallWrite, result: OpResult) -> None:
-        self._owed.discard(write)
+        self._probes.discard(write)
         if result.code:
             self._counters[f"small writes: {result.code}"] += 1
 
-    def figures(self) -> dict[str, float]:
+    def statistics(self) -> dict[str, float]:
         """Return the integrity counters for the node's statistics."""
         return {
             "damaged pages set aside": self.suspects.set_aside,

@@ -9,7 +9,7 @@ from dws.config import Config
 from dws.effects import Effects, Log, Purpose
 from dws.messages import Copy, CopyFailed
 from dws.stores.interface import OpResult, PageStore, StoreBatch
-from dws.webserver.copying import ChunkWrite, CopyFault, Copying, CopyLink, Question
+from dws.webserver.copying import ChunkWrite, CopyError, Copying, CopyLink, Question
 from dws.webserver.effects import Report, Write, discard
 from dws.webserver.following import REPORT_TIMEOUT_S
 from dws.webserver.linking import linking_to
@@ -54,7 +54,7 @@ class CopyJobs:
         """Cancel all jobs from the previous balancer epoch, because their batches will never be committed."""
         effects: Effects = []
         for copying in self._running.values():
-            copying.let_go()
+            copying.cancel()
             effects += discard("copy", copying.handles)
         self._running.clear()
         self._waiting.clear()
@@ -106,9 +106,9 @@ class CopyJobs:
         self.heard[copying.source.number] += 1
         try:
             effects = copying.answered(question, message, data, now)
-        except CopyFault as fault:
-            return self._fail(copying, fault.code, str(fault), now)
-        return effects + self._go_on(copying, now)
+        except CopyError as error:
+            return self._fail(copying, error.code, str(error), now)
+        return effects + self._advance(copying, now)
 
     def hoped_until(self, question: Question) -> float:
         """Return the extended deadline of a request whose timeout has passed, or 0.0 if it is obsolete."""
@@ -121,8 +121,8 @@ class CopyJobs:
             return []
         try:
             return copying.unanswered(question, now)
-        except CopyFault as fault:
-            return self._fail(copying, fault.code, str(fault), now, silent=True)
+        except CopyError as error:
+            return self._fail(copying, error.code, str(error), now, silent=True)
 
     def written(self, write: ChunkWrite, result: OpResult, now: float) -> Effects:
         """Handle the result of writing a chunk to a staged file."""
@@ -132,11 +132,11 @@ class CopyJobs:
         copying.written()
         if result.code:
             return self._fail(copying, result.code, result.text, now)
-        return self._go_on(copying, now)
+        return self._advance(copying, now)
 
     def linked(self, step: CopyLink, result: OpResult, now: float) -> Effects:
         copying = self._running.get(step.key)
-        return [] if copying is None else copying.linked(step, result) + self._go_on(copying, now)
+        return [] if copying is None else copying.linked(step, result) + self._advance(copying, now)
 
     def stored(self, commit: CopyCommit, result: OpResult, now: float) -> Effects:
         """Handle the result of committing a copy's pages."""
@@ -148,7 +148,7 @@ class CopyJobs:
         del self._running[copying.key]
         return self._start(now)
 
-    def _go_on(self, copying: Copying, now: float) -> Effects:
+    def _advance(self, copying: Copying, now: float) -> Effects:
         if not copying.done:
             return copying.ask(now)
         op = StoreBatch(copying.all_blobs, self._incarnation, self._epoch, copying.job.decision)
@@ -164,12 +164,12 @@ class CopyJobs:
         report = CopyFailed(
             self._incarnation, first.batch, first.version, text, job.source.number, job.job, code, silent
         )
-        told = Report(report, FailureReport(), REPORT_TIMEOUT_S, self._leader())
-        return [told, Log("warning", text), *self._drop(copying), *self._start(now)]
+        effect = Report(report, FailureReport(), REPORT_TIMEOUT_S, self._leader())
+        return [effect, Log("warning", text), *self._drop(copying), *self._start(now)]
 
     def _drop(self, copying: Copying) -> Effects:
         """Cancel a copy and delete its staged files. Later replies for it are ignored."""
-        copying.let_go()
+        copying.cancel()
         del self._running[copying.key]
         return discard("copy", copying.handles)
 

@@ -26,7 +26,7 @@ class LoadBook:
         self.visits = 0
         self.visits_last = 0
         self.served = 0
-        self.served_beside = 0
+        self.served_by_http = 0
         """The part of `served` that the HTTP endpoint process served."""
         self.failed = 0
         self.bytes_sent = 0
@@ -68,7 +68,7 @@ class LoadBook:
         if len(self._reported) > _REPORTERS_MAX:
             self._reported.popitem(last=False)
         self.served += visits.served
-        self.served_beside += visits.served
+        self.served_by_http += visits.served
         self.visits += visits.served
         self.failed += visits.failed
         self.bytes_sent += visits.bytes_sent
@@ -89,19 +89,19 @@ class LoadBook:
     def tallies(self) -> tuple[float, ...]:
         """Return the counters that reads change between events, so that a recording can restore them."""
         return (
-            self.visits, self.served, self.served_beside, self.failed, self.bytes_sent,
+            self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent,
             self._waiting, self._busy_s, self._busy_pages,
         )  # fmt: skip
 
     def set_tallies(self, tallies: Sequence[float]) -> None:
         """Restore the counters returned by `tallies`. Per-page counts are not restored."""
         counts = [int(each) for each in tallies[:6]]
-        self.visits, self.served, self.served_beside, self.failed, self.bytes_sent, self._waiting = counts
+        self.visits, self.served, self.served_by_http, self.failed, self.bytes_sent, self._waiting = counts
         self._busy_s, self._busy_pages = tallies[6:]
 
     @property
     def served_here(self) -> int:
-        return self.served - self.served_beside
+        return self.served - self.served_by_http
 
     def round(self, requests: int, pages: int, busy_s: float) -> None:
         """Record one event loop iteration: the requests waiting, the pages served and the time taken."""

@@ -60,7 +60,7 @@ class Pieces:
         return parts, cost
 
 
-class Pace:
+class ReadThrottle:
     """A rate limiter in bytes per second that allows no bursts."""
 
     def __init__(self, bytes_s: float, now: float) -> None:
@@ -91,7 +91,7 @@ class Readback:
     """A round-robin queue of verification jobs, so that one large page does not delay the others."""
 
     def __init__(self, bytes_s: float, now: float) -> None:
-        self._pace = Pace(bytes_s, now)
+        self._throttle = ReadThrottle(bytes_s, now)
         self._jobs: deque[Job] = deque()
         self._running: tuple[Job, list[Part]] | None = None
 
@@ -103,15 +103,15 @@ class Readback:
         self._jobs.append(job)
 
     def wake_at(self) -> float | None:
-        return self._pace.free_at if self._jobs and self._running is None else None
+        return self._throttle.free_at if self._jobs and self._running is None else None
 
     def next(self, now: float) -> list[Part]:
         """Return the parts to read now, if any."""
-        if self._running is not None or not self._jobs or now < self._pace.free_at:
+        if self._running is not None or not self._jobs or now < self._throttle.free_at:
             return []
         job = self._jobs.popleft()
         parts, cost = job.pieces.group()
-        self._pace.spend(cost, now)
+        self._throttle.spend(cost, now)
         self._running = (job, parts)
         return parts
 
@@ -130,7 +130,7 @@ class Readback:
 _RECORDS: Final = 64
 #: With this many client requests waiting, the scrubber slows to this fraction of its rate.
 _WAITING: Final = 4
-_YIELDING: Final = 1 / 8
+_BUSY_RATE_SHARE: Final = 1 / 8
 #: The minimum pause between passes, because scanning an empty store takes no time.
 _REST_S: Final = 1.0
 
@@ -161,12 +161,12 @@ class Scrubber:
         self._reading: list[Part] = []
         self._began = now
         self._is_resting = False
-        self._pace = Pace(config.scrub_bytes_s, now)
+        self._throttle = ReadThrottle(config.scrub_bytes_s, now)
 
     def wake_at(self) -> float | None:
         if self._reading or not self._config.scrub_bytes_s:
             return None
-        return self._began if self._is_resting else self._pace.free_at
+        return self._began if self._is_resting else self._throttle.free_at
 
     def next(self, waiting: int, now: float) -> list[Part]:
         """Return the parts to read now, if any. `waiting` is the number of queued client reads."""
@@ -180,7 +180,7 @@ class Scrubber:
             self._rest(now)
             return []
         self._reading, cost = self._pieces.group()
-        self._pace.spend(cost, now, _YIELDING if waiting >= _WAITING else 1.0)
+        self._throttle.spend(cost, now, _BUSY_RATE_SHARE if waiting >= _WAITING else 1.0)
         return self._reading
 
     def _refill(self) -> bool:

@@ -25,7 +25,7 @@ from patterns.line import Line, Share
 
 _AHEAD_CHUNKS: Final = 8
 #: The timeout for a corruption report to another server. Nothing waits for the reply.
-_DOUBT_S: Final = 1.0
+_REPORT_TIMEOUT_S: Final = 1.0
 
 
 class SpanQuestion(Purpose, frozen=True):
@@ -38,7 +38,7 @@ class SpanQuestion(Purpose, frozen=True):
     asked_at: float
 
 
-class Source(Struct):
+class SpanSource(Struct):
     """The source page of a span. `holders` lists the other servers that store it, best first."""
 
     name: str
@@ -47,7 +47,7 @@ class Source(Struct):
     digest: bytes
     list_digest: bytes
     holders: list[ServerRef]
-    is_here: bool = True
+    is_local: bool = True
     """True until the local copy turns out to be missing or damaged."""
     digest_list: bytes = b""
 
@@ -68,7 +68,7 @@ class Piece(Struct):
 class _Chunk(Struct):
     """The byte range [start, end) of a source page, which is within one chunk."""
 
-    source: Source
+    source: SpanSource
     part: AssemblePart
     start: int
     end: int
@@ -94,15 +94,15 @@ class SpanReading:
     """
 
     def __init__(
-        self, key: int, store: PageStore, lines: dict[str, Line], doubt: Callable[[str, int], Effects],
-        effects: Effects,
+        self, key: int, store: PageStore, lines: dict[str, Line],
+        report_corrupt: Callable[[str, int], Effects], effects: Effects,
     ) -> None:  # fmt: skip
         self._key = key
         self._store = store
         self._lines = lines
-        self._doubt = doubt
+        self._report_corrupt = report_corrupt
         self._effects = effects
-        self._waiting: deque[tuple[Source, AssemblePart, int]] = deque()
+        self._waiting: deque[tuple[SpanSource, AssemblePart, int]] = deque()
         self._open: deque[_Chunk] = deque()
         self._attempts: dict[int, _Attempt] = {}
         self._numbers = itertools.count(1)
@@ -113,7 +113,7 @@ class SpanReading:
     def done(self) -> bool:
         return not (self._waiting or self._open)
 
-    def add(self, source: Source, part: AssemblePart, start: int) -> None:
+    def add(self, source: SpanSource, part: AssemblePart, start: int) -> None:
         """Queue the part's span for reading, from byte `start` of its source page."""
         if start < part.span.end:
             self._waiting.append((source, part, start))
@@ -125,7 +125,7 @@ class SpanReading:
             return None
         chunk = self._open[0]
         if not chunk.is_remote:
-            self._read_here(chunk, now)
+            self._read_local(chunk, now)
         if chunk.data is None:
             return None
         self._open.popleft()
@@ -136,8 +136,8 @@ class SpanReading:
     def _look_ahead(self, now: float) -> None:
         while self._waiting and len(self._open) < _AHEAD_CHUNKS:
             source, part, start = self._waiting[0]
-            if source.is_here and not source.digest_list:
-                self._look_here(source)
+            if source.is_local and not source.digest_list:
+                self._load_local_digests(source)
             if source.lacks_digests and self._open and self._open[-1].source is source:
                 return  # wait for the digests, which arrive with the previous chunk
             end = min(part.span.end, start - start % CHUNK_BYTES + CHUNK_BYTES)
@@ -145,20 +145,20 @@ class SpanReading:
             if end < part.span.end:
                 self._waiting.appendleft((source, part, end))
             self._open.append(_Chunk(source, part, start, end, list(source.holders)))
-            if not source.is_here:
+            if not source.is_local:
                 self._try_next(self._open[-1], now)
 
-    def _look_here(self, source: Source) -> None:
+    def _load_local_digests(self, source: SpanSource) -> None:
         listed = self._store.digest_list(source.name, source.version)
         if listed is None:
-            source.is_here = False
+            source.is_local = False
         elif source.lacks_digests and blake3(listed).digest() != source.list_digest:
-            source.is_here = False
-            self._effects += self._doubt(source.name, source.version)
+            source.is_local = False
+            self._effects += self._report_corrupt(source.name, source.version)
         else:
             source.digest_list = listed
 
-    def _read_here(self, chunk: _Chunk, now: float) -> None:
+    def _read_local(self, chunk: _Chunk, now: float) -> None:
         source, index = chunk.source, chunk.start // CHUNK_BYTES
         data = self._store.read(source.name, source.version, index * CHUNK_BYTES, CHUNK_BYTES)
         if data is not None:
@@ -166,8 +166,8 @@ class SpanReading:
                 chunk.data = data
                 return
             chunk.damaged_copies += 1
-            self._effects += self._doubt(source.name, source.version)
-        source.is_here = False
+            self._effects += self._report_corrupt(source.name, source.version)
+        source.is_local = False
         self._try_next(chunk, now)
 
     def _try_next(self, chunk: _Chunk, now: float) -> None:
@@ -185,9 +185,9 @@ class SpanReading:
         self._attempts[number] = _Attempt(chunk, holder, reading, share)
         if reading.digests_request is not None:
             self._ask(number, reading.digests_request, now)
-        self._read_on(number, now)
+        self._request_pieces(number, now)
 
-    def _read_on(self, number: int, now: float) -> None:
+    def _request_pieces(self, number: int, now: float) -> None:
         attempt = self._attempts[number]
         for read in attempt.reading.ask(attempt.share):
             self._ask(number, read, now)
@@ -206,7 +206,7 @@ class SpanReading:
         chunk, holder, reading = attempt.chunk, attempt.holder, attempt.reading
         if not isinstance(message, ReadData | DigestList):
             chunk.missed_copies += 1
-            self._leave(question.attempt, now)
+            self._fail_over(question.attempt, now)
             return False
         try:
             if question.read is None:
@@ -216,17 +216,17 @@ class SpanReading:
                 attempt.share.came(question.read.length, question.asked_at, now)
                 reading.came(question.read, data, holder.number)
         except WrongBytes:
-            doubt = Doubt([(chunk.source.name, chunk.source.version)])
+            report = Doubt([(chunk.source.name, chunk.source.version)])
             unawaited = SpanQuestion(self._key, 0, None, now)
-            self._effects.append(AskPeer(holder.endpoint, doubt, unawaited, _DOUBT_S))
+            self._effects.append(AskPeer(holder.endpoint, report, unawaited, _REPORT_TIMEOUT_S))
             chunk.damaged_copies += 1
-            self._leave(question.attempt, now)
+            self._fail_over(question.attempt, now)
             return False
         if reading.done:
             chunk.data = reading.ready.popleft()
             self._attempts.pop(question.attempt).share.end()
         else:
-            self._read_on(question.attempt, now)
+            self._request_pieces(question.attempt, now)
         return chunk is self._open[0]
 
     def hoped_until(self, question: SpanQuestion) -> float:
@@ -239,15 +239,15 @@ class SpanReading:
         if attempt is not None:
             attempt.share.line.reset()
             attempt.chunk.missed_copies += 1
-            self._leave(question.attempt, now)
+            self._fail_over(question.attempt, now)
 
-    def _leave(self, number: int, now: float) -> None:
+    def _fail_over(self, number: int, now: float) -> None:
         attempt = self._attempts.pop(number)
         attempt.share.end()
         self._failed.add(attempt.holder.number)
         self._try_next(attempt.chunk, now)
 
-    def let_go(self) -> None:
+    def cancel(self) -> None:
         """Cancel all queued and in-flight reads."""
         for attempt in self._attempts.values():
             attempt.share.end()

@@ -199,28 +199,28 @@ class Staging:
         upload = self._uploads.get(request.batch)
         if upload is None or upload.version != request.version:
             raise NotHeld("no data is staged for this batch; upload it again")
-        return [self._blob(upload, said, request.copies) for said in request.pages]
+        return [self._blob(upload, item, request.copies) for item in request.pages]
 
-    def _blob(self, upload: Upload, said: CommitPage, copies: int) -> Blob:
-        check_name(said.name)
-        if not is_content_type(said.content_type):
-            raise BadRequest(f"{said.name}: the content type must be printable ASCII")
-        if said.packed_extra and not is_extra(said.packed_extra):
-            raise BadRequest(f"{said.name}: extra (user metadata) must be a msgpack map of str to str")
-        page = upload.pages.get(said.page)
-        if page is None and said.size == 0:
+    def _blob(self, upload: Upload, item: CommitPage, copies: int) -> Blob:
+        check_name(item.name)
+        if not is_content_type(item.content_type):
+            raise BadRequest(f"{item.name}: the content type must be printable ASCII")
+        if item.packed_extra and not is_extra(item.packed_extra):
+            raise BadRequest(f"{item.name}: extra (user metadata) must be a msgpack map of str to str")
+        page = upload.pages.get(item.page)
+        if page is None and item.size == 0:
             page = _Page()
-        if page is None or page.have != said.size:
+        if page is None or page.have != item.size:
             have = page.have if page else 0
-            raise NotHeld(f"{said.name}: {have} of {said.size} bytes are staged")
+            raise NotHeld(f"{item.name}: {have} of {item.size} bytes are staged")
         page.digest = page.digest_so_far()
-        if page.digest != said.digest:
-            raise IntegrityError(f"{said.name}: digest mismatch: the staged data has {page.digest.hex()}")
-        joined = page.digest_list if said.size > CHUNK_BYTES else b""
+        if page.digest != item.digest:
+            raise IntegrityError(f"{item.name}: digest mismatch: the staged data has {page.digest.hex()}")
+        joined = page.digest_list if item.size > CHUNK_BYTES else b""
         record = Record(
-            said.name, upload.version, upload.batch, said.size, page.digest,
-            blake3(joined).digest() if joined else b"", said.content_type, said.modified, RECORD_FORMAT,
-            copies, packed_extra=said.packed_extra,
+            item.name, upload.version, upload.batch, item.size, page.digest,
+            blake3(joined).digest() if joined else b"", item.content_type, item.modified, RECORD_FORMAT,
+            copies, packed_extra=item.packed_extra,
         )  # fmt: skip
         return Blob(record, None if page.handle else page.data, page.handle, joined)
 
@@ -316,7 +316,7 @@ class Uploads:
         self.staging = Staging(config)
         self._committing: dict[bytes, list[int]] = {}  # batch → tokens that wait for its commit
         self._writing_bytes = 0  # handed to the writer, not yet written
-        self._faults: dict[int, Error] = {}  # token → the first write error of that request
+        self._errors: dict[int, Error] = {}  # token → the first write error of that request
 
     def new_handle(self) -> int:
         return self.staging.new_handle()
@@ -374,10 +374,10 @@ class Uploads:
         self._writing_bytes -= write.size_bytes
         effects: Effects = []
         if result.code:
-            self._faults.setdefault(write.token, error_reply(result.code, result.text))
+            self._errors.setdefault(write.token, error_reply(result.code, result.text))
             effects += discard("upload", self.staging.end_of(write.batch, write.handle))
         if write.answer is not None:
-            effects.append(Answer(write.token, self._faults.pop(write.token, None) or write.answer))
+            effects.append(Answer(write.token, self._errors.pop(write.token, None) or write.answer))
         return effects
 
     def committed(self, commit: BatchCommit, result: OpResult) -> Effects:

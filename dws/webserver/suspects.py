@@ -40,7 +40,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
 }
 
 
-class Look(Struct, frozen=True):
+class SuspectCheck(Struct, frozen=True):
     """The tag of a verification job for one suspect page."""
 
     key: Key
@@ -89,7 +89,7 @@ class Suspects:
         parts = list(parts_of(record, 1, doubted=True)) if part is None else _singly(part)
         suspect = self._all[key] = _Suspect(parts, why)
         if verdict:
-            self._in_doubt(suspect, verdict, now)
+            self._needs_recheck(suspect, verdict, now)
         return [Log("warning", f"checking {_title(key)} for corruption: {why}")]
 
     def due(self, now: float) -> list[Job]:
@@ -101,7 +101,7 @@ class Suspects:
                 suspect.again_at = 0.0
             if suspect.state == LOOKING and suspect.again_at <= now:
                 suspect.again_at = float("inf")
-                jobs.append(Job(Look(key), Pieces(suspect.parts)))
+                jobs.append(Job(SuspectCheck(key), Pieces(suspect.parts)))
         return jobs
 
     def wake_at(self) -> float | None:
@@ -110,7 +110,7 @@ class Suspects:
         waiting = [each.again_at for each in self._all.values() if each.state != GOING]
         return min(waiting, default=None)
 
-    def looked(self, job: Job, now: float) -> Effects:
+    def checked(self, job: Job, now: float) -> Effects:
         """Handle the result of a check: clear the suspect, schedule another check, or quarantine the page."""
         key = job.tag.key
         suspect = self._all[key]
@@ -124,14 +124,14 @@ class Suspects:
             self._step(key, suspect, "right")
             return [Log("info", f"{_title(key)} passed the corruption check")]
         suspect.parts = [each for each in suspect.parts if each[0].chunk == chunk]
-        if self._in_doubt(suspect, verdict, now):
+        if self._needs_recheck(suspect, verdict, now):
             return []
         what = "cannot be read" if suspect.unread >= _UNREAD_MAX else "does not match its digest"
         reason = f"chunk {chunk} {what}; {suspect.why}"
         op = SetAside([Damaged(key[0], key[1], chunk, reason)])
         return [Write("drop", op, PageSetAside(key, reason), 0)]
 
-    def _in_doubt(self, suspect: _Suspect, verdict: int, now: float) -> bool:
+    def _needs_recheck(self, suspect: _Suspect, verdict: int, now: float) -> bool:
         """Record a failed check. Return True if another check is needed to confirm the damage."""
         suspect.wrong = suspect.wrong + 1 if verdict == WRONG else 0
         suspect.unread = suspect.unread + 1 if verdict == UNREADABLE else 0

@@ -134,7 +134,7 @@ class WebServer:
         self._sums_digest = (-1, 0)
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
             PeerAsked: self._peer_asked,
-            JobCame: self._job_came,
+            JobCame: self._on_job,
             ReportAnswered: self._report_answered,
             ReportUnanswered: self._report_unanswered,
             PeerAnswered: self._peer_answered,
@@ -248,7 +248,7 @@ class WebServer:
             case Verify():
                 return self._integrity.verify(token, message)
             case Reach():
-                return self._greet(token, message.server)
+                return self._ping_peer(token, message.server)
         raise AssertionError(f"no handler for {type(message).__name__}")
 
     def _pong(self, token: int) -> Answer:
@@ -268,7 +268,7 @@ class WebServer:
             "copies failed": self._copies.failed,
             "uploads expired": self._uploads.expired,
         }
-        counters |= self._integrity.figures()
+        counters |= self._integrity.statistics()
         counters |= {"served": book.served, "failed": book.failed, "bytes sent": book.bytes_sent}
         counters["response s"] = book.response_s
         age_s = book.period_s - book.left_s(now)
@@ -278,7 +278,7 @@ class WebServer:
 
     # -- jobs -----------------------------------------------------------------------------------------
 
-    def _job_came(self, event: JobCame, now: float) -> Effects:
+    def _on_job(self, event: JobCame, now: float) -> Effects:
         job = event.message
         identity = self.store.identity
         if job.start_nonce != identity.start_nonce:
@@ -290,7 +290,7 @@ class WebServer:
         assert isinstance(job, Copy)
         return self._copies.add(job, now)
 
-    def _greet(self, token: int, server: ServerRef) -> Effects:
+    def _ping_peer(self, token: int, server: ServerRef) -> Effects:
         """Ping another web server for the balancer, which uses the result to detect network partitions."""
         tag = Greeted(token, server.number, server.incarnation, self._copies.heard.get(server.number, 0))
         return [AskPeer(server.endpoint, Ping(), tag, REACH_S)]

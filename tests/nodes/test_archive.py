@@ -74,9 +74,9 @@ def test_a_backup_is_chosen_by_day_or_time(archive: WritableArchive) -> None:
     assert archive.chosen("2026-12-18 13:59") == "20261217T230000Z"
     assert archive.chosen("2026-12-18T15:00+01:00") == "20261218T140000Z"
     assert archive.chosen("20261217T230000Z") == "20261217T230000Z"
-    with pytest.raises(ConfigError, match="the first is 20261217T230000Z"):
+    with pytest.raises(ConfigError, match="oldest: 20261217T230000Z"):
         archive.chosen("2026-12-16")
-    with pytest.raises(ConfigError, match="'yesterday' is no time"):
+    with pytest.raises(ConfigError, match="invalid time 'yesterday'"):
         archive.chosen("yesterday")
 
 
@@ -85,11 +85,11 @@ def test_a_manifest_that_is_not_whole_is_told(archive: WritableArchive) -> None:
     path = archive.directory / "manifests" / f"{backup}.jsonl"
     lines = path.read_bytes().splitlines(keepends=True)
     for changed, said in (
-        (lines[:-1], "its last line is not what a backup writes"),
-        (lines[:1] + lines[2:], "lists 1 pages, and its last line says 2"),
-        ([lines[0], b'{"name": 7}\n', *lines[2:]], "line 2 is not what a backup writes"),
-        ([b'{"dws_backup":2,"cluster":""}\n', *lines[1:]], "a newer release of dws reads it"),
-        ([], "its first line"),
+        (lines[:-1], "last line is not a valid backup manifest line"),
+        (lines[:1] + lines[2:], "lists 1 pages, but its footer says 2"),
+        ([lines[0], b'{"name": 7}\n', *lines[2:]], "line 2 is not a valid backup manifest line"),
+        ([b'{"dws_backup":2,"cluster":""}\n', *lines[1:]], "requires a newer dws release"),
+        ([], "line 1 is not"),
     ):
         path.write_bytes(b"".join(changed))
         with pytest.raises(DwsError, match=said):
@@ -112,10 +112,10 @@ def test_damaged_bytes_are_found_and_can_be_added_again(archive: WritableArchive
 def test_a_directory_with_other_things_or_another_writer_is_refused(tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "letter.txt").write_text("dear")
-    with pytest.raises(ConfigError, match="something else than backups"), writable(tmp_path / "mine"):
+    with pytest.raises(ConfigError, match="not empty and not a backup"), writable(tmp_path / "mine"):
         pass
-    in_use = pytest.raises(ConfigError, match="another `dws backup` writes")
+    in_use = pytest.raises(ConfigError, match="another `dws backup` is writing")
     with writable(tmp_path / "new"), in_use, writable(tmp_path / "new"):
         pass
-    with pytest.raises(ConfigError, match="is no directory of backups"):
+    with pytest.raises(ConfigError, match="is not a backup directory"):
         Archive(tmp_path / "mine").backups()

@@ -30,7 +30,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 def count(store: LmdbCatalogStore, table: str) -> int:
-    store._write_down()
+    store._checkpoint()
     return count_in_lmdb(store, table)
 
 
@@ -87,7 +87,7 @@ def test_a_second_opener_is_told_who_holds_the_directory(store: LmdbCatalogStore
 
 def test_epochs_end(tmp_path: Path) -> None:
     write_rebuilt(tmp_path, b"c" * 16, (1 << EPOCH_BITS) - 1, [], [])
-    with pytest.raises(Refused, match="epochs are used up"):
+    with pytest.raises(Refused, match="run out of epochs"):
         LmdbCatalogStore(tmp_path)
 
 
@@ -95,7 +95,7 @@ def test_what_cannot_be_opened_says_why(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot map"):
         LmdbCatalogStore(tmp_path, map_bytes=1 << 60)
     (tmp_path / CATALOG_NAME).write_bytes(b"not a catalog" * 1000)
-    with pytest.raises(Refused, match="is not a store"):
+    with pytest.raises(Refused, match="is not a valid dws store"):
         LmdbCatalogStore(tmp_path)
 
 
@@ -164,7 +164,7 @@ def test_a_full_catalog_says_so_and_stands(opener: Opener) -> None:
     epoch = store.head.epoch
     store.commit([decision(1, [record("/a")])], epoch)
     many = [record(f"/{number}/{'x' * 900}") for number in range(1000)]
-    with pytest.raises(Full, match="no room for 1,001 entries"):
+    with pytest.raises(Full, match="not enough space for 1,001 catalog entries"):
         store.commit([decision(2, [record("/a", 2)]), decision(3, many)], epoch)
     assert loaded(store) == {"/a": record("/a")}
     store.commit([decision(2, [record("/a", 2)])], epoch)
@@ -207,7 +207,7 @@ def test_a_crash_at_any_moment_leaves_what_was_decided(opener: Opener, tmp_path:
     for number in range(1, 13):
         store.commit([decision(number, [record("/a", number), record(f"/{number}")])], store.head.epoch)
         if number % 5 == 0:
-            store._write_down()
+            store._checkpoint()
         again = LmdbCatalogStore(as_after_a_crash(store, tmp_path / str(number)))
         assert again.head.decision == number
         assert loaded(again) == {"/a": record("/a", number)} | {
@@ -365,7 +365,7 @@ def test_a_rebuild_that_fails_leaves_the_old_catalog(opener: Opener) -> None:
     with pytest.raises(RuntimeError, match="went away"):
         write_rebuilt(path, b"c" * 16, 9, [], broken())
     many = (record(f"/{number}/{'x' * 900}") for number in range(1000))
-    with pytest.raises(Full, match="no room to rebuild"):
+    with pytest.raises(Full, match="not enough space to rebuild"):
         write_rebuilt(path, b"c" * 16, 9, [], many, map_bytes=512 << 10)
     assert sorted(os.listdir(path)) == before
     store = opener()

@@ -31,7 +31,7 @@ def test_pages_stored_anew_take_the_space_of_the_old_ones(
             while store.rest() is not None:
                 now += 1
         else:
-            store._write_down()
+            store._checkpoint()
         used = sum(each.stat().st_size for each in (store.path / "segments").iterdir())
         # A third is waste at most, but for one segment, the last one, and what is being moved.
         assert used < 1.5 * (300 * 1200 + SEGMENT) + 3 * SEGMENT, version

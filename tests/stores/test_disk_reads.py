@@ -14,7 +14,7 @@ import pytest
 
 from dws.limits import CHUNK_BYTES, MIB
 from dws.stores import disk_reads
-from dws.stores.disk_reads import DiskReads, Doubts
+from dws.stores.disk_reads import DirectReadCheck, DiskReads
 from dws.stores.interface import GOOD, WRONG, Damaged, Part, SetAside
 from dws.stores.page_store import LmdbPageStore
 from tests.stores.pages import INLINE, QUOTA, content, put
@@ -87,7 +87,7 @@ def check(store: LmdbPageStore, *, doubted: bool = False) -> int:
 def test_damage_below_a_page_that_is_served_is_found(disk: Disk, size: int) -> None:
     data = content("/page", 1, size)
     put(disk.store, "/page", 1, size)
-    disk.store._write_down()  # for the other process
+    disk.store._checkpoint()  # for the other process
     with subprocess.Popen(
         [sys.executable, "-c", ENDPOINT, str(disk.store.path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as endpoint:
@@ -113,7 +113,7 @@ def test_what_is_wrong_in_memory_alone_leaves_it_when_readers_doubt_it(disk: Dis
         sync(path)  # what is yet to be written stays in memory, and would be written over the change
     disk.change(data)
     for path in files:
-        disk_reads.put_out_of_memory(path)
+        disk_reads.evict_from_cache(path)
     disk.store = LmdbPageStore(disk.store.path, quota_bytes=QUOTA)
     assert disk.store.get("/page", 1) != data
     disk.change(data)
@@ -126,7 +126,7 @@ def test_a_read_is_as_long_as_it_was_asked_for_but_at_the_end(tmp_path: Path) ->
     data, path, other = os.urandom(10_000), tmp_path / "file", tmp_path / "other"
     path.write_bytes(data)
     other.write_bytes(b"other")
-    with DiskReads(Doubts()) as reads:
+    with DiskReads(DirectReadCheck()) as reads:
         for offset, size in (
             (0, 1),
             (0, 4096),
@@ -148,11 +148,11 @@ def test_a_file_system_that_answers_from_memory_is_told_once(
     path = tmp_path / "file"
     path.write_bytes(b"bytes")
     monkeypatch.setattr(disk_reads, "_read_from_disks", lambda: 0)
-    doubts = Doubts()
+    doubts = DirectReadCheck()
     for _ in range(3):
         with DiskReads(doubts) as reads:
             assert reads.read(path, 0, 5) == b"bytes"
-    assert [record.message.count("damage") for record in caplog.records] == [1]
+    assert [record.message.count("disk corruption") for record in caplog.records] == [1]
 
 
 def test_a_file_system_without_direct_reads_is_read_all_the_same(
@@ -167,8 +167,8 @@ def test_a_file_system_without_direct_reads_is_read_all_the_same(
         return opens(name, flags, *rest)
 
     monkeypatch.setattr(os, "open", refuses)
-    doubts = Doubts()
+    doubts = DirectReadCheck()
     for _ in range(3):
         with DiskReads(doubts) as reads:
             assert reads.read(path, 1, 9) == b"ytes"
-    assert ["has no direct reads" in record.message for record in caplog.records] == [True]
+    assert ["does not support O_DIRECT" in record.message for record in caplog.records] == [True]

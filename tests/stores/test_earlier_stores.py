@@ -36,7 +36,7 @@ def test_every_page_is_in_the_catalog_and_on_two_servers(archive: Path, tmp_path
     if archive == OF_SEVERAL:
         with closing(SharedLmdbCatalogStore(tmp_path / "balancer")) as shared:
             assert {record.name for record in shared.load()} == PAGES.keys()
-        with pytest.raises(Refused, match="one of several balancers"):
+        with pytest.raises(Refused, match="a balancer in HA mode"):
             LmdbCatalogStore(tmp_path / "balancer")
     catalog = LmdbCatalogStore(tmp_path / "balancer", leaves_peers=archive == OF_SEVERAL)
     records = {record.name: record for record in catalog.load()}
@@ -123,5 +123,5 @@ def test_a_later_format_that_names_no_release(tmp_path: Path) -> None:
         txn.put(b"format", b"4")
         txn.delete(page_tables.READ_SINCE)
     store.close()
-    with pytest.raises(Refused, match="start the release of dws that has served it last"):
+    with pytest.raises(Refused, match="use the dws release that last opened it"):
         open_pages(tmp_path)

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
-from dws.stores.etcd import Etcd, EtcdAddress, _Silent, address_of
+from dws.stores.etcd import Etcd, EtcdAddress, _Unavailable, address_of
 from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
 from tests.waiting import until
 
@@ -153,23 +153,23 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        ("", "is not where etcd is, such as etcd://"),
-        ("a:2379", "is not where etcd is"),
-        ("http://a:2379", "is not where etcd is"),
-        ("etcd://", "'' is no member"),
-        ("etcd://a,,b", "'' is no member"),
-        ("etcd://a, b", "' b' is no member"),
-        ("etcd://a:b", "'a:b' is no member"),
-        ("etcd://a:0", "'a:0' has no possible port"),
-        ("etcd://a:65536", "no possible port"),
-        ("etcd://a,a:2379", "names a:2379 twice"),
-        ("etcd://root:secret@a", "names a user"),
-        ("etcd://a/b c", "'b c' is no prefix"),
-        ("etcd://a?ca=/x", "say etcds://"),
-        ("etcds://a?tls=1", "unknown 'tls'"),
-        ("etcds://a?ca", "ca= is no file"),
-        ("etcds://a?ca=/no/such", "ca=/no/such is no file"),
-        ("etcds://a?cert=/x", "cert and key belong together"),
+        ("", "is not an etcd address such as etcd://"),
+        ("a:2379", "is not an etcd address"),
+        ("http://a:2379", "is not an etcd address"),
+        ("etcd://", "invalid etcd member ''"),
+        ("etcd://a,,b", "invalid etcd member ''"),
+        ("etcd://a, b", "invalid etcd member ' b'"),
+        ("etcd://a:b", "invalid etcd member 'a:b'"),
+        ("etcd://a:0", "invalid port in 'a:0'"),
+        ("etcd://a:65536", "invalid port"),
+        ("etcd://a,a:2379", "lists the member a:2379 twice"),
+        ("etcd://root:secret@a", "user names are not supported"),
+        ("etcd://a/b c", "invalid key prefix 'b c'"),
+        ("etcd://a?ca=/x", "use etcds://"),
+        ("etcds://a?tls=1", "unknown parameter 'tls'"),
+        ("etcds://a?ca", "ca= is not a file"),
+        ("etcds://a?ca=/no/such", "ca=/no/such is not a file"),
+        ("etcds://a?cert=/x", "cert and key must be given together"),
     ],
 )
 def test_a_wrong_place_is_named(text: str, named: str) -> None:
@@ -245,10 +245,10 @@ def told(text: str, code: int) -> dict[str, Any]:
         (503, told("etcdserver: request timed out", 14), Unreachable, "request timed out"),
         (503, told("etcdserver: no leader", 14), Unreachable, "no leader"),
         (500, told("context deadline exceeded", 2), Unreachable, "deadline exceeded"),
-        (404, "404 page not found\n", Unreachable, "this is not etcd: '404 page not found'"),
-        (200, "<html>", Unreachable, "this is not etcd"),
-        (200, {"status": "fine"}, Unreachable, "this is not etcd"),
-        (302, "", Unreachable, "this is not etcd"),
+        (404, "404 page not found\n", Unreachable, "not a valid etcd response: '404 page not found'"),
+        (200, "<html>", Unreachable, "not a valid etcd response"),
+        (200, {"status": "fine"}, Unreachable, "not a valid etcd response"),
+        (302, "", Unreachable, "not a valid etcd response"),
     ],
 )
 def test_errors_in_words(
@@ -297,7 +297,7 @@ def test_only_the_time_to_connect_is_divided(
 
     def post(member: Any, path: str, asked: Any, connect_s: float, answer_s: float) -> Any:
         given.append((connect_s, answer_s))
-        raise _Silent("dead", was_sent=False)
+        raise _Unavailable("dead", was_sent=False)
 
     monkeypatch.setattr("dws.stores.etcd._post", post)
     monkeypatch.setattr("dws.stores.etcd.time.monotonic", lambda: 100.0)
@@ -317,7 +317,7 @@ def test_a_member_that_owes_an_answer_is_passed_over(
         until(lambda: silent.asked, "the first question to arrive")
         store.transact(WRITE, PATIENT_S)
         assert (len(silent.asked), len(one.asked)) == (1, 1)
-        with pytest.raises(Unreachable, match="no answer in 6 s"):
+        with pytest.raises(Unreachable, match="no response within 6 s"):
             first.result()
 
 
@@ -331,7 +331,7 @@ def test_a_change_is_never_sent_twice(member: Callable[..., Member], etcd: Calla
     """It may have taken effect: only its caller knows what to ask then."""
     silent, one = member(None), member()
     store = etcd(silent, one)
-    with pytest.raises(Unreachable, match="no answer in"):
+    with pytest.raises(Unreachable, match="no response within"):
         store.transact(WRITE, 1.0)
     until(lambda: silent.asked, "what was sent to arrive")
     assert not one.asked
@@ -348,15 +348,15 @@ def test_nobody_answers_in_time(etcd: Callable[..., Etcd]) -> None:
         assert time.monotonic() - began >= 0.2, "nobody is given up early"
     assert f"{stopped}: " in str(caught.value)
     assert "Connection refused" in str(caught.value)
-    assert f"{dead}: no connection in 0." in str(caught.value)
+    assert f"{dead}: connect timed out after 0." in str(caught.value)
 
 
 def test_back_to_the_member_on_this_machine(
     member: Callable[..., Member], etcd: Callable[..., Etcd], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.stores.etcd._is_here", lambda host: host == "127.0.0.1")
-    monkeypatch.setattr("dws.stores.etcd._HOME_AGAIN_S", 0.0)
-    monkeypatch.setattr("dws.stores.etcd._HOME_WITHIN_S", PATIENT_S)
+    monkeypatch.setattr("dws.stores.etcd._is_local", lambda host: host == "127.0.0.1")
+    monkeypatch.setattr("dws.stores.etcd._LOCAL_RETRY_S", 0.0)
+    monkeypatch.setattr("dws.stores.etcd._LOCAL_PROBE_S", PATIENT_S)
     here, other = member((503, told("etcdserver: no leader", 14))), member()
     store = etcd(other.address.replace("127.0.0.1", "localhost"), here)
     store.transact(READ, PATIENT_S)

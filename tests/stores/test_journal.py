@@ -44,7 +44,7 @@ def test_what_an_earlier_round_has_left_is_no_step(tmp_path: Path) -> None:
     journal = Journal(path, KEY)
     for number in range(5):
         journal.append(b"old %d" % number)
-    journal.begin_again()
+    journal.rewind()
     assert list(read(path, KEY, 5)) == []
     journal.append(b"new 5")
     assert list(read(path, KEY, 5)) == [b"new 5"]

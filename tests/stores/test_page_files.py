@@ -135,10 +135,10 @@ def test_a_file_deleted_under_a_reader_serves_it_to_the_end(tmp_path: Path) -> N
     key = bytes(range(24))
     (tmp_path / "staged").write_bytes(b"all of it")
     files.add(key, tmp_path / "staged")
-    opened = files._borrow(key)
+    opened = files._acquire(key)
     files.remove(key)
     assert os.pread(opened.descriptor, 9, 0) == b"all of it"
-    files._give_back(opened)
+    files._release(opened)
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(opened.descriptor)
     with pytest.raises(FileNotFoundError):

@@ -71,7 +71,7 @@ def test_reads_run_while_commits_do(store: LmdbPageStore) -> None:
 def test_another_process_takes_no_page_that_was_dropped_for_a_damaged_one(store: LmdbPageStore) -> None:
     for name in ("/large", "/small"):
         put(store, name, 1, INLINE + 1 if name == "/large" else 1)
-    store._write_down()
+    store._checkpoint()
     # As another process has it, which sees the index alone.
     files, places = PageFiles(store.path / "pages", make=False), SegmentReader(store.path / "segments")
     other = page_reader.PageReader(store._environment, store._tables, files, places)
@@ -138,7 +138,7 @@ def test_verify_finds_changed_bytes(store: LmdbPageStore, size: int) -> None:
 def test_verify_finds_a_changed_digest_list(store: LmdbPageStore) -> None:
     put(store, "/p", 1, CHUNK + 1)
     key = page_tables.record_key("/p", 1)
-    store._write_down()
+    store._checkpoint()
     with store._environment.begin(write=True, db=store._tables.lists) as txn:
         txn.put(key, b"x" * 64)
     assert not verify(store, "/p", 1)
@@ -149,7 +149,7 @@ def test_verify_finds_a_changed_digest_list(store: LmdbPageStore) -> None:
 
 def test_the_log_keeps_the_last_changes(opener: Opener) -> None:
     store = opener()
-    most, step = page_index.LOG_MAX_CHANGES, page_index._FORGOTTEN_CHANGES
+    most, step = page_index.LOG_MAX_CHANGES, page_index._TRIM_CHANGES
     assert store.changes(0, 10) == []
     results = store.commit([storing(store, blob("/p", version, 1)) for version in range(1, most + 1)])
     made = [result.change for result in results]
@@ -179,12 +179,12 @@ def test_the_log_is_bounded_in_bytes(opener: Opener, monkeypatch: pytest.MonkeyP
         put(store, "/p", version, 1)
     reached = next(since for since in range(21) if store.changes(since, 1) is not None)
     assert 5 < reached < 19
-    assert 800 < store._counted.state.log_bytes <= 1000
+    assert 800 < store._counters.state.log_bytes <= 1000
     # One change alone may be over the bound.
     store.commit([storing(store, *(blob(f"/{number}", 30, 1) for number in range(20)))])
     assert store.changes(20, 9) == store.changes(20, 1)
     assert store.changes(19, 9) is None
-    assert store._counted.state.log_bytes > 1000
+    assert store._counters.state.log_bytes > 1000
 
 
 def test_changes_are_cut_to_what_fits_a_message(

@@ -35,5 +35,5 @@ def test_an_impossible_map_is_a_config_error_and_frees_the_lock(tmp_path: Path) 
 
 def test_a_file_that_is_no_store_is_refused(tmp_path: Path) -> None:
     (tmp_path / page_store.STORE_NAME).write_bytes(b"not a store" * 1000)
-    with pytest.raises(Refused, match="is not a store"):
+    with pytest.raises(Refused, match="is not a valid dws store"):
         LmdbPageStore(tmp_path, quota_bytes=QUOTA)

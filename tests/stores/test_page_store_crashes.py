@@ -50,7 +50,7 @@ def test_a_failed_sync_ends_it(opener: Opener, monkeypatch: pytest.MonkeyPatch, 
         patched.setattr(os, call, fail)
         with pytest.raises(SyncFailed, match="Input/output error"):
             store.commit([storing(store, blob("/p", 1, INLINE + 1, 1), blob("/q", 1, 1))])
-    with pytest.raises(Refused, match="open the store again"):
+    with pytest.raises(Refused, match="reopen the store"):
         store.commit([storing(store, blob("/q", 1, 1))])
     assert store.record("/q", 1) is None
     store = opener()

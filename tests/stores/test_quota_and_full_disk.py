@@ -74,7 +74,7 @@ def test_an_index_that_cannot_grow_refuses_pages_and_takes_them_when_some_are_dr
     store = opener(map_bytes=1 << 20)
     names = [f"/many/{number}" for number in range(5000)]
     assert codes(store.commit([storing(store, *(blob(name, 1, 1) for name in names))])) == [""]
-    store._write_down()
+    store._checkpoint()
     staged = staging(1, content("/l", 1, CHUNK + 1))
     refused = [storing(store, blob("/a", 1, 10)), storing(store, blob("/l", 1, CHUNK + 1, 1))]
     assert codes(store.commit([*staged, *refused])[-2:]) == ["full", "full"]
@@ -83,7 +83,7 @@ def test_an_index_that_cannot_grow_refuses_pages_and_takes_them_when_some_are_dr
     assert page_file_names(store.path) == set()
     assert store.get(names[0], 1) == content(names[0], 1, 1)
     assert codes(store.commit([dropping(store, *((name, 1) for name in names[1:]))])) == [""]
-    store._write_down()
+    store._checkpoint()
     assert codes(store.commit(refused)) == ["", ""]
     assert store.get("/l", 1) == content("/l", 1, CHUNK + 1)
     assert opener(map_bytes=1 << 20).usage()[0] == 3
@@ -162,18 +162,18 @@ def test_a_small_write_on_a_full_disk_moves_no_pages(opener: Opener, monkeypatch
     store.commit([dropping(store, *((name, 1) for name in names[::2]))])
     full = SimpleNamespace(f_bavail=page_store.DISK_RESERVE_BYTES - 1, f_frsize=1)
     monkeypatch.setattr(os, "statvfs", lambda _: full)
-    before = store._appended.end
+    before = store._segment_log.end
     assert codes(store.commit([KeepCursor(b"place")])) == [""]
-    after = store._appended.end
+    after = store._segment_log.end
     assert after.segment == before.segment and after.offset - before.offset < 2 * INLINE
     # With nothing to do it gives the space back, a little at a time.
-    waste, steps = store._parts.cleaner.waste(), 0
-    while store._parts.cleaner.is_wanted(all_waste=True):
-        number = store._appended.end.number
+    waste, steps = store._parts.compactor.waste(), 0
+    while store._parts.compactor.is_wanted(all_waste=True):
+        number = store._segment_log.end.number
         assert store.rest() is not None
-        steps += store._appended.end.number - number
-    store._write_down()
-    assert 3 < steps < 20 and store._parts.cleaner.waste() < waste / 2
+        steps += store._segment_log.end.number - number
+    store._checkpoint()
+    assert 3 < steps < 20 and store._parts.compactor.waste() < waste / 2
     assert all(store.get(name, 1) == content(name, 1, INLINE) for name in names[1::2])
 
 
@@ -203,7 +203,7 @@ def test_an_io_error_of_the_index_ends_the_store_unless_the_disk_is_full(
     now, free = 0.0, 0
     store = opener(clock=lambda: now)
     assert codes(store.commit([storing(store, blob("/a", 1, INLINE))])) == [""]
-    monkeypatch.setattr(page_store, "write_all_down", cut_short)
+    monkeypatch.setattr(page_store, "write_checkpoint", cut_short)
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=free, f_frsize=1))
     now = 60.0
     store.rest()

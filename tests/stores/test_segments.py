@@ -8,9 +8,9 @@ import pytest
 
 from dws.limits import MIB
 from dws.stores import segments
-from dws.stores.segments import Position, Segments, unpack_extent
+from dws.stores.segments import FramePosition, Segments, unpack_extent
 
-START = Position()
+START = FramePosition()
 
 
 @pytest.fixture
@@ -18,10 +18,10 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "segments"
 
 
-def opened(path: Path, position: Position = START) -> tuple[Segments, list[bytes]]:
+def opened(path: Path, position: FramePosition = START) -> tuple[Segments, list[bytes]]:
     """Read on from there; and what the frames say."""
     found = Segments(path)
-    return found, [frame.text for frame in found.resume(position)]
+    return found, [frame.metadata for frame in found.resume(position)]
 
 
 def append(to: Segments, text: bytes, *pages: bytes) -> list[bytes]:
@@ -104,7 +104,7 @@ def test_a_damaged_frame_that_others_follow_is_no_end(three: tuple[Segments, lis
     content = bytearray(made.path(0).read_bytes())
     content[60] ^= 1
     made.path(0).write_bytes(content)
-    with pytest.raises(ValueError, match="is damaged at 0"):
+    with pytest.raises(ValueError, match="is damaged at byte 0"):
         opened(made.directory)
     assert made.path(0).read_bytes() == content
 
@@ -128,13 +128,13 @@ def test_a_full_segment_is_followed_by_another(path: Path, monkeypatch: pytest.M
     assert len(os.listdir(path)) == 10
     assert {made.read(*unpack_extent(extent)) for extent in extents} == {b"page" * 20}
     assert opened(path)[1] == [b"%d" % number for number in range(10)]
-    assert opened(path, Position(7, 0, 7))[1] == [b"7", b"8", b"9"]
+    assert opened(path, FramePosition(7, 0, 7))[1] == [b"7", b"8", b"9"]
     made.remove(3)
     with pytest.raises(FileNotFoundError):
         made.read(*unpack_extent(extents[3]))
     # The first frame of a new segment may be the one that was cut off.
     os.truncate(made.path(9), 50)
-    assert opened(path, Position(7, 0, 7))[1] == [b"7", b"8"]
+    assert opened(path, FramePosition(7, 0, 7))[1] == [b"7", b"8"]
     made.close()
 
 

@@ -24,11 +24,11 @@ from dws.stores import store_walk
 from dws.stores.page_store import LmdbPageStore
 from dws.stores.page_tables import inline_key, record_key
 from dws.stores.store_lives import ASIDE_MAX, FAULTS_WITHIN_S, StoreLife
-from dws.stores.store_walk import Walked, WalkFailed, look, walk
+from dws.stores.store_walk import CheckFailed, CheckResult, look, walk
 from tests.stores.pages import blob, storing
 from tests.stores.test_quarantine import page_file, put, spoil
 
-GOOD = Walked(text="all is well")
+GOOD = CheckResult(text="all is well")
 
 
 class Lives:
@@ -36,10 +36,10 @@ class Lives:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.walked: Walked | BaseException = GOOD
+        self.walked: CheckResult | BaseException = GOOD
         self.looks = 0
 
-    def look(self, path: Path) -> Walked:
+    def look(self, path: Path) -> CheckResult:
         assert path == self.path
         self.looks += 1
         if isinstance(self.walked, BaseException):
@@ -102,7 +102,7 @@ def test_a_marker_that_was_cut_off_is_an_unclean_stop(lives: Lives) -> None:
 
 def test_damaged_pages_are_handed_on(lives: Lives) -> None:
     lives.die(lives.begin())
-    lives.walked = Walked(damaged=[("/a", 3)])
+    lives.walked = CheckResult(damaged=[("/a", 3)])
     assert lives.begin().lost == [("/a", 3)]
     assert lives.aside == []
 
@@ -117,7 +117,7 @@ def test_a_store_that_does_not_pass_is_set_aside_and_the_next_one_is_empty(lives
     old = store.identity.server
     store.close()
     lives.die(life)
-    lives.walked = Walked("its records make no sense")
+    lives.walked = CheckResult("its records make no sense")
     life = lives.begin()
     assert "its records make no sense" in life.set_aside
     store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
@@ -189,16 +189,16 @@ def test_a_life_that_cannot_note_that_it_lasted_lives_on(
     life = lives.begin()
     (lives.path / "life.json.new").mkdir()  # as good as a full disk
     life.tick(time.monotonic() + FAULTS_WITHIN_S + 1.0)
-    assert "cannot note" in caplog.text
+    assert "cannot clear the record" in caplog.text
     (lives.path / "life.json.new").rmdir()
     life.end()
 
 
 def test_a_look_that_tells_nothing_changes_nothing(lives: Lives) -> None:
     lives.die(lives.begin())
-    lives.walked = WalkFailed("it was killed")
+    lives.walked = CheckFailed("it was killed")
     for _ in range(3):
-        with pytest.raises(WalkFailed):
+        with pytest.raises(CheckFailed):
             lives.begin()
     lives.walked = GOOD
     lives.begin().end()
@@ -229,7 +229,7 @@ def test_a_start_that_was_killed_while_it_set_a_store_aside_is_finished(
         put(store, "/p", INLINE_MAX_BYTES + 1)
         store.close()
         lives.die(life)
-        lives.walked = Walked("broken")
+        lives.walked = CheckResult("broken")
         done = 0
 
         def crashing(old: object, new: object, limit: int = crash_after) -> None:
@@ -259,7 +259,7 @@ def test_a_start_that_was_killed_while_it_set_a_store_aside_is_finished(
 
 
 def test_stores_set_aside_are_bounded(lives: Lives) -> None:
-    lives.walked = Walked("broken")
+    lives.walked = CheckResult("broken")
     for number in range(ASIDE_MAX):
         lives.die(lives.begin())
         assert len(lives.aside) == number
@@ -313,8 +313,8 @@ def test_a_store_that_was_never_used_passes(tmp_path: Path) -> None:
     lmdb.open(str(tmp_path / "store.mdb"), subdir=False, max_dbs=8).close()
     assert look(tmp_path, 5.0).fault == ""
     LmdbPageStore(tmp_path, quota_bytes=1).close()
-    assert look(tmp_path, 5.0) == Walked(
-        text="0 of 0 records read, 0 files found, 0 of the latest pages have their digests"
+    assert look(tmp_path, 5.0) == CheckResult(
+        text="0 of 0 records read, 0 files found, 0 of the latest pages verified"
     )
 
 
@@ -325,10 +325,10 @@ KEY = record_key("/small/3", 1)
     ("spoil_it", "says"),
     [
         (lambda path: change(path, "records", KEY, b"junk"), "ValidationError"),
-        (lambda path: change(path, "records", KEY, None), "not those that it has counted"),
-        (lambda path: change(path, "places", inline_key(KEY), None), "pages lack bytes"),
+        (lambda path: change(path, "records", KEY, None), "do not match its counters"),
+        (lambda path: change(path, "places", inline_key(KEY), None), "records without content"),
         (lambda path: change(path, "meta", b"state", b"\x00"), "Error"),
-        (lambda path: change(path, "meta", b"identity", None), "whose it is"),
+        (lambda path: change(path, "meta", b"identity", None), "identity is missing"),
         (lambda path: (path / "store.mdb").write_bytes(b"x" * 40_000), "Error"),
     ],
     ids=["a record", "a record less", "bytes less", "state", "identity", "everything"],
@@ -360,13 +360,13 @@ def test_a_file_cut_off_is_found_wherever_it_is_cut(path: Path) -> None:
 
 
 def test_time_that_is_over_ends_it_without_a_fault(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_walk._Look, "_is_late", lambda self: True)
+    monkeypatch.setattr(store_walk._Checker, "_is_late", lambda self: True)
     store = LmdbPageStore(path, quota_bytes=1 << 30)
     store.commit([storing(store, *(blob(f"/more/{number}", 1, 10) for number in range(1000)))])
     store.close()
     walked = look(path, 0.0)
     assert walked.fault == ""
-    assert "no time for more" in walked.text
+    assert "stopped at the time limit" in walked.text
 
 
 def test_a_store_of_another_format_is_not_set_aside(path: Path) -> None:
@@ -398,12 +398,12 @@ def test_a_dying_process_leaves_word_of_a_fault(tmp_path: Path, number: int, is_
 def test_only_a_disk_that_cannot_read_is_the_stores_fault(
     path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    def fail(self: object) -> Walked:
+    def fail(self: object) -> CheckResult:
         raise OSError(number, os.strerror(number))
 
-    monkeypatch.setattr(store_walk._Look, "walk", fail)
+    monkeypatch.setattr(store_walk._Checker, "walk", fail)
     if number == errno.EIO:
-        assert "the disk cannot read" in look(path, 5.0).fault
+        assert "disk read error" in look(path, 5.0).fault
     else:
         with pytest.raises(OSError, match=os.strerror(number)):
             look(path, 5.0)

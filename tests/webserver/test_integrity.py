@@ -265,7 +265,7 @@ def test_what_two_looks_find_wrong_is_set_aside(bench: Bench) -> None:
     assert bench.disk.record("/bad", VERSION) is None
     assert bench.disk.number == number + 1
     assert (bench.set_aside, len(bench.integrity.suspects)) == (1, 0)
-    assert "set aside" in bench.log[-1]
+    assert "was quarantined" in bench.log[-1]
     assert "a reader said so" in bench.log[-1]
 
 
@@ -360,7 +360,7 @@ def test_a_disk_that_stays_full_for_days_ends_nothing(bench: Bench) -> None:
     suspects.doubt(("/bad", VERSION), "somebody was told so")
     suspect = suspects._all["/bad", VERSION]
     suspect.unread = 2_000
-    assert not suspects._in_doubt(suspect, UNREADABLE, 0.0), "certain, since long"
+    assert not suspects._needs_recheck(suspect, UNREADABLE, 0.0), "certain, since long"
     assert suspect.again_at < 3600
 
 

@@ -174,7 +174,7 @@ def test_one_that_must_not_be_followed_disturbs_nothing(bench: Several, answer: 
         assert not any(isinstance(each.op, Remember) for each in bench.to_write)
         assert bench.server.epoch == EPOCH + 1
     (line,) = bench.log
-    assert ": balancer 1 of 3 is passed over: " in line and not line.startswith("error")
+    assert ": ignoring balancer 1 of 3: " in line and not line.startswith("error")
     assert "--rebuild" not in line, "no advice for a cluster that is well"
     assert bench.told_of_a_change() == {SECOND}
 
@@ -226,7 +226,7 @@ def test_silence_is_told_once_and_only_if_nobody_leads(bench: Several) -> None:
         alone.wait(REPORT_TIMEOUT_S)
         for balancer in range(3):
             alone.expire(balancer)
-    assert alone.log == ["warning: the balancer does not answer; trying on"]
+    assert alone.log == ["warning: the balancer does not respond; retrying"]
 
 
 def test_one_that_comes_later_is_greeted_and_may_lead(bench: Several) -> None:
