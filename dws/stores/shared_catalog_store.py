@@ -69,7 +69,8 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
             expected = position.log, position.number + 1
             follows = not position.log or (step.position.log, step.position.number) == expected
             if not follows or step.entry.previous != position.digest:
-                raise Refused(f"{self.path}: entry {step.position.number} does not follow {position.number}")
+                number = step.position.number
+                raise Refused(f"{self.path}: shared log entry {number} does not follow {position.number}")
             position = step.position
         head = self.head
         with self._writing([decision for step in steps for decision in step.entry.decisions]) as txn:
