@@ -20,9 +20,7 @@ _SCAN_COST_BYTES: Final = 256
 
 class Compactor:
     """The compactor of a page store's segments. Only `waste` may be called outside the writer thread.
-
-    `has_inline` is True if LMDB may still hold page content (format 2).
-    """
+    `has_inline` is True if LMDB may still hold page content (format 2)."""
 
     def __init__(self, of: Segments, live: LiveBytes, *, has_inline: bool) -> None:
         self._segments = of
@@ -102,9 +100,7 @@ class Compactor:
 
     def _choose(self, edits: Edits | None, *, all_waste: bool) -> int | None:
         """Return the segment with the highest fraction of garbage, or None if compaction is not worthwhile.
-
-        Segments that the transaction `edits` has already emptied are skipped.
-        """
+        Segments that the transaction `edits` has already emptied are skipped."""
         if self.waste() <= (0 if all_waste else self._segments.bytes * WASTE_SHARE + segments.SEGMENT_BYTES):
             return None
         sizes, last = self._segments.sizes, self._segments.end.segment

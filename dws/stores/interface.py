@@ -168,10 +168,8 @@ class PageStore(Protocol):
         """Return the change number and the 256 bucket checksums (see names.record_hash) at that change."""
 
     def manifest(self, bucket: int, after: bytes, limit: int) -> tuple[list[Record], bytes]:
-        """Return a bucket's records after the cursor `after`, and the next cursor (empty at the end).
-
-        A cursor has 24 bytes: the big-endian version, followed by the page key.
-        """
+        """Return a bucket's records after the cursor `after`, and the next cursor (empty at the end). A
+        cursor has 24 bytes: the big-endian version, followed by the page key."""
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
         """Return up to `limit` changes after number `since`, or None if they were trimmed from the log."""

@@ -51,10 +51,8 @@ class Journal:
             raise
 
     def append(self, payload: bytes) -> bool:
-        """Durably append a record, or return False if it does not fit.
-
-        Raises SyncFailed or OSError, in which case the record may or may not have been written.
-        """
+        """Durably append a record, or return False if it does not fit. Raises SyncFailed or OSError, in which
+        case the record may or may not have been written."""
         record = _framed(self._key, self.number + 1, payload)
         if self._end + len(record) > JOURNAL_BYTES:
             return False

@@ -79,9 +79,7 @@ class StagedFiles:
 
     def write(self, handle: int, offset: int, data: bytes | memoryview) -> None:
         """Write `data` at `offset`, which must not be past the end of the file. The write is not yet durable.
-
-        Raises Gap, OSError (including ENOSPC) or SyncFailed.
-        """
+        Raises Gap, OSError (including ENOSPC) or SyncFailed."""
         staged = self._files.get(handle)
         size = 0 if staged is None else staged.size
         if offset > size:
@@ -181,10 +179,8 @@ class PageFiles:
         return self._fanout[key[0]] / f"{key[9:].hex()}-{key[1:9].hex()}"
 
     def reconcile(self, number: int, held: set[bytes]) -> set[bytes]:
-        """Delete the files in bucket `number` that a crash left without a record in `held`.
-
-        Return the keys in `held` whose files are missing.
-        """
+        """Delete the files in bucket `number` that a crash left without a record in `held`. Return the keys
+        in `held` whose files are missing."""
         missing = {self.path(key).name: key for key in held}
         for entry in os.scandir(self._fanout[number]):
             if missing.pop(entry.name, None) is None:

@@ -47,10 +47,8 @@ class PendingIndex:
 
 
 class LiveBytes:
-    """The live bytes in each segment: every page counts its size plus METADATA_BYTES.
-
-    Only the total, `bytes`, may be read outside the writer thread.
-    """
+    """The live bytes in each segment: every page counts its size plus METADATA_BYTES. Only the total,
+    `bytes`, may be read outside the writer thread."""
 
     def __init__(self, by_segment: dict[int, int]) -> None:
         self.by_segment = by_segment

@@ -51,9 +51,7 @@ def _has_digest(data: bytes | memoryview, record: Record) -> bool:
 
 class PageChecks:
     """Digest checks of pages on disk. For suspect pages, the cached copy that readers get is checked too.
-
-    Both methods raise OSError if the data cannot be read.
-    """
+    Both methods raise OSError if the data cannot be read."""
 
     def __init__(self, files: PageFiles, segments: SegmentReader, disk: DiskReads) -> None:
         self._files = files
@@ -215,9 +213,7 @@ class PageReader:
 
     def check_chunks(self, record: Record, digests: bytes, chunks: Iterable[int]) -> bool:
         """Return True if the given chunks of a page file match `digests`, the page's list of chunk digests.
-
-        Reads one chunk at a time, and closes the file afterwards because another process may delete it.
-        """
+        Reads one chunk at a time, and closes the file afterwards because another process may delete it."""
         expected = digests or record.digest
         if digests and blake3(digests).digest() != record.list_digest:
             return False

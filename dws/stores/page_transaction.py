@@ -83,10 +83,8 @@ class PageTransaction:
         self._removed: list[bytes] = []  # record keys whose files are to be deleted
 
     def apply(self, operation: StoreBatch | DropRecords | Remember | SetAside | KeepCursor) -> OpResult:
-        """Apply one operation and return its result, which may be a rejection.
-
-        Raises lmdb.Error, OSError or SyncFailed, after which the transaction must be abandoned.
-        """
+        """Apply one operation and return its result, which may be a rejection. Raises lmdb.Error, OSError or
+        SyncFailed, after which the transaction must be abandoned."""
         if isinstance(operation, Remember):
             return self._remember(operation)
         if isinstance(operation, SetAside):

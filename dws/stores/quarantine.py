@@ -44,10 +44,8 @@ class Quarantine:
             self._note(stem, size)
 
     def keep(self, stem: str, record: Record, page: Damaged, bytes_left: bytes | Path | None) -> None:
-        """Durably quarantine a page's remaining content, given as bytes or as a file to move.
-
-        Raises OSError (including ENOSPC) or SyncFailed.
-        """
+        """Durably quarantine a page's remaining content, given as bytes or as a file to move. Raises OSError
+        (including ENOSPC) or SyncFailed."""
         target = self.directory / f"{stem}.page"
         size = 0
         if isinstance(bytes_left, Path):

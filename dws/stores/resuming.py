@@ -33,10 +33,8 @@ class RecoveredState(NamedTuple):
 
 
 def resume(environment: lmdb.Environment, tables: PageTables, segments: Segments) -> RecoveredState:
-    """Load the last checkpoint and replay the frames after it.
-
-    Raises ValueError or msgspec.DecodeError if the store is damaged, and lmdb.Error or OSError on I/O errors.
-    """
+    """Load the last checkpoint and replay the frames after it. Raises ValueError or msgspec.DecodeError if
+    the store is damaged, and lmdb.Error or OSError on I/O errors."""
     with environment.begin(db=tables.meta) as txn:
         raw_state, raw_identity, raw_head = txn.get(b"state"), txn.get(b"identity"), txn.get(b"log")
         cursor = txn.get(b"place") or b""

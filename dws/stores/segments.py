@@ -223,10 +223,8 @@ class Segments(SegmentReader):
     # -- recovery and scanning ----------------------------------------------------------------
 
     def resume(self, position: FramePosition) -> Iterator[Frame]:
-        """Yield each valid frame from `position` on, then truncate the log after the last one.
-
-        Raises ValueError if a damaged frame is followed by valid frames.
-        """
+        """Yield each valid frame from `position` on, then truncate the log after the last one. Raises
+        ValueError if a damaged frame is followed by valid frames."""
         while True:
             frame = self._frame(position, checked=True)
             if frame is None:

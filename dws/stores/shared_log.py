@@ -35,10 +35,8 @@ class Delete(Struct, frozen=True):
 
 
 class Read(Struct, frozen=True):
-    """A transaction step that reads one key or, if `end` is set, the keys in [key, end) in order.
-
-    A `limit` of 0 means no limit. With `keys_only`, all returned values are empty.
-    """
+    """A transaction step that reads one key or, if `end` is set, the keys in [key, end) in order. A `limit`
+    of 0 means no limit. With `keys_only`, all returned values are empty."""
 
     key: str
     end: str = ""
@@ -47,10 +45,8 @@ class Read(Struct, frozen=True):
 
 
 class Transaction(Struct, frozen=True):
-    """An atomic transaction that runs `then` if all conditions hold, and `otherwise` if not.
-
-    With `may_lag`, a read-only transaction may be served by a member whose data is stale.
-    """
+    """An atomic transaction that runs `then` if all conditions hold, and `otherwise` if not. With `may_lag`,
+    a read-only transaction may be served by a member whose data is stale."""
 
     conditions: tuple[Has | Unchanged, ...] = ()
     then: tuple[Put | Delete | Read, ...] = ()

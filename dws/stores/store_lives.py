@@ -167,10 +167,8 @@ class StoreLife:
         return content if isinstance(content, dict) else {}
 
     def _previous_crash(self) -> float | None:
-        """Log the previous run's crash and return the crash log's mtime, or None if it did not crash.
-
-        The mtime is used only to distinguish one crash from another.
-        """
+        """Log the previous run's crash and return the crash log's mtime, or None if it did not crash. The
+        mtime is used only to distinguish one crash from another."""
         try:
             log = (self.path / _FAULTS).stat()
         except FileNotFoundError:

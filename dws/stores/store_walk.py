@@ -78,10 +78,8 @@ class CheckFailed(DwsError):
 
 
 def walk(path: Path, within_s: float) -> CheckResult:
-    """Check the store at `path` in a child process. The caller must hold the directory's lock.
-
-    Raises CheckFailed, or Refused if the store's format is unknown.
-    """
+    """Check the store at `path` in a child process. The caller must hold the directory's lock. Raises
+    CheckFailed, or Refused if the store's format is unknown."""
     read, lifeline = os.pipe()
     try:
         child = subprocess.Popen(

@@ -47,10 +47,8 @@ class Write(Effect):
 
 
 class Inspect(Effect):
-    """An effect that has the checker thread verify parts of pages. The `Inspected` event carries `tag`.
-
-    With no parts, it only tests that the disk is readable. Only one per tag type may be in progress.
-    """
+    """An effect that has the checker thread verify parts of pages. The `Inspected` event carries `tag`. With
+    no parts, it only tests that the disk is readable. Only one per tag type may be in progress."""
 
     parts: list[Part]
     tag: Purpose
@@ -66,9 +64,7 @@ WRITE_BATCH_BYTES: Final = 16 << 20
 
 def write_classes(queue_bytes: int) -> dict[str, tuple[int, int]]:
     """Return (quantum, queue limit) in bytes for each class of writes that share the writer thread fairly.
-
-    `queue_bytes` is Config.write_queue_bytes.
-    """
+    `queue_bytes` is Config.write_queue_bytes."""
     # An upload's commit may carry a whole batch, which must fit in the queue along with the chunks.
     limit = 8 * queue_bytes
     return {"upload": (4 << 20, limit), "copy": (4 << 20, limit), "drop": (1 << 20, 1 << 20)}

@@ -112,9 +112,7 @@ class Staging:
         self, peer: bytes, request: Stage, data: memoryview, now: float
     ) -> tuple[int, int, list[WriteStaged]]:
         """Stage the request's parts. Return the last page's index, its staged size, and the writes to do.
-
-        Raises BadRequest, OverBound or TryAgain, in which case nothing from the request is staged.
-        """
+        Raises BadRequest, OverBound or TryAgain, in which case nothing from the request is staged."""
         for part in request.parts:
             _check_part(part)
         if sum(part.length for part in request.parts) != len(data):

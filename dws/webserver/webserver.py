@@ -314,10 +314,8 @@ class WebServer:
         return self._copies.unanswered(event.tag, now)
 
     def hoped_until(self, asked: Report | AskPeer) -> float:
-        """Return the extended deadline of a request whose timeout has passed, or 0.0 if there is none.
-
-        The I/O layer calls this before it reports PeerUnanswered.
-        """
+        """Return the extended deadline of a request whose timeout has passed, or 0.0 if there is none. The
+        I/O layer calls this before it reports PeerUnanswered."""
         if isinstance(asked.tag, SpanQuestion):
             return self._assemblies.hoped_until(asked.tag)
         return self._copies.hoped_until(asked.tag) if isinstance(asked.tag, Question) else 0.0
