@@ -1,5 +1,5 @@
-"""The production machines in virtual time: disks, nodes, virtual clients, faults, and what must hold.
+"""A deterministic cluster simulator that runs the production state machines in virtual time.
 
-What lives here: everything of a simulated cluster that is not the cluster's own
-code. What must not: that code, and real disks, sockets and clocks.
+It provides simulated disks, nodes, clients and faults, and checks invariants. It uses no real disks, sockets
+or clocks.
 """

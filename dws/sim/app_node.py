@@ -1,7 +1,6 @@
-"""The process of an app in virtual time, as far as balancers know it: its hellos and heartbeats.
+"""A simulated app process, which only registers with the balancers and sends heartbeats.
 
-What lives here: that, and what each balancer must have made of it at rest. Requests to apps pass no balancer,
-and are not simulated.
+Requests to apps do not pass through a balancer, so they are not simulated.
 """
 
 from typing import Any, Final
@@ -19,7 +18,7 @@ _IDLE: Final = encode(AppBeat(0, 0, 0, 0, 0.0, [], 0.0))
 
 
 class AppNode(Node):
-    """The processes belong in turn to two apps, which want the same prefix."""
+    """A simulated app process. Processes alternate between two apps that claim the same URL prefix."""
 
     def __init__(self, world: Surroundings, number: int) -> None:
         super().__init__(world, f"app-{number}")
@@ -54,7 +53,8 @@ class AppNode(Node):
 
 
 def is_up_to_date(registry: AppRegistry, apps: list[AppNode], now: float) -> bool:
-    """Whether it names just the processes that run, and gives the prefix to the oldest app not drained."""
+    """Return True if the registry lists exactly the running app processes, and routes the URL prefix to the
+    oldest app that is not draining."""
     hellos = sorted((app.hello for app in apps if app.up), key=lambda each: (each.since, each.peer))
     owner = next((each.app for each in hellos if not each.draining), None)
     told = registry.told(Apps(), now).apps or []

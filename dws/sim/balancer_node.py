@@ -1,7 +1,4 @@
-"""The balancer's process in virtual time: as dws/nodes/balancer_node.py, around the production machines.
-
-What lives here: carrying out effects and bringing events. What must not: any
-decision.
+"""A simulated balancer process, which feeds events to the production state machine and performs its effects.
 """
 
 from collections.abc import Callable
@@ -47,7 +44,7 @@ _BEATS_HWM = 10_000
 
 
 class _Link:
-    """The sockets to one server: PUSH for jobs, watched; its DEALER is one of the calls' links."""
+    """The connection to one web server: a monitored PUSH socket for jobs. `Calls` owns the DEALER socket."""
 
     def __init__(self, push: Socket, pages_endpoint: str, jobs_endpoint: str) -> None:
         self.push = push
@@ -65,7 +62,7 @@ class BalancerNode(Node):
             f"tcp://{name}:{port}" for port in ports
         )
         self.rebuilds = False
-        """Whether its next life gathers a catalog from the servers, as --rebuild does."""
+        """If True, the next start rebuilds the catalog from the web servers, as --rebuild does."""
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             ClientAsked: self.handle,
             ServerAsked: self._heard,
@@ -83,13 +80,13 @@ class BalancerNode(Node):
 
     @property
     def balancer(self) -> Balancer:
-        """The machine, when it is no rebuild."""
+        """The node's `Balancer` state machine. Not available during a catalog rebuild."""
         assert isinstance(self.machine, Balancer)
         return self.machine
 
     @property
     def leads(self) -> bool:
-        """Whether its word is the cluster's."""
+        """True if this node is running and is the cluster's leader."""
         return self.up and isinstance(self.machine, Balancer)
 
     def begin(self) -> None:
@@ -128,7 +125,7 @@ class BalancerNode(Node):
         self._beats.bind(self._beats_endpoint)
 
     def join(self, cluster: bytes) -> None:
-        """From now on this is the realm of all frames."""
+        """Use this cluster id as the realm of all frames from now on."""
         self._cluster = self.calls.requester.realm = cluster
         for service in self.services:
             service.replier.realm = cluster
@@ -164,14 +161,12 @@ class BalancerNode(Node):
         return self.machine.decisions.durable if isinstance(self.machine, Balancer) else 0
 
     def check(self) -> None:
-        """All that its machines can check of themselves. No simulated node sends what cannot be read."""
+        """Run the state machines' self-checks, and assert that no malformed message was received."""
         malformed = [name for name in self.machine.counters if name.startswith("malformed")]
         assert not malformed, f"{self.name} has counted {malformed}"
         if not isinstance(self.machine, Rebuild):
             self.machine.check()
             self.machine.catalog.check()
-
-    # -- events in -----------------------------------------------------------------------------
 
     def _client_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         if step := self.front.client_asked(peer, frame, body, "", self.now):
@@ -203,8 +198,6 @@ class BalancerNode(Node):
     def _linked(self, server: int, came_up: bool) -> None:
         self.handle(LinkUp(server) if came_up else LinkDown(server))
         self.arm()
-
-    # -- effects out ------------------------------------------------------------------------------
 
     def _do_reply(self, effect: Reply) -> None:
         if isinstance(effect.message, Located | Outcome):
@@ -259,13 +252,11 @@ class BalancerNode(Node):
             link.push.close()
             self.calls.drop(link.pages_endpoint)
 
-    # -- the writer -------------------------------------------------------------------------------
-
     def _write(self, decisions: list[Decision]) -> None:
         try:
             self.world.catalog.write(decisions, self.world.catalog.epoch)
         except Full as error:
-            # As in production: the writer's exception ends the process.
+            # As in production, an exception in the writer terminates the process.
             self.host.after(0.0, self.world.process_ended, self, str(error))
 
     def _sync(self, decisions: list[Decision]) -> list[None]:

@@ -1,9 +1,7 @@
-"""What the balancer believes, held against what is durable: its catalog, and its picture of each disk.
+"""Checks that the balancer's in-memory catalog and replica map match the durable state of the disks.
 
-What lives here: the rules about that belief. What must not: all others
-(oracle.py). Belief that rests on an old copy of the catalog is not judged, but
-that no server shares it; nor what needs every state that the catalog was in,
-where a world does not remember them.
+While the balancer runs on an outdated catalog backup, the only check is that no server registers with it.
+Checks that need every past catalog state are skipped if the simulation does not keep those states.
 """
 
 from collections import Counter
@@ -15,9 +13,10 @@ from dws.sim.rules import require
 from dws.sim.world import World
 from dws.stores.interface import Decision
 
-#: A word of one server has all compared; with more than these that would cost more than the event.
+#: Each report from one server triggers a comparison of all servers. Above this many servers the comparison is
+#: skipped, because it would cost more than the event itself.
 _COMPARED_SERVERS: Final = 20
-#: And so for the holders of pages, of which there may be many more.
+#: Above this many pages, a server's report does not trigger a check of every page's replicas.
 _COMPARED_PAGES: Final = 100
 
 
@@ -25,30 +24,32 @@ class Belief:
     def __init__(self, world: World) -> None:
         self._world = world
         self._changes: dict[int, dict[str, int]] = {}
-        """Number of a truth that the balancer does not know → what its decision changes (0: removes)."""
+        """Index of a catalog state that the balancer has not seen yet → its new page versions (0: removed).
+        """
         self._followed: dict[int, tuple[tuple[int, int], int]] = {}
-        """Server → the balancer's epoch and what it takes the server's incarnation to be, and the last change
-        applied."""
+        """Server number → ((balancer epoch, server incarnation known to the balancer), last applied change).
+        """
         self._named: Counter[int] = Counter()
-        """Versions that a lookup may name."""
+        """The page versions that a lookup may return."""
         self._named_at = 0
         self._named_truth: dict[str, int] = {}
 
     @property
     def balancer(self) -> Balancer | None:
-        """The machine, if one runs on the right catalog."""
+        """The leader's state machine, or None if there is no leader or it runs on an outdated catalog."""
         node = self._world.balancer
         if not node.leads or self._world.faults.is_catalog_old or not isinstance(node.machine, Balancer):
             return None
         return node.machine
 
     def decided(self, decision: Decision) -> None:
-        """It makes the next truth."""
+        """Record the changes of a durable decision, which produces the next catalog state."""
         changes = {record.name: record.version for record in decision.puts}
         self._changes[len(self._world.truths)] = changes | dict.fromkeys(decision.removes, 0)
 
     def check_following(self) -> None:
-        """What the balancer has of each server, after it has heard of one."""
+        """Check the balancer's view of every web server. Called after the balancer handles a server's report.
+        """
         machine = self.balancer
         if machine is None or len(self._world.servers) > _COMPARED_SERVERS:
             return
@@ -81,7 +82,7 @@ class Belief:
                 require(self._named[page[0]], "located", text)
 
     def check_shown(self) -> None:
-        """What the balancer has heard to be durable is what its picture shows."""
+        """Check that the balancer's in-memory catalog reflects the decisions that it knows to be durable."""
         if self._world.remembers and self._world.known != self._named_at:
             changed, machine = self._follow(), self.balancer
             if machine is not None:
@@ -89,12 +90,13 @@ class Belief:
                     self._check_entry(machine, name)
 
     def _follow(self) -> set[str]:
-        """Bring `_named` to what the balancer has heard to be durable: the names that changed."""
+        """Advance the visible versions to the last state the balancer knows is durable. Return changed names.
+        """
         world = self._world
         begin, self._named_at = self._named_at, world.known
         changes = [self._changes.pop(number, None) for number in range(begin + 1, world.known + 1)]
         if world.known < begin or None in changes:
-            # A catalog made anew, or put back.
+            # The catalog was rebuilt or restored from a backup.
             self._named_truth = dict(world.truths[world.known])
             self._named = Counter(self._named_truth.values())
             return set(self._named_truth)
@@ -107,7 +109,7 @@ class Belief:
         return set(changed)
 
     def _check_entry(self, machine: Balancer, name: str) -> None:
-        """The balancer's picture of a page is what the catalog names."""
+        """Check that the balancer's in-memory entry for a page matches the durable catalog."""
         entry, version = machine.catalog.pages.get(name), self._named_truth.get(name)
         text = f"{name} is not in the catalog, and the balancer has it"
         require(entry is None or version is not None, "revived", text)
@@ -117,7 +119,7 @@ class Belief:
         require(entry is not None or version is None, "located", text)
 
     def check_alone(self) -> None:
-        """Of a balancer on an old copy of the catalog, which every server can see to be old: none follows."""
+        """Check that no web server registers with a balancer that runs on an outdated catalog backup."""
         if not self._world.faults.is_catalog_old:
             return
         machine = self._world.balancer.machine
@@ -127,7 +129,7 @@ class Belief:
             require(not led, "wrong-catalog", text)
 
     def check_catalog(self) -> None:
-        """The whole picture."""
+        """Check every entry of the balancer's in-memory catalog, including its replicas."""
         machine = self.balancer
         if machine is None or not self._world.remembers:
             return
@@ -137,19 +139,19 @@ class Belief:
         self._check_holders(machine)
 
     def _check_holders(self, machine: Balancer) -> None:
-        """A server that counts as a holder is one, by its disk."""
+        """Check that every server listed as holding a replica really has that replica on disk."""
         disks = {disk.identity.server: disk for disk in self._world.disks}
         members = machine.members.by_number
         for name, entry in machine.catalog.pages.items():
             require(len(set(entry.holders)) == len(entry.holders), "twice", f"{name} lies on {entry.holders}")
             for number in entry.holders:
                 if self._world.shared is not None and machine.sync.applied(number) < 0:
-                    continue  # what a balancer that stood by has heard before: it does not count yet
+                    continue  # data from the balancer's time as a standby does not count yet
                 disk, key = disks[members[number].id], (name, entry.version)
                 if key in disk.held:
                     continue
-                # A disk drops nothing that counts, but sets aside by itself what it finds damaged. That is a
-                # change like all others: until it is applied the balancer cannot know of it.
+                # A disk never deletes a replica that counts, but it quarantines a corrupt one on its own. The
+                # balancer cannot know about that until it has applied the change.
                 is_aside = key in disk.aside and machine.sync.applied(number) != disk.number
                 text = f"{members[number].name} counts as a holder of {name} {entry.version} and has it not"
                 require(is_aside, "presence", text)

@@ -1,8 +1,4 @@
-"""A client's process in virtual time: the loop of dws/nodes/dispatcher.py around production operations.
-
-What lives here: sending what operations want sent, and bringing them replies,
-silence and time. What must not: which operations there are (workload.py).
-"""
+"""A simulated client process, which drives production client operations with replies, timeouts and ticks."""
 
 from collections.abc import Callable, Sequence
 from math import inf
@@ -18,7 +14,7 @@ Finished = Callable[[Any], None]
 
 
 class ClientNode(Node):
-    """Runs operations, any number at once. finished(operation): called when one has a result or an error."""
+    """A simulated client that runs any number of operations concurrently."""
 
     def __init__(self, world: Surroundings, name: str, max_stale_s: float = 0.0, place: str = "") -> None:
         super().__init__(world, name)
@@ -34,6 +30,7 @@ class ClientNode(Node):
         self._look_at = inf
 
     def run(self, operation: Operation, finished: Finished) -> None:
+        """Start an operation. `finished(operation)` is called once it has a result or an error."""
         operation.began = self.now
         if not self.running:
             self._heard()
@@ -42,7 +39,7 @@ class ClientNode(Node):
         self.arm()
 
     def abandon(self) -> None:
-        """The process is gone, and nobody has noticed: what it has sent arrives, and nothing after it."""
+        """Simulate an undetected client crash: messages already sent still arrive, but no more are sent."""
         self.running.clear()
 
     def wake_at(self) -> float:
@@ -68,7 +65,8 @@ class ClientNode(Node):
         return operation.hoped_until(tag) if operation in self.running else 0.0
 
     def _heard(self) -> None:
-        """A client with other balancers to ask looks for them when it has heard nothing for a while."""
+        """Restart the idle timer after which the client searches the other balancers, if any, for the leader.
+        """
         self._look_at = self.now + SILENT_S if self._balancers.others else inf
 
     def _look_for_leader(self) -> None:

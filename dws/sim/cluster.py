@@ -1,9 +1,7 @@
-"""A simulated cluster: its nodes, their disks, a network, a clock, and one seed that decides everything.
+"""A simulated cluster: nodes, disks, a network and a clock, all determined by one seed.
 
-What lives here: what holds the parts together, and the two truths that are kept
-beside the machines: `truths[n]` is what the catalog names after n decisions,
-`contents` the bytes of each version. What must not: what must hold (oracle.py),
-which work and which faults there are (world.py), the order of a run (fuzz.py).
+The cluster keeps the ground truth independently of the state machines: `truths[n]` is the catalog state (page
+name → version) after n decisions, and `contents` holds the bytes of each version.
 """
 
 from bisect import bisect_right
@@ -36,30 +34,30 @@ from dws.stores.interface import Decision, Position
 from patterns.sim.clock import Clock, Trace
 from patterns.sim.network import DEFAULT_HWM, Network
 
-#: Virtual time begins here: no machine may take 0 for the beginning of time.
+#: The virtual clock starts above zero to catch code that assumes that time starts at 0.
 BEGIN_S: Final = 100.0
-#: Between two full checks.
+#: The number of events between two full invariant checks.
 CHECK_ALL_EVENTS: Final = 1_000
-#: With more servers than this nothing is checked on the way: checks walk over all servers and pages.
+#: Periodic checks are skipped above this many servers, because they iterate over all servers and pages.
 _CHECKED_SERVERS: Final = 10
-#: Events that all machines together handle between two checks of one of them.
+#: One state machine runs its self-check every this many events, counted over all state machines.
 _CHECKED_EVERY: Final = 5
 _FAR_SHARE: Final = 0.5
-#: The fastest line that is drawn, by the slowest.
+#: The fastest randomly chosen network link is at most this many times faster than the slowest.
 _FASTER_MOST: Final = 10.0
 _LOG_LINES: Final = 200
-#: How long a process that ended by itself stays away.
+#: The delay before a process that exited on its own is restarted.
 ENDED_S: Final = 0.5
 
 
 class Cluster:
-    """observer: sees everything; never changes anything. Nothing runs before `start`."""
+    """A simulated cluster. Nothing runs before `start`, and the observer never changes the run."""
 
     def __init__(self, seed: int, options: Options, observer: Observer | None = None) -> None:
         self.seed = seed
         self.options = options
         self.config = options.config
-        # One stream each: another workload meets the same faults.
+        # Separate random streams, so that changing the workload does not change the faults.
         self.rng_nodes, self.rng_disks, self.rng_work, self.rng_faults, rng_network = (
             Random(f"{what} {seed}") for what in ("nodes", "disks", "work", "faults", "network")
         )
@@ -69,25 +67,25 @@ class Cluster:
         self.network = Network(self.clock, rng_network, options.delay_s)
         self.observer = observer or Observer()
         self.narrate: Callable[[str], None] | None = None
-        """Called with every line of what happens, for people."""
+        """An optional callback that receives every human-readable log line."""
         self.log: deque[str] = deque(maxlen=_LOG_LINES)
-        """The last of those lines."""
+        """The most recent log lines."""
         self.fsync_longest_s = options.fsync_s
         self.hwm = options.hwm
         self.quota_bytes = BIG_BYTES
         self.catalog: CatalogDisk = CatalogDisk(self.rng_disks, lambda: self.clock.now)
-        """The balancer's; of several, what their log says."""
+        """The balancer's catalog. With several balancers, the catalog that their shared log describes."""
         self.truths: list[dict[str, int]] = [{}]
         self.contents: dict[tuple[str, int], bytes] = {}
         self.remembers = True
-        """Whether `truths` keeps every state; one of a large catalog keeps the last alone."""
+        """If True, `truths` keeps every catalog state. With a large catalog, only the latest is kept."""
         self.known = 0
-        """The last of `truths` that the balancer shows."""
+        """The index in `truths` of the latest catalog state that the balancer knows to be durable."""
         self._knew: list[tuple[float, int]] = [(0.0, 0)]
-        """The same, with the time from which on it was."""
+        """The history of `known`, as (time of change, value) pairs."""
         self.revealed = 0
-        """The same when a client was last told of pages. A balancer that starts again knows more than
-        holders of leases do, and keeps that to itself for a while."""
+        """The value of `known` when the balancer last sent page versions to a client. A restarted balancer
+        can be ahead of the lease holders, and withholds its newer state for a while."""
         self._number_of_first = 0
         self.shared: SharedStoreInMemory | None = None
         self.balancers: list[BalancerNode] = (
@@ -96,18 +94,18 @@ class Cluster:
         self.topology = Topology(seed, options)
         self.servers: list[ServerNode] = []
         self.disks: list[PageDisk] = []
-        """Of all servers that ever were."""
+        """The disks of all servers, including the disks that were lost."""
         for number in range(1, options.servers + 1):
             self._add_server(number)
         self.program = ProgramNode(self, "client-1", self.topology.first_place(1))
-        """The first client, which faults hit: `options.callers` share it."""
+        """The first client. Faults target it, and `options.callers` additional callers share it."""
         self.clients: list[ClientNode] = [self.program]
         self.clients += [
             ClientNode(self, f"client-{number}", place=self.topology.first_place(number))
             for number in range(2, options.clients + 1)
         ]
         if options.clients > 1:
-            # The first one reads everything at the end, as it is then.
+            # Only the last client allows stale reads: the first must read current pages at the end.
             self.clients[-1].max_stale_s = options.max_stale_s
         self.apps = [AppNode(self, number) for number in range(1, options.apps + 1)]
         self.gateways = [HolderNode(self, f"holder-{number}") for number in range(1, options.holders + 1)]
@@ -119,7 +117,7 @@ class Cluster:
         self._is_small = options.servers <= _CHECKED_SERVERS
 
     def _several(self, count: int) -> list[BalancerNode]:
-        """Balancers that share a log, each with a catalog of its own."""
+        """Create balancers that share a replicated log, each with its own catalog disk."""
         disks = [SharedCatalogDisk(self.rng_disks, lambda: self.clock.now) for _ in range(count + 1)]
         self.catalog = disks.pop()
         rng = Random(f"shared {self.seed}")
@@ -127,7 +125,7 @@ class Cluster:
         return [PeerNode(self, f"balancer-{number}", disk) for number, disk in enumerate(disks, 1)]
 
     def _draw_lines(self) -> None:
-        """Half of the hosts are near, with lines that slow nothing down."""
+        """Give about half of the hosts a random latency and bandwidth limit. The others have no limits."""
         rng, options = Random(f"places {self.seed}"), self.options
         for node in self.nodes:
             if rng.random() < _FAR_SHARE:
@@ -136,7 +134,7 @@ class Cluster:
 
     @property
     def balancer(self) -> BalancerNode:
-        """The one that leads; if none does, the first."""
+        """The leading balancer, or the first balancer if there is no leader."""
         if len(self.balancers) == 1:
             return self.balancers[0]
         return next((each for each in self.balancers if each.leads), self.balancers[0])
@@ -147,7 +145,7 @@ class Cluster:
 
     @property
     def server_names(self) -> list[str]:
-        """As they call themselves."""
+        """The names under which the web servers register."""
         return [server.server_name for server in self.servers]
 
     @property
@@ -160,7 +158,7 @@ class Cluster:
 
     @property
     def truth(self) -> dict[str, int]:
-        """What the catalog's disk names now."""
+        """The current durable catalog state, as page name → version."""
         return self.truths[-1]
 
     def start(self) -> None:
@@ -168,22 +166,22 @@ class Cluster:
             node.start()
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass. True as soon as `until` holds."""
+        """Advance virtual time by `seconds`. Stop early and return True as soon as `until()` is true."""
         return self.clock.run(self.clock.now + seconds, until)
 
     def at(self, delay_s: float, action: Callable[..., None], *args: Any) -> None:
-        """In this world's time, whatever node lives then."""
+        """Schedule an action after a virtual delay. It runs even if nodes crash in the meantime."""
         self.clock.after(delay_s, action, *args)
 
     def widen_queues(self) -> None:
-        """From now on no socket has a lower high-water mark than most have in production."""
+        """Raise the high-water mark of all current and future sockets to at least the production default."""
         self.hwm = max(self.hwm, DEFAULT_HWM)
         for node in self.nodes:
             for socket in node.host.sockets:
                 socket.hwm = max(socket.hwm, self.hwm)
 
     def slowest_read_s(self) -> float:
-        """What the slowest line takes to bring each page, in the largest version that it has had."""
+        """Return the time that the slowest link needs to transfer the largest version of every page."""
         largest: dict[str, int] = {}
         for (name, _), data in self.contents.items():
             largest[name] = max(len(data), largest.get(name, 0))
@@ -194,18 +192,18 @@ class Cluster:
         self.disks.append(disk)
         self.servers.append(ServerNode(self, number, disk))
 
-    # -- checks ----------------------------------------------------------------------------
-
     def touched(self, machine: Any) -> None:
-        """A machine has handled an event. Every so many times it checks itself: the balancer walks over all
-        servers for that, so not each time."""
+        """Note that a state machine handled an event, and occasionally run its self-check.
+
+        The check does not run every time, because the balancer's check iterates over all servers.
+        """
         self.acted()
         self._handled += 1
         if self._is_small and self._handled % _CHECKED_EVERY == 0 and not isinstance(machine, Rebuild):
             self.checked(machine.check)
 
     def acted(self) -> None:
-        """A machine has done something in this event: what must hold is to be looked at after it."""
+        """Note that a state machine acted in this event, so that invariants are checked after the event."""
         self._is_touched = True
 
     def checked(self, check: Callable[[], None]) -> None:
@@ -216,7 +214,7 @@ class Cluster:
 
     def _after_event(self) -> None:
         if not self._is_touched:
-            return  # no machine, no disk: nothing of what is promised can have changed
+            return  # no state machine or disk changed, so no invariant can have been broken
         self._is_touched = False
         self.observer.check()
         if self.clock.executed >= self._check_all_at and self._is_small:
@@ -228,8 +226,6 @@ class Cluster:
         for node in self.balancers:
             if node.up:
                 self.checked(node.check)
-
-    # -- what is seen ----------------------------------------------------------------------
 
     def note(self, source: str, level: str, text: str) -> None:
         line = f"{self.clock.now:9.3f} #{self.clock.executed:<6} {source:<10} {level and level + ': '}{text}"
@@ -244,7 +240,7 @@ class Cluster:
         self.note(self.balancer.name, "", f"decision {decision.number} {what}: {', '.join(names)}")
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Decisions are durable."""
+        """Record that these decisions are durable, and append the resulting catalog states to `truths`."""
         for decision in decisions:
             self.note_decision(decision, "is durable")
             self.observer.decided([decision])
@@ -256,7 +252,7 @@ class Cluster:
             self.truths.append(truth)
 
     def _written(self, key: str, value: bytes) -> None:
-        """Something is in the store that balancers share: an entry of their log is what is true."""
+        """Handle a write to the simulated etcd. Entries of the shared log update the ground truth."""
         catalog = self.catalog
         assert isinstance(catalog, SharedCatalogDisk)
         if key == CLUSTER:
@@ -268,16 +264,16 @@ class Cluster:
             self.decided(entry.decisions)
 
     def opened(self) -> None:
-        """The balancer has read its catalog."""
+        """Record that the balancer has loaded its catalog."""
         self._know(len(self.truths) - 1)
         self._number_of_first = self.catalog.decision - self.known
 
     def knows(self, number: int) -> None:
-        """The balancer shows the decisions up to this one."""
+        """Record that the balancer has made all decisions up to this number visible."""
         self._know(number - self._number_of_first)
 
     def reveals(self) -> None:
-        """A client is told of pages."""
+        """Record that the balancer is sending page versions to a client."""
         self.revealed = self.known
 
     def _know(self, index: int) -> None:
@@ -286,7 +282,7 @@ class Cluster:
             self._knew.append((self.now, index))
 
     def known_at(self, at_s: float) -> int:
-        """What `known` was then."""
+        """Return the value that `known` had at virtual time `at_s`."""
         if at_s >= self.now:
             return self.known
         return self._knew[bisect_right(self._knew, at_s, key=itemgetter(0)) - 1][1]
@@ -297,8 +293,6 @@ class Cluster:
             return None
         return next((server for server in self.servers if server.host is socket.host), None)
 
-    # -- disks -----------------------------------------------------------------------------
-
     def fsync_s(self, node: Node) -> float:
         factor = node.disk.fsync_factor if isinstance(node, ServerNode) else 1.0
         return self.rng_disks.uniform(0.1, 1) * self.fsync_longest_s * factor
@@ -307,14 +301,12 @@ class Cluster:
         self._failing.add(node)
 
     def sync_fails(self, node: Node) -> bool:
-        """Whether the fsync that a node waits for fails: then its process ends."""
+        """Return True, and terminate the node's process, if its pending fsync was marked to fail."""
         if node not in self._failing:
             return False
         self._failing.discard(node)
         self.process_ended(node, "an fsync failed")
         return True
-
-    # -- lives -----------------------------------------------------------------------------
 
     def kill(self, node: Node, away_s: float) -> None:
         """Kill a node, and start it again after a while."""
@@ -327,12 +319,12 @@ class Cluster:
             self.note(node.name, "", "starts again")
 
     def process_ended(self, node: Node, why: str) -> None:
-        """A node's process ends by itself, and its supervisor starts it again."""
+        """Simulate a process that exits on its own and is restarted by its supervisor."""
         self.note(node.name, "error", f"ends: {why}")
         self.kill(node, ENDED_S)
 
     def lose_disk(self, server: ServerNode, away_s: float) -> None:
-        """It comes back as a new server, under another name; its old self never."""
+        """Replace a server's disk with an empty one. The server restarts with a new identity and name."""
         if server.up:
             server.crash()
         disk = PageDisk(self.rng_disks, self.quota_bytes, self.options.log_max)
@@ -342,15 +334,14 @@ class Cluster:
         self.clock.after(away_s, self.revive, server)
 
     def refused(self, server: ServerNode, catalog: CatalogDisk) -> None:
-        """A server that knew better was never led by this catalog."""
+        """Check that the server never registered with the balancer that ran on this outdated catalog."""
         identity = server.disk.identity
         follows = (identity.start_epoch, identity.start_nonce) == (catalog.head.epoch, catalog.head.nonce)
         require(not follows, "wrong-catalog", f"{server.name} follows an old copy of the catalog")
 
-    # -- a catalog made anew ---------------------------------------------------------------
-
     def rebuild(self) -> None:
-        """The balancer's disk is lost: gather a catalog from what the servers hold."""
+        """Simulate the loss of the balancer's disk, and restart it to rebuild the catalog from the servers.
+        """
         self.balancer.crash()
         self.note("fault", "", "the catalog is lost; the balancer starts with --rebuild")
         self.catalog = CatalogDisk(self.rng_disks, lambda: self.clock.now)
@@ -358,7 +349,7 @@ class Cluster:
         self.balancer.start()
 
     def rebuilt(self, effect: Rebuilt) -> None:
-        """The gathered catalog is written: a balancer starts on it."""
+        """Store the rebuilt catalog and restart the balancer on it."""
         self.balancer.crash()
         self.catalog = CatalogDisk.rebuilt_from(effect, self.rng_disks, lambda: self.clock.now)
         self.truths.append({record.name: record.version for record in effect.records})

@@ -1,12 +1,10 @@
-"""Which page is asked for, and when: the load of a what-if study.
+"""The request schedule of a what-if study, generated from a seed or read from a loadgen trace.
 
-What lives here: moments and pages, drawn from a seed or taken from a recording of
-loadgen. What must not: servers, and the choice of one. Every policy is shown the very
-same demand, so that what differs between them is theirs.
+Every policy gets the same schedule, so differences in the results come from the policies alone.
 
-Arrivals are a Poisson process; pages are drawn independently of each other, the
-n-th most wanted 1/n^s as often as the first (zipf:s) or all alike (uniform). Which
-pages are wanted most has nothing to do with where they lie.
+Arrivals are a Poisson process. Pages are chosen independently, either uniformly or by a Zipf distribution
+(zipf:s), in which the n-th most popular page is requested 1/n^s as often as the first. A page's popularity is
+independent of where it is stored.
 """
 
 from array import array
@@ -25,14 +23,14 @@ ZIPF_MAX: Final = 10.0
 PAGES_MAX: Final = 10_000_000
 REQUESTS_MAX: Final = 20_000_000
 TRACE_VERSION: Final = 1
-#: Requests drawn between two calls of `progress`.
+#: The number of requests generated between two progress reports.
 _CHUNK: Final = 50_000
 
 Progress = Callable[[str, float], None]
 
 
 class Demand:
-    """times: rising, in seconds from 0; pages: what is asked for then, 0 … page_count - 1."""
+    """A schedule of page requests: ascending `times` (seconds from 0) and the page index for each time."""
 
     def __init__(self, times: "array[float]", pages: "array[int]", page_count: int) -> None:
         self.times = times
@@ -48,12 +46,12 @@ class Demand:
 
     @property
     def rate(self) -> float:
-        """Requests a second."""
+        """The mean number of requests per second."""
         return len(self.times) / self.duration_s if self.duration_s > 0 else 0.0
 
 
 def zipf_exponent(skew: str) -> float | None:
-    """The s of `zipf:s`; None for `uniform`; ConfigError for anything else."""
+    """Return the exponent of a `zipf:S` skew, or None for `uniform`. Raise ConfigError for other values."""
     if skew == "uniform":
         return None
     kind, _, number = skew.partition(":")
@@ -69,7 +67,7 @@ def zipf_exponent(skew: str) -> float | None:
 
 
 def most_wanted_share(skew: str, page_count: int) -> float:
-    """Of all requests, those that are for the most wanted page."""
+    """Return the fraction of all requests that go to the most popular page."""
     exponent = zipf_exponent(skew)
     if exponent is None:
         return 1 / page_count
@@ -78,7 +76,7 @@ def most_wanted_share(skew: str, page_count: int) -> float:
 
 
 def drawn(rate: float, requests: int, page_count: int, skew: str, rng: Random, progress: Progress) -> Demand:
-    """`requests` arrivals at `rate` a second, for pages 0 … page_count - 1."""
+    """Generate a random schedule of `requests` requests, at `rate` per second, for `page_count` pages."""
     exponent = zipf_exponent(skew)
     by_rank = list(range(page_count))
     if exponent is not None:
@@ -97,7 +95,7 @@ def drawn(rate: float, requests: int, page_count: int, skew: str, rng: Random, p
     return Demand(times, pages, page_count)
 
 
-# -- recordings of loadgen: lines of JSON, see docs/load.md ------------------------------
+# Traces recorded by loadgen are JSON lines; see docs/load.md.
 
 
 class _Header(Struct):
@@ -111,9 +109,9 @@ class _Asked(Struct):
 
 
 def recorded(lines: Iterable[bytes], where: str) -> Demand:
-    """The downloads of a trace, each name a request of its own; ConfigError, with the line, if it is none.
+    """Read the downloads of a loadgen trace as a request schedule, with one request per page name.
 
-    Pages are numbered in the order of their names, as an upload of their directory would have them.
+    Pages are numbered in name order, as in a directory upload. Raise ConfigError if the trace is invalid.
     """
     asked: list[tuple[float, str]] = []
     decode = msgspec.json.Decoder(_Asked).decode

@@ -1,11 +1,8 @@
-"""Disks in memory: the interfaces of dws/stores/interface.py, and what real disks do besides.
+"""In-memory page store and catalog disks that can fill up, slow down, corrupt data and crash mid-write.
 
-What lives here: the disk of a page store, of a catalog. What must not: when a write begins
-and ends (nodes do), what fails (faults.py).
-
-A commit is `write`, then `sync`. Until `sync` returned nothing of it can be read, and a crash
-keeps what chance has it: of a page store its first operations, any number, each whole; of a
-catalog all or nothing. Staged bytes end with the process. Disks can be full, slow, and rot.
+A commit is `write` followed by `sync`, and none of it is readable until `sync` returns. After a crash in
+between, a page store keeps a random prefix of the operations, each one complete, and a catalog keeps all or
+nothing. Staged bytes are lost when the process ends.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -55,7 +52,7 @@ class Held(Struct):
 
 
 class PageDisk:
-    """A PageStore. log_max: how many changes `changes` reaches back."""
+    """An in-memory PageStore. Its change log keeps the last `log_max` changes."""
 
     def __init__(self, rng: Random, quota_bytes: int = BIG_BYTES, log_max: int = 1000) -> None:
         self.rng = rng
@@ -66,7 +63,7 @@ class PageDisk:
         self.held: dict[tuple[str, int], Held] = {}
         self.rotten: set[tuple[str, int]] = set()
         self.aside: dict[tuple[str, int], Held] = {}
-        """Pages that were found damaged, and are pages no more."""
+        """Pages that were found corrupt and quarantined. They are no longer served."""
         self._cursor = b""
         self.log: list[Change] = []
         self.staged: dict[int, bytearray | bytes] = {}
@@ -74,18 +71,18 @@ class PageDisk:
         self._bytes = 0
         self._sums = [0] * MANIFEST_BUCKETS
         self._buckets: dict[int, dict[bytes, tuple[str, int]]] = {}
-        """Bucket → cursor (key and version) → record."""
+        """Bucket → cursor (version and key) → (page name, version)."""
         self._unsynced: list[PageStoreOp] = []
         self.restart()
 
     def restart(self) -> None:
-        """A new life: staged bytes are gone, committed ones are here."""
+        """Start a new incarnation of the store. Staged bytes are lost, and committed pages remain."""
         self.staged.clear()
         incarnation = ((self.identity.incarnation >> 32) + 1) << 32 | self.rng.getrandbits(32)
         self.identity = replace(self.identity, incarnation=incarnation)
 
     def crash(self) -> None:
-        """In the middle of whatever it writes."""
+        """Simulate a crash during a commit: apply a random prefix of the unsynced operations."""
         unsynced, self._unsynced = self._unsynced, []
         if unsynced:
             self._apply_all(unsynced[: self.rng.randint(0, len(unsynced))])
@@ -97,8 +94,6 @@ class PageDisk:
     @property
     def number(self) -> int:
         return self._number
-
-    # -- reading ---------------------------------------------------------------------
 
     def get(self, name: str, version: int) -> bytes | None:
         return held.data if (held := self.held.get((name, version))) else None
@@ -141,7 +136,7 @@ class PageDisk:
     def place(self) -> bytes:
         return self._cursor
 
-    # -- reading back (a PageChecker) -----------------------------------------------------
+    # The next methods implement PageChecker.
 
     def check(self, parts: Sequence[Part]) -> list[int]:
         return [self._check(part) for part in parts]
@@ -159,20 +154,18 @@ class PageDisk:
         return GOOD
 
     def read_back(self) -> None:
-        """Always well: a disk that cannot be read is no fault of this simulation."""
-
-    # -- writing ---------------------------------------------------------------------
+        """Do nothing: the simulator does not model unreadable disks."""
 
     def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]:
         self.write(ops)
         return self.sync()
 
     def write(self, ops: Sequence[PageStoreOp]) -> None:
-        """Begin a commit."""
+        """Begin a commit. The operations take effect at `sync`."""
         self._unsynced = list(ops)
 
     def sync(self) -> list[OpResult]:
-        """All that was begun is durable."""
+        """Make the pending operations durable and return their results."""
         unsynced, self._unsynced = self._unsynced, []
         return self._apply_all(unsynced)
 
@@ -224,7 +217,7 @@ class PageDisk:
 
     def _link(self, op: LinkStaged) -> OpResult:
         key = op.part.name, op.part.version
-        # Also what has rotted behind the check: a fault of this simulation spoils one page, never two.
+        # Also refuse a page that was corrupted after its check: a simulated fault must damage only one page.
         if self._check(op.part) != GOOD or (op.is_last and key in self.rotten):
             return OpResult(code="not-held", text="there is no good copy to link")
         if self.held[key].record.size > self.usage()[2]:
@@ -299,10 +292,8 @@ class PageDisk:
         self._sums[bucket] = (self._sums[bucket] - record_hash(key, version)) & MASK_64
         del self._buckets[bucket][version.to_bytes(8, "big") + key]
 
-    # -- what goes wrong, and what was there before ------------------------------------
-
     def rot(self, name: str, version: int) -> None:
-        """One byte of a page changes where it lies; an empty page cannot."""
+        """Flip one random bit of a stored page. An empty page is left unchanged."""
         held = self.held[name, version]
         if held.data:
             offset = self.rng.randrange(len(held.data))
@@ -311,12 +302,13 @@ class PageDisk:
             self.rotten.add((name, version))
 
     def load(self, pages: Sequence[Held]) -> None:
-        """What the disk held before the simulation begins."""
+        """Preload pages onto the disk before the simulation starts."""
         self._change(list(pages), [])
 
 
 class CatalogDisk:
-    """A CatalogStore. `open` is a start of a balancer; clock tells when batches are forgotten."""
+    """An in-memory CatalogStore. Each `open` is one balancer start; `clock` drives the expiry of batch ids.
+    """
 
     def __init__(self, rng: Random, clock: Callable[[], float] = lambda: 0.0) -> None:
         self.rng = rng
@@ -332,7 +324,7 @@ class CatalogDisk:
         self.servers: list[KnownServer] = []
         self.last_number = 0
         self.decisions: list[Decision] = []
-        """All of this catalog, the first in front."""
+        """All decisions in this catalog, oldest first."""
         self.head: CatalogHead
         self._unsynced: tuple[list[Decision], int] = ([], 0)
 
@@ -347,7 +339,7 @@ class CatalogDisk:
         return self.head
 
     def backup(self) -> "CatalogDisk":
-        """A copy of what is durable now, as somebody may put it back later."""
+        """Return a copy of the durable state, which can later be restored as a backup."""
         copied = copy(self)
         copied._unsynced = ([], 0)
         copied.starts = set(self.starts)
@@ -357,7 +349,7 @@ class CatalogDisk:
 
     @classmethod
     def rebuilt_from(cls, effect: Rebuilt, rng: Random, clock: Callable[[], float]) -> "CatalogDisk":
-        """What --rebuild writes of what it gathered."""
+        """Return the catalog disk that --rebuild writes from the records it collected."""
         disk = cls(rng, clock)
         disk.cluster = effect.cluster
         disk.epoch = effect.epoch
@@ -384,11 +376,11 @@ class CatalogDisk:
         self.sync()
 
     def rest(self) -> float | None:
-        """Memory needs no upkeep."""
+        """Return None: an in-memory catalog needs no maintenance."""
         return None
 
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
-        """Begin a commit. Raises Stale, or Full: then nothing was done."""
+        """Begin a commit. Raise Stale or Full without changing anything if the commit is not possible."""
         if epoch != self.epoch:
             raise Stale(f"the last start is of epoch {self.epoch}, not {epoch}")
         if self.full:
@@ -396,13 +388,13 @@ class CatalogDisk:
         self._unsynced = (list(decisions), epoch)
 
     def sync(self) -> None:
-        """All that was begun is durable."""
+        """Make the pending decisions durable."""
         (decisions, _), self._unsynced = self._unsynced, ([], 0)
         for decision in decisions:
             self.decide(decision)
 
     def decide(self, decision: Decision) -> None:
-        """One that is durable takes effect."""
+        """Apply one durable decision to the catalog."""
         assert decision.number == self.decision + 1, "decision numbers rise one by one"
         self.decision = decision.number
         self.decisions.append(decision)
@@ -418,7 +410,7 @@ class CatalogDisk:
         self.last_number = max([self.last_number, *(each.number for each in self.servers)])
 
     def crash(self) -> list[Decision]:
-        """In the middle of a commit: the decisions that it made durable all the same, all or none."""
+        """Simulate a crash during a commit. Return the decisions that became durable: either all or none."""
         unsynced = self._unsynced[0]
         if self.rng.random() < 0.5:
             self.sync()

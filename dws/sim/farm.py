@@ -1,19 +1,12 @@
-"""Web servers as queues, and what a balancer hears of them.
+"""A queueing model of web servers, which reports their load to the balancer's production load tracker.
 
-What lives here: the model of a server that serves reads, its heartbeats and its
-answers to probes. What must not: where requests are sent to, and how loads are made
-of what is heard: that is the balancer's load.py and policy.py themselves.
-
-The model
-  - A server is one queue, first come, first served, of `workers` workers; a request
-    is one page and takes a service time that was drawn with it.
-  - Its heartbeat comes every beat_s, at moments of its own: pages served so far,
-    requests in it at that moment, and the mean service time that its LoadBook, the
-    production's, makes of what it served. Between beats nothing is heard of it, so
-    that what the balancer knows is as old as in reality.
-  - A probe every probe_s waits in the queue like a request: its round trip is
-    `rtt_s` and that wait.
-  - The network takes no time otherwise: a constant delay would shift all alike.
+- Each server is one FIFO queue with `workers` workers. A request is for one page and has its own service
+  time.
+- Each server sends a heartbeat every beat_s, at its own offset. It reports the pages served so far, the
+  current queue length, and the mean service time from the production load statistics. The balancer learns
+  nothing between heartbeats, so its data is as stale as in a real cluster.
+- A probe every probe_s queues like a request. Its round-trip time is RTT_S plus that wait.
+- Otherwise the network has no latency, because a constant delay would shift all results equally.
 """
 
 from array import array
@@ -28,7 +21,7 @@ from dws.messages import Beat
 from dws.webserver.loadbook import LoadBook
 from patterns.sim.clock import Clock
 
-#: What a probe takes through an idle server.
+#: The round-trip time of a probe to an idle server.
 RTT_S: Final = 0.5e-3
 _ROOM_BYTES: Final = 1 << 50
 
@@ -37,18 +30,19 @@ class _Server:
     __slots__ = ("begins", "book", "ends", "free_at", "serving", "stored_bytes", "stored_pages")
 
     def __init__(self, workers: int, period_s: float) -> None:
-        self.free_at = [0.0] * workers  # a heap: when each worker has done what it was given
-        # Requests that had not begun at the last beat, in the order in which they begin.
+        self.free_at = [0.0] * workers  # a heap of the times at which each worker becomes free
+        # Requests that had not started at the last heartbeat, in start order.
         self.begins: deque[float] = deque()
         self.ends: deque[float] = deque()
-        self.serving: list[tuple[float, float]] = []  # (begin, end) of those that had, and were not done
+        self.serving: list[tuple[float, float]] = []  # (begin, end) of the requests in progress
         self.book = LoadBook(period_s, 0.0)
         self.stored_pages = 0
         self.stored_bytes = 0
 
 
 class Farm:
-    """Servers 0 … count - 1, heard of through `loads`. phases: where in its period each begins, 0 to 1."""
+    """A set of modelled web servers that report to `loads`. `phases` holds their timer offsets, from 0 to 1.
+    """
 
     def __init__(self, workers: int, loads: Loads, config: Config, phases: list[float]) -> None:
         self.workers = workers
@@ -65,13 +59,13 @@ class Farm:
         self.clock.at(TICK_S, self._tick_on)
 
     def holds(self, number: int, pages: int, size_bytes: int) -> None:
-        """What lies on the server; its beats tell it from now on."""
+        """Add stored pages to a server. Its later heartbeats include them."""
         server = self._servers[number]
         server.stored_pages += pages
         server.stored_bytes += size_bytes
 
     def serve(self, number: int, at: float, service_s: float) -> float:
-        """A request comes in; how long it will wait before a worker begins with it."""
+        """Queue a request on a server, and return how long it waits before a worker starts it."""
         server = self._servers[number]
         free = server.free_at
         begin = free[0] if free[0] > at else at
@@ -82,7 +76,7 @@ class Farm:
         return begin - at
 
     def backlog_s(self, number: int, at: float) -> float:
-        """How long a request that came now would wait."""
+        """Return how long a request that arrives at time `at` would wait on this server."""
         return max(0.0, self._servers[number].free_at[0] - at)
 
     def _beat_on(self, number: int) -> None:
@@ -90,7 +84,7 @@ class Farm:
         self.clock.after(self._config.beat_s, self._beat_on, number)
 
     def _beat(self, number: int) -> None:
-        """As WebServer's: figures of the book, then the beat."""
+        """Update a server's load statistics and send its heartbeat, as the production WebServer does."""
         server, now = self._servers[number], self.clock.now
         book = server.book
         served, busy_s = self._settle(server, now)
@@ -112,7 +106,7 @@ class Farm:
         )  # fmt: skip
 
     def _settle(self, server: _Server, now: float) -> tuple[int, float]:
-        """(requests, work in s) that were done since the last beat."""
+        """Return the number of requests completed since the last heartbeat, and their total service time."""
         begins, ends, serving = server.begins, server.ends, server.serving
         while begins and begins[0] <= now:
             serving.append((begins.popleft(), ends.popleft()))
@@ -121,7 +115,7 @@ class Farm:
         return len(done), sum(done)
 
     def _tick_on(self) -> None:
-        """As Balancer's."""
+        """Run the periodic load update, as the production Balancer does on each tick."""
         self._loads.settle(self.clock.now)
         self.clock.after(TICK_S, self._tick_on)
 
@@ -131,7 +125,7 @@ class Farm:
 
 
 def percentile(rising: "array[float]", share: float) -> float:
-    """The least value that this share of all is not above; 0 of nothing."""
+    """Return the percentile `share` (0 to 1) of values sorted in ascending order, or 0 if there are none."""
     if not rising:
         return 0.0
     return rising[min(len(rising) - 1, int(share * len(rising)))]

@@ -1,11 +1,7 @@
-"""What goes wrong in a simulated cluster, when, and until when.
+"""Injects faults into a simulated cluster at times chosen by the seed. `options.FAULTS` describes each fault.
 
-What lives here: each fault (options.FAULTS says what each is), drawn from the
-seed. What must not: what a fault does to a node, a disk or the network, which is
-theirs.
-
-The cluster promises to survive the loss of all but one copy. So damage that
-costs copies is kept to one server: only one disk rots, only one is lost.
+The cluster only promises to survive the loss of all but one replica. Faults that destroy replicas are
+therefore limited to one server: only one disk is corrupted, and only one is lost.
 """
 
 from collections.abc import Callable
@@ -45,11 +41,11 @@ _AWAY_S: Final = (0.01, 0.3, 1.5, 4.0)
 _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
 _CUT_S: Final = (0.2, 1.0, 4.0, 10.0)
 _SHORTAGE_S: Final = (0.5, 2.0, 5.0)
-#: Mean time between two troubles of holders of leases, beside the faults that all nodes meet.
+#: The mean time between extra faults that target lease holders, in addition to the faults for all nodes.
 _HOLDER_TROUBLE_S: Final = 3.0
 _SLOW_FACTOR: Final = 50.0
 _OLD_CATALOG_S: Final = 4.0
-#: A backup is taken about so often; an older one is what is put back.
+#: The interval between catalog backups. The old-catalog fault restores one of them.
 _BACKUP_S: Final = 2.0
 
 
@@ -93,7 +89,7 @@ class Faults:
             self._back_up()
 
     def stop(self) -> None:
-        """No new faults, and what they did to the network and the disks ends."""
+        """Stop injecting faults, and undo the active network and disk faults."""
         self._activate(False)
         world = self._world
         world.network.heal_all()
@@ -110,8 +106,6 @@ class Faults:
     @property
     def is_catalog_old(self) -> bool:
         return self._right_catalog is not None
-
-    # -- when ------------------------------------------------------------------------------
 
     def _activate(self, active: bool) -> None:
         self.active = active
@@ -136,10 +130,9 @@ class Faults:
     def _note(self, text: str) -> None:
         self._world.note("fault", "", text)
 
-    # -- processes -------------------------------------------------------------------------
-
     def _node(self) -> Node:
-        """Servers are hit most: there are most of them."""
+        """Choose a random node for a fault. Web servers are chosen most often, as they are the most numerous.
+        """
         world = self._world
         others = [*world.clients[:1], *world.apps, *world.gateways]
         return self._rng.choice([*world.balancers, *world.servers * 2, *others])
@@ -164,7 +157,7 @@ class Faults:
         return True
 
     def _abandon(self) -> bool:
-        """Of a client that is changing something, if there is one."""
+        """Kill a client that has a put or removal in progress. Return False if there is no such client."""
         open_calls = self._workload.open
         changing = [client for call, client in open_calls.items() if call.kind in (PUT, REMOVE) and client.up]
         if not changing:
@@ -177,17 +170,15 @@ class Faults:
         return True
 
     def _bury(self, client: ClientNode) -> None:
-        """Its connections end, too; another one begins in its place."""
+        """Close the connections of a crashed client, and start a new client in its place."""
         if self.active:
             self._world.kill(client, self._rng.choice(_AWAY_S))
-
-    # -- holders of leases -----------------------------------------------------------------
 
     def _next_trouble(self) -> None:
         self._later(self._rng_holders.expovariate(1 / _HOLDER_TROUBLE_S), self._trouble_holder)
 
     def _trouble_holder(self) -> None:
-        """For less than a lease, which makes it slow, or for more."""
+        """Partition or pause a lease holder, for a time that may be shorter or longer than its lease."""
         if not self.active:
             return
         world, rng = self._world, self._rng_holders
@@ -202,8 +193,6 @@ class Faults:
             holder.host.pause()
             self._later(for_s, holder.host.resume)
         self._next_trouble()
-
-    # -- the network -----------------------------------------------------------------------
 
     def _break(self) -> bool:
         node = self._node()
@@ -236,7 +225,8 @@ class Faults:
         return True
 
     def _pair(self) -> bool:
-        """One at a time, until the faults end."""
+        """Partition two web servers from each other until the faults end. This happens at most once per run.
+        """
         if self._has_pair:
             return False
         self._has_pair = True
@@ -245,8 +235,6 @@ class Faults:
         for pair in ((one.name, other.name), (other.name, one.name)):
             self._world.network.cut(*pair)
         return True
-
-    # -- disks -----------------------------------------------------------------------------
 
     def _full(self) -> bool:
         server = self._rng.choice(self._world.servers)
@@ -273,7 +261,7 @@ class Faults:
                 node.disk.full = False
 
     def _catalog(self) -> CatalogDisk:
-        """Of some balancer."""
+        """Return the catalog disk of a randomly chosen balancer."""
         node = self._rng.choice(self._world.balancers) if self._world.shared else self._world.balancer
         return node.disk if isinstance(node, PeerNode) else self._world.catalog
 
@@ -283,7 +271,7 @@ class Faults:
             return False
         kind, for_s = self._rng.choice(["cut", "cut", "away", "full"]), self._rng.choice(_CUT_S)
         if kind == "cut":
-            # The one that leads, most often.
+            # Prefer the leader.
             node = self._rng.choice([world.balancer, world.balancer, *world.balancers])
             self._note(f"{node.name} cannot reach etcd for {for_s:g} s")
             for pair in ((node.name, HOST), (HOST, node.name)):
@@ -311,7 +299,7 @@ class Faults:
         server.disk.fsync_factor = 1.0
 
     def _fsync(self) -> bool:
-        """The next commit of a node is broken off in its middle."""
+        """Make the next fsync of a random node fail, which interrupts its commit."""
         node = self._rng.choice([*self._world.balancers, *self._world.servers])
         if not node.up or (self.is_catalog_old and isinstance(node, BalancerNode)):
             return False
@@ -320,7 +308,7 @@ class Faults:
         return True
 
     def _rot(self) -> bool:
-        """Only where a good copy is elsewhere: of what one server alone has, rot is a loss."""
+        """Corrupt a page that also has a replica elsewhere. Corrupting the only replica would lose data."""
         world = self._world
         server = self.rotting = self.rotting or self._rng.choice(world.servers)
         candidates = [
@@ -346,8 +334,6 @@ class Faults:
         self._world.lose_disk(server, self._rng.choice(_AWAY_S))
         return True
 
-    # -- the catalog -----------------------------------------------------------------------
-
     def _back_up(self) -> None:
         if self.active and not self.is_catalog_old:
             self._backups.append(self._world.catalog.backup())
@@ -355,8 +341,10 @@ class Faults:
             self._later(_BACKUP_S, self._back_up)
 
     def _old_catalog(self) -> bool:
-        """Put a backup back that every server can see to be old. Clients are away meanwhile: what a
-        balancer tells of its catalog before a server has told it better is what that catalog says."""
+        """Restart the balancer on a catalog backup that every web server can recognize as outdated.
+
+        Clients are down meanwhile, because the balancer serves the old catalog until a server rejects it.
+        """
         world = self._world
         if world.shared is not None:
             return self._old_catalog_of_one()
@@ -388,8 +376,11 @@ class Faults:
         return True
 
     def _old_catalog_of_one(self) -> bool:
-        """One of several balancers takes the log in anew from there, or is given another one's catalog. What
-        the log has no more must be on some disk: only where another has all is one put back."""
+        """Restore an outdated catalog backup on one of several balancers.
+
+        That balancer then replays the shared log or copies another balancer's catalog. The log may have been
+        trimmed, so the fault is injected only if another balancer's disk is fully up to date.
+        """
         node = self._rng.choice(self._world.balancers)
         old = self._rng.choice(self._backups) if self._backups else None
         if not isinstance(node, PeerNode) or not isinstance(old, SharedCatalogDisk):
@@ -416,6 +407,6 @@ class Faults:
         world.balancer.start()
 
     def _put(self, catalog: CatalogDisk) -> None:
-        """Lay another copy of the catalog on the balancer's disk. Room is the disk's: no copy has its own."""
+        """Replace the balancer's catalog. A full disk stays full, whichever catalog is on it."""
         catalog.full = self._world.catalog.full
         self._world.catalog = catalog

@@ -1,12 +1,9 @@
-"""One seed → one run → one verdict.
+"""Runs one simulation from a seed and reports the result.
 
-What lives here: the phases of a run, what it is to have come to rest, and how a
-failure is named. What must not: processes and printing (cli/sim.py).
-
-Phase 1, safety: work and faults. Phase 2, liveness: the faults end, what is down comes
-back, no new work; within `calm_s` the cluster must be at rest, with every
-visible page on as many disks as it should be, the balancer's picture equal to the
-disks, nothing else on any disk, and nobody waiting. Then clients read everything.
+Phase 1 checks safety: clients work while faults are injected. Phase 2 checks liveness: faults and new work
+stop, and crashed nodes restart. Within `calm_s` the cluster must converge: every visible page has the
+required number of replicas, the balancer's replica map matches the disks, no disk holds garbage, and no
+request is pending. Finally, a client reads every page.
 """
 
 import traceback
@@ -29,19 +26,25 @@ OK, BROKEN, RESTLESS, CRASH = "ok", "broken invariant", "no convergence", "crash
 #: Verdict → exit code of `dws sim`; 2 is usage.
 EXIT_CODES: Final = {OK: 0, BROKEN: 10, RESTLESS: 11, CRASH: 12}
 
-#: Before the work begins: every server says hello and is compared.
+#: The time for every web server to register and synchronize before the workload starts.
 _WARM_UP_S: Final = 1.0
 _REST_STEP_S: Final = 0.5
 _READ_S: Final = 8.0
 
 
 class NoConvergence(Exception):
-    """After the faults ended the cluster did not come to rest in time; the text says what is not done."""
+    """The cluster did not converge in time after the faults ended. The message names the unfinished work."""
 
 
 class Verdict(Struct):
-    """at_s: virtual time since the beginning; event: number of the event that failed, or of the last one;
-    digest: of the whole trace until then; log: the last lines of what happened."""
+    """The result of one simulation run.
+
+    Attributes:
+        at_s: The virtual time since the start of the run.
+        event: The number of the event that failed, or of the last event.
+        digest: A hash of the whole event trace up to that point.
+        log: The last log lines of the run.
+    """
 
     seed: int
     kind: str
@@ -62,8 +65,10 @@ def run(
     narrate: Callable[[str], None] | None = None,
     prepare: Callable[[World], None] | None = None,
 ) -> Verdict:
-    """Play a seed. observer: the Oracle unless another is given; prepare: called with the world before it
-    starts, for directed scenarios."""
+    """Run the simulation for one seed and return its result.
+
+    The default observer is an Oracle. Directed scenarios use `prepare` to modify the world before it starts.
+    """
     world = World(seed, options, Oracle() if observer is None else observer)
     world.narrate = narrate
     if prepare is not None:
@@ -90,7 +95,7 @@ def verdict(world: World, kind: str, text: str, rule: str = "") -> Verdict:
 
 
 def play(world: World) -> None:
-    """Both phases. Raises BrokenInvariant, NoConvergence, or whatever a machine raises."""
+    """Run both simulation phases. Raise BrokenInvariant, NoConvergence or a state machine's own exception."""
     options = world.options
     world.start()
     world.run(_WARM_UP_S)
@@ -103,7 +108,7 @@ def play(world: World) -> None:
 
 
 def settle(world: World) -> None:
-    """Phase 2: from now on nothing goes wrong."""
+    """Run the liveness phase: stop the faults, wait for the cluster to converge, and run the final checks."""
     world.note("run", "", "the faults end, and no new work begins")
     world.workload.stop()
     world.faults.stop()
@@ -126,12 +131,12 @@ def settle(world: World) -> None:
 
 
 def unrest(world: World) -> str:
-    """What is not done yet; empty when all is."""
+    """Return the reason why the cluster has not converged yet, or "" if it has converged."""
     if world.workload.open:
         longest = min(world.workload.open, key=lambda call: call.began)
         what = f"{longest.kind} {longest.names} of {longest.client} for {world.now - longest.began:.1f} s"
         return f"{len(world.workload.open)} calls of clients go on, {what}"
-    # What was asked by a call that has ended may still be done.
+    # A request can still take effect after the call that sent it has ended.
     for node in world.balancers:
         if node.host.unread:
             return f"{node.name} has not read all that came while it was paused"
@@ -174,7 +179,7 @@ def unrest(world: World) -> str:
 
 
 def _moving_copies(world: World) -> str:
-    """Why copies are still to be made or dropped, by the balancer's status; empty if none are."""
+    """Return why replicas still need to be copied or deleted according to the balancer, or "" if none do."""
     told = world.balancer.balancer.report.status(world.now)
     if told.repair.missing or told.repair.moving:
         return f"{told.repair.missing} pages have too few copies: {told.repair.text or 'repair goes on'}"
@@ -184,7 +189,7 @@ def _moving_copies(world: World) -> str:
         return f"pages are spread over the servers: {told.rebalance.text or 'they are copied'}"
     if told.hot:
         return f"{told.hot[0].name} is hot"
-    # The status goes on missing the place of a server that is gone for good.
+    # The status keeps counting the failure domain of a server that is permanently lost.
     all_are_here = len(world.servers) == len(world.disks)
     if told.separation.too_near and (all_are_here or too_near(world)):
         return f"{told.separation.too_near} pages lie too near: {told.separation.text or 'they are copied'}"
@@ -192,7 +197,7 @@ def _moving_copies(world: World) -> str:
 
 
 def resume_drained(world: World) -> None:
-    """No server is to be emptied any more; an order to do so may have been on its way for long."""
+    """Cancel every server drain. A delayed drain request can arrive long after the workload has stopped."""
     machine = world.balancer.machine
     if isinstance(machine, Balancer) and not world.workload.open:
         for server in machine.members.by_id.values():
@@ -201,7 +206,7 @@ def resume_drained(world: World) -> None:
 
 
 def copies_of(world: World) -> dict[str, int]:
-    """Visible page → disks of servers that are here and have it, unspoilt."""
+    """Return the number of uncorrupted replicas of each visible page on the current servers' disks."""
     return {
         name: sum(
             (name, version) in server.disk.held and (name, version) not in server.disk.rotten
@@ -212,7 +217,7 @@ def copies_of(world: World) -> dict[str, int]:
 
 
 def check_rest(world: World) -> None:
-    """The disks hold what the catalog names, byte by byte, and nothing else."""
+    """Check that the disks hold exactly the pages in the catalog, byte for byte, and nothing else."""
     for server in world.servers:
         for key, held in server.disk.held.items():
             name, version = key
@@ -235,9 +240,9 @@ def check_rest(world: World) -> None:
 
 
 def _read_all(world: World) -> None:
-    """And readers get all of it."""
+    """Check that a client can read every page and gets the correct content."""
     names = sorted(world.truth)
-    # A queue of a few messages is a fault too: it loses a part of each burst, at the cost of a time-out.
+    # A tiny socket queue is also a fault: it drops part of each burst, which costs a timeout.
     world.widen_queues()
     calls = world.workload.read_all(names)
     # Small pages are read twice.

@@ -1,20 +1,15 @@
-"""Could what the clients saw have happened? Linearizability of a recorded history.
+"""A linearizability checker for a history of client operations.
 
-What lives here: the rules that a history can break, and the verdict on it. What
-must not: the search for an order (linearization.py), how operations are recorded
-(operations.py), sockets, clocks, files, and anything of a cluster's inside.
+Each operation takes effect atomically at one point between its request and its response. At that point it
+reads some pages (`reads`) and changes some (`writes`). A history is linearizable if some order of these
+points explains every read. A version identifies exactly one put, and version 0 means that the page does not
+exist.
 
-An operation is a moment between its question and its answer at which it saw
-some pages (`reads`) and changed some (`writes`), all at once. The history is
-good if there is an order of such moments in which everybody saw what was there.
-A version names one put for ever; 0 stands for "there is no such page".
+One rule is stricter than linearizability. A put that got no response may take effect at any time, but if its
+client died, it must not take effect after a put or removal of the same page that started later.
 
-One rule is stricter than that. A put without an answer may have its moment at any
-time, but if its client died it may not come after a put or removal of the same page
-that began later.
-
-Pages that no operation connects are judged apart, which loses nothing (M. P.
-Herlihy and J. M. Wing, "Linearizability", 1990: it is local).
+Pages that no operation connects are checked separately. This is safe because linearizability is a local
+property (M. P. Herlihy and J. M. Wing, "Linearizability", 1990).
 """
 
 from collections import defaultdict
@@ -39,7 +34,7 @@ _SHOWN_MAX: Final = 12
 
 
 class Violation(Struct):
-    """A rule that the history breaks, and the operations that show it, the last one first."""
+    """A rule that a history violates, with the operations that prove the violation, latest first."""
 
     rule: str
     names: list[str]
@@ -52,8 +47,11 @@ class Violation(Struct):
 
 
 class Verdict(Struct):
-    """undecided: groups of pages that took more than the allowed work to judge as wholes. The pages of a
-    group were judged each by itself; of a group of one page nothing is said."""
+    """The result of checking a history.
+
+    `undecided` lists the page groups that exceeded the search limit. The pages of such a group were checked
+    one by one instead. For an undecided group of one page, nothing is known.
+    """
 
     violations: list[Violation]
     undecided: list[list[str]]
@@ -62,10 +60,11 @@ class Verdict(Struct):
 def check(
     operations: Iterable[Operation], initial: Mapping[str, int] | None = None, states_max: int = 5_000
 ) -> Verdict:
-    """Judge a history.
+    """Check a history of operations for linearizability and return the violations.
 
-    initial: the pages that there were before it; all others were absent.
-    states_max: bound on the states looked at for one answer; over it, a group of pages is undecided.
+    Args:
+        initial: The pages that existed before the history started, as name → version.
+        states_max: The maximum number of states searched per response. Past it, a page group is undecided.
     """
     found = list(operations)
     for operation in found:
@@ -112,8 +111,7 @@ def _not_whole(broken: Violation) -> Violation:
 def _by_page(
     names: list[str], group: list[Operation], start: dict[str, int], states_max: int
 ) -> tuple[list[Violation], list[list[str]]]:
-    """The violations of each page looked at alone, as if no operation touched two; and pages for which that
-    was too much work, too, a group each."""
+    """Check each page separately. Return the violations, and the pages that exceeded the search limit."""
     violations = []
     unsure = []
     touching: dict[str, list[Operation]] = {name: [] for name in names}
@@ -132,14 +130,16 @@ def _alone(operation: Operation, name: str) -> Operation:
     def only(pages: dict[str, int]) -> dict[str, int]:
         return {name: pages[name]} if name in pages else {}
 
-    # Of several names one differed, and which one is not known.
+    # With several conditions, it is unknown which one failed.
     unlike = only(operation.unlike) if len(operation.unlike) == 1 else {}
     return replace(operation, reads=only(operation.reads), writes=only(operation.writes), unlike=unlike)
 
 
 def _origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[Violation], list[Operation]]:
-    """Versions that were seen and cannot have been; and the operations that took effect or saw something,
-    without that."""
+    """Find duplicate versions, and reads of versions that were never successfully written.
+
+    Return these violations, and the operations that had an effect or observed state, without the bad reads.
+    """
     writers: dict[tuple[str, int], Operation] = {}
     violations = []
     kept = []
@@ -179,7 +179,7 @@ def _origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[V
 
 
 def _abandoned(operations: list[Operation]) -> list[Violation]:
-    """Puts of clients that had died, seen after the page was put or removed by a client that began later."""
+    """Find puts by dead clients that were read after a later client had replaced or removed the page."""
     died = {
         (name, version): each
         for each in operations
@@ -204,7 +204,7 @@ def _abandoned(operations: list[Operation]) -> list[Violation]:
 
 
 def _groups(operations: list[Operation]) -> Iterator[tuple[list[str], list[Operation]]]:
-    """Pages that operations connect, with the operations."""
+    """Yield each group of pages that operations connect, together with the group's operations."""
     leader: dict[str, str] = {}
 
     def find(name: str) -> str:

@@ -1,8 +1,4 @@
-"""A process that holds a lease, in virtual time: a gateway without its HTTP.
-
-What lives here: the production Lease on a client's loop. What must not: when visitors come (workload.py), and
-whether what they see is right (oracle.py).
-"""
+"""A simulated lease holder: a gateway without HTTP, which runs the production Lease in a client's loop."""
 
 from random import Random
 from typing import Any
@@ -28,7 +24,7 @@ class HolderNode(ClientNode):
 
 
 class _Renewal(Call):
-    """Any answer is its result, also an error."""
+    """A lease renewal request. Any reply, including an error, becomes its result."""
 
     def __init__(self, directory: Directory, now: float, hold: Hold) -> None:
         super().__init__(directory, now + HOLD_TIMEOUT_S, hold)
@@ -43,7 +39,8 @@ class _Renewal(Call):
 
 
 class Visit(Call):
-    """Its result is as Located.pages: from memory if the lease allows it."""
+    """A page lookup that is served from memory if the lease allows. Its result has the form of Located.pages.
+    """
 
     def __init__(self, holder: HolderNode, deadline: float, names: list[str]) -> None:
         super().__init__(holder.directory, deadline, Locate(names, holder.directory.table))

@@ -1,14 +1,10 @@
-"""A recording played back: the production machine does again what it did, event by event.
-
-What lives here: reading frames, giving a machine what it was given, and comparing
-what it does with what is recorded. What must not: files, and the machine.
+"""Replays a node's recording through the production state machine, and compares the effects event by event.
 
     player = Player(read)            read(n) returns up to n bytes, fewer only at the end
-    for step in player: ...          an event was handled; player.machine can be looked at
-    player.verdict                   what became of it
+    for step in player: ...          an event was handled; player.machine can be inspected
+    player.verdict                   the result of the replay
 
-Reproduced is every effect, and with them the machine's whole state but for what
-recording.py says is left out: replies to lookups and reads, and counters.
+The replay reproduces every effect and the whole state, except counters and replies to lookups and reads.
 """
 
 from collections import deque
@@ -52,11 +48,11 @@ _DECODE_FAULTS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionErro
 
 
 class Differs(Exception):
-    """The machine did something else than is recorded, or the recording is damaged."""
+    """The state machine behaved differently from the recording, or the recording is corrupt."""
 
 
 class Step(Struct):
-    """One event, handled. number counts from 1; kind is the event's class."""
+    """One replayed event and its effects. `number` counts from 1, and `kind` is the event's class name."""
 
     number: int
     now: float
@@ -67,11 +63,12 @@ class Step(Struct):
 
 
 class Verdict(Struct):
-    """What became of a replay.
+    """The result of replaying a recording.
 
-    fault: how it differs from the recording, at event `number`; empty if it does not.
-    crash: how the machine failed at the last event, then and now; empty if it did not.
-    end: why there is no more.
+    Attributes:
+        fault: How the replay differs from the recording at event `number`. Empty if they match.
+        crash: The exception raised at the last event, in both the recording and the replay. Empty if none.
+        end: The reason why the recording ends.
     """
 
     events: int = 0
@@ -84,7 +81,7 @@ class Verdict(Struct):
 
 
 class _Reads:
-    """What the machine reads while an event is handled, in the recorded order."""
+    """The recorded results of the store reads made during one event, returned in their original order."""
 
     def __init__(self) -> None:
         self._due: deque[tuple[str, Raw]] = deque()
@@ -112,7 +109,7 @@ class _Reads:
 
 
 class _ReplayStore:
-    """A page store that answers from the recording."""
+    """A page store that returns recorded values."""
 
     def __init__(self, reads: _Reads) -> None:
         self._reads = reads
@@ -124,12 +121,13 @@ class _ReplayStore:
 
 
 class Player:
-    """Iterate it once. Raises ConfigError if there is no recording to read at all."""
+    """Replays a recording; it can be iterated only once. Raises ConfigError if the input is not a recording.
+    """
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self.verdict = Verdict()
         self.last: Step | None = None
-        """The event that was handled last, also where it led to something else than is recorded."""
+        """The last event that was handled, even if its effects differ from the recording."""
         self._frames = _frames(read)
         self._reads = _Reads()
         self._tags: list[tuple[Any, ...]] = []
@@ -166,8 +164,6 @@ class Player:
             verdict.fault = str(error)
             verdict.number = verdict.events + 1
 
-    # -- the start ------------------------------------------------------------------------------
-
     def _make(self) -> None:
         records: list[Record] = []
         for frame in self._frames:
@@ -197,8 +193,6 @@ class Player:
         store: Any = _ReplayStore(reads)
         return WebServer(start.name, store, start.endpoints, start.config, start.now, start.balancers)
 
-    # -- an event --------------------------------------------------------------------------------
-
     def _step(self, frame: Happened) -> Step:
         verdict = self.verdict
         self._reads.prepare(frame.reads)
@@ -218,7 +212,7 @@ class Player:
         return step
 
     def _handle(self, frame: Happened) -> tuple[Any, Effects, str]:
-        """The event, what the machine does at it, and how it fails, if it does."""
+        """Decode and handle a recorded event. Return the event, its effects, and the exception text or ""."""
         try:
             event = self._event(frame)
             self._changes.put(frame.changed)
@@ -233,7 +227,7 @@ class Player:
         except Differs:
             raise
         except Exception as error:
-            # Whatever it is, then and now it must be the same.
+            # Any exception is acceptable here, as long as it matches the recorded one.
             return event, [], f"{type(error).__name__}: {error}"
 
     def _event(self, frame: Happened) -> Any:
@@ -258,7 +252,7 @@ class Player:
 
 
 def _frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
-    """All frames; the last may be missing or cut off. Differs: what is there is not as it was written."""
+    """Yield the frames of a recording, ignoring a truncated last frame. Raise Differs if one is corrupt."""
     chain = Chain()
     while True:
         prefix = read(PREFIX.size)

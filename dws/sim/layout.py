@@ -1,15 +1,9 @@
-"""Where pages lie before a what-if study, and what is copied when servers are lost.
+"""Models page placement and repair time for a what-if study, using the balancer's own choice of servers.
 
-What lives here: uploads placed as a balancer places them, and repair as a matter
-of bandwidth. What must not: reading (farm.py), and the choice of servers itself:
-that is the balancer's Loads.upload and choose_targets.
-
-Pages come in uploads of `batch` pages; all pages of an upload lie on the same
-servers, since it is stored as one. After a loss the pages that lack a copy are
-copied from live holders to servers chosen as for an upload, under the bounds of
-balancer/repair.py: so many bytes an order, so many orders to and from a server, so many
-bytes a second in all. A server sends and takes copy_rate_bytes a second of copies,
-less while it is busy with reads.
+Pages are uploaded in batches of `batch` pages, and a whole batch is stored on the same servers. After servers
+are lost, under-replicated pages are copied from live replicas to servers chosen as for an upload. The
+balancer's repair limits apply: bytes per job, concurrent jobs to and from each server, and total bytes per
+second. A server sends and receives up to copy_rate_bytes per second, and less while it is busy with reads.
 """
 
 from collections import Counter
@@ -24,25 +18,26 @@ from dws.balancer.policy import choose_targets
 from dws.config import Config
 from dws.sim.demand import Progress
 
-#: However busy with reads, a server leaves this share of its bandwidth to copies: its writer thread and its
-#: loop take turns.
+#: Even a server that is saturated with reads gives this share of its bandwidth to repair, because its writer
+#: thread and its event loop alternate.
 _COPY_SHARE_MIN: Final = 0.1
 _ORDER_PAGES: Final = 256
 
 
 class Placed(Struct, gc=False):
-    """Pages that lie on the same servers."""
+    """A batch of pages that are stored on the same servers."""
 
     pages: int
-    holders: tuple[int, ...]  # ascending, as the catalog has them
+    holders: tuple[int, ...]  # in ascending order, as in the catalog
 
 
 class Mended(Struct):
-    """What a loss of servers meant. seconds: from the moment of the loss until the last copy is made."""
+    """The result of repairing a server loss. `seconds` runs from the loss until the last replica is copied.
+    """
 
     servers: int
-    pages_short: int  # had lost a copy, and had one left
-    pages_gone: int  # had lost all
+    pages_short: int  # pages that lost a replica but kept at least one
+    pages_gone: int  # pages that lost all replicas
     bytes_copied: int
     detected_s: float
     seconds: float
@@ -51,7 +46,7 @@ class Mended(Struct):
 def place(
     servers: int, pages: int, batch: int, page_bytes: int, config: Config, rng: Random, progress: Progress
 ) -> list[Placed]:
-    """Upload all pages to empty servers, batch by batch."""
+    """Place all pages on empty servers, one batch at a time, and return the placement."""
     loads = Loads(config)
     numbers = list(range(servers))
     for number in numbers:
@@ -79,12 +74,13 @@ def mend(
     config: Config,
     rng: Random,
 ) -> Mended:
-    """Copy what `lost` servers held. busy: the share of each server's time that reads take."""
+    """Model the repair after the `lost` servers fail. `busy` is each server's share of time spent on reads.
+    """
     hurt = [each for each in placed if not lost.isdisjoint(each.holders)]
     short = [each for each in hurt if not lost.issuperset(each.holders)]
     rates = [copy_rate_bytes * max(_COPY_SHARE_MIN, 1 - share) for share in busy]
     work = _Mending(lost, loads, rates, config, rng)
-    # The most endangered first.
+    # Repair the pages with the fewest remaining replicas first.
     for each in sorted(short, key=lambda each: len(lost.intersection(each.holders)), reverse=True):
         work.add(each, page_bytes)
     seconds = work.run()
@@ -99,14 +95,14 @@ def mend(
 
 
 class _Short(Struct):
-    """Pages that lack a copy and lie on the same servers."""
+    """A batch of under-replicated pages that are stored on the same servers."""
 
-    holders: list[int]  # that live
-    orders: list[int]  # bytes of each
+    holders: list[int]  # live servers only
+    orders: list[int]  # the size of each copy job, in bytes
 
 
 class _Mending:
-    """All orders of a repair, bounded as the balancer's repair bounds them."""
+    """A model of the copy jobs of one repair, with the same limits as the balancer's repair."""
 
     def __init__(self, lost: set[int], loads: Loads, rates: list[float], config: Config, rng: Random) -> None:
         self.bytes_copied = 0
@@ -117,14 +113,14 @@ class _Mending:
         self._config = config
         self._rng = rng
         self._waiting: list[_Short] = []
-        self._sending = Counter[int]()  # orders under way, by source
-        self._taking = Counter[int]()  # by target
-        self._sent_at = [0.0] * len(rates)  # when each server has sent, and taken, all it was told to
+        self._sending = Counter[int]()  # running jobs, by source server
+        self._taking = Counter[int]()  # running jobs, by target server
+        self._sent_at = [0.0] * len(rates)  # when each server finishes sending its assigned jobs
         self._taken_at = [0.0] * len(rates)
         self._under_way: list[tuple[float, int, int]] = []  # a heap: (done at, source, target)
 
     def add(self, placed: Placed, page_bytes: int) -> None:
-        """What is missing of these pages."""
+        """Queue the copy jobs that restore the missing replicas of a batch."""
         holders = [number for number in placed.holders if number not in self._lost]
         wanted = min(self._config.copies, len(self._live)) - len(holders)
         a_time = max(1, min(_ORDER_PAGES, self._config.repair_job_bytes // page_bytes))
@@ -134,7 +130,7 @@ class _Mending:
             self._waiting.append(_Short(holders, orders))
 
     def run(self) -> float:
-        """Do it; how long it takes."""
+        """Run all copy jobs and return the total time in seconds."""
         now = 0.0
         while self._waiting or self._under_way:
             rate_free_at = self.bytes_copied / self._config.repair_bytes_s
@@ -149,7 +145,7 @@ class _Mending:
         return now
 
     def _order_one(self, now: float) -> bool:
-        """Order the first that may be: no server sends or takes more than repair_jobs at once."""
+        """Start the first job that keeps both servers within repair_jobs. Return False if there is none."""
         most = self._config.repair_jobs
         free = [number for number in self._live if self._taking[number] < most]
         for index, short in enumerate(self._waiting):

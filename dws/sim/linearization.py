@@ -1,15 +1,12 @@
-"""The search for an order of operations that explains what everybody saw.
+"""Searches one group of pages for an order of operations that explains every response.
 
-What lives here: the search in one group of pages. What must not: what is made
-of its result (history.py), sockets, clocks, files.
+The search goes through the operations in time order and keeps the set of all states that the pages may be in.
+Each operation is linearized as late as possible: when it returns, or when another operation depends on it (G.
+Lowe, "Testing for linearizability", 2017, after J. M. Wing and C. Gong, 1993).
 
-It goes through the operations in time and keeps the set of all states that the
-pages may be in. An operation is given its moment as late as possible, when its
-answer comes or when another one needs it: G. Lowe, "Testing for
-linearizability", 2017, after J. M. Wing and C. Gong, 1993. What makes it near
-linear here is that versions are unique (P. B. Gibbons and E. Korach, "Testing
-shared memories", 1997): a version that somebody will yet see may not be
-overwritten, and a step that sees what is there may be given that moment at once.
+The search takes nearly linear time because versions are unique (P. B. Gibbons and E. Korach, "Testing shared
+memories", 1997). A version that will still be read must not be overwritten, and a read that matches the
+current state can be linearized immediately.
 """
 
 from bisect import bisect_right
@@ -24,8 +21,11 @@ from dws.sim.operations import FAILED, OK, UNKNOWN, Operation
 
 
 class Unexplained(Struct):
-    """An answer that no order explains. possible: the versions that `names` can have had before it;
-    near: operations on the same pages that were under way."""
+    """A response that no order of operations explains.
+
+    `possible` lists the versions that the pages in `names` could have had before the response. `near` lists
+    the concurrent operations on the same pages.
+    """
 
     operation: Operation
     returned_s: float
@@ -34,16 +34,16 @@ class Unexplained(Struct):
     near: list[Operation]
 
 
-#: Versions that no operation names make no difference to each other.
+#: A placeholder for all versions that no operation observes, because they are interchangeable.
 _NOBODYS: Final = -1
 
 
 class TooManyStatesError(Exception):
-    """The bound of states was reached before the search knew."""
+    """The linearizability search reached its state limit without a result."""
 
 
 class _Step(Struct):
-    """An operation with its pages as slots in the state."""
+    """An operation whose page names are replaced by indexes (slots) into the state tuple."""
 
     operation: Operation
     reads: tuple[tuple[int, int], ...]
@@ -51,8 +51,8 @@ class _Step(Struct):
     unlike: tuple[tuple[int, int], ...]
     returns_s: float
     slots: frozenset[int]
-    optional: bool  # it may never have happened, and nothing that was seen says that it did
-    unseen: int = -1  # the slot of a put that nobody saw and nothing depends on; -1: it is none
+    optional: bool  # the operation may never have taken effect, and no read proves that it did
+    unseen: int = -1  # the slot of a put that was never read and that nothing depends on, or -1
 
     def fits(self, state: tuple[int, ...]) -> bool:
         if any(state[slot] != version for slot, version in self.reads):
@@ -61,8 +61,10 @@ class _Step(Struct):
 
 
 class Writes:
-    """When each page is sure to have been written again. due_s: when each operation must have had its
-    moment (`due`)."""
+    """An index of the time by which each page has certainly been overwritten.
+
+    `due_s` holds the latest possible linearization time of each operation.
+    """
 
     def __init__(self, operations: list[Operation], due_s: list[float]) -> None:
         writes: dict[str, list[tuple[float, float]]] = defaultdict(list)
@@ -71,7 +73,7 @@ class Writes:
                 for name in operation.writes:
                     writes[name].append((operation.invoked_s, returns_s))
         self._invoked: dict[str, list[float]] = {}
-        #: When some write that is invoked with or after each one has returned.
+        #: For each write, the earliest return time among that write and all writes invoked after it.
         self._by_s: dict[str, list[float]] = {}
         for name, times in writes.items():
             times.sort()
@@ -82,24 +84,28 @@ class Writes:
             self._by_s[name] = by_s
 
     def again_by_s(self, name: str, now: float) -> float:
-        """When a write that is invoked after `now` has returned; inf: there is none."""
+        """Return the earliest return time of a write to `name` invoked after `now`, or inf if there is none.
+        """
         index = bisect_right(self._invoked.get(name, ()), now)
         by_s = self._by_s.get(name, ())
         return by_s[index] if index < len(by_s) else inf
 
 
 class _Wants:
-    """Whether it can be of use at a time that an optional step has happened: only for a step that sees a
-    page absent, or was told that it is not as he wished, before the page is sure to be written again."""
+    """Tracks whether linearizing an optional step (one with an unknown outcome) could explain another step.
+
+    That is only possible for a step that sees a page as absent or gets a conflict on it, before the page has
+    certainly been overwritten.
+    """
 
     def __init__(self, steps: list[_Step], names: list[str], writes: Writes) -> None:
         self._names = names
         self._writes = writes
         self._done: set[int] = set()
-        #: For each slot, the steps that want it, the last one invoked first.
+        #: For each slot, the steps that may depend on an optional write to it, most recently invoked first.
         self._wanting: list[list[tuple[float, int]]] = [[] for _ in names]
         unsure = {item for step in steps if step.optional for item in step.writes if item[1]}
-        #: Step → the slots that it wants.
+        #: Step number → the slots in which the step may depend on an optional write.
         self._at: dict[int, set[int]] = {}
         for number, step in enumerate(steps):
             at = {
@@ -124,7 +130,7 @@ class _Wants:
         )
 
     def wanted(self, pending: Mapping[int, _Step], had: frozenset[int]) -> set[int]:
-        """Slots where a step that is invoked and still to happen wants something of an optional step."""
+        """Return the slots in which a pending, not yet linearized step may depend on an optional step."""
         return {slot for number in (pending.keys() & self._at.keys()) - had for slot in self._at[number]}
 
     def _first(self, slot: int) -> float:
@@ -134,12 +140,12 @@ class _Wants:
         return wanting[-1][0] if wanting else inf
 
 
-#: Steps that were given their moment and have not returned, and the versions of all slots after them.
+#: A search state: the steps that are linearized but have not returned, and the version of each slot.
 _State = tuple[frozenset[int], tuple[int, ...]]
 
 
 class Search:
-    """One group of pages, searched as one object."""
+    """A linearizability search that treats one group of pages as a single object."""
 
     def __init__(
         self, names: list[str], operations: list[Operation], start: Mapping[str, int], states_max: int
@@ -150,7 +156,7 @@ class Search:
         due_s = due(operations)
         writes = Writes(operations, due_s)
         self._steps = self._made(operations, due_s, writes, slots, start)
-        #: (slot, version) → steps that are to see it and have not returned.
+        #: (slot, version) → the steps that read this version and have not returned yet.
         self._seers: dict[tuple[int, int], set[int]] = defaultdict(set)
         for number, step in enumerate(self._steps):
             if not step.optional:
@@ -177,7 +183,7 @@ class Search:
                 doubts[name].append(operation)
 
         def is_doubted(operation: Operation, name: str, returns_s: float) -> bool:
-            """Whether a client that was told of a conflict on the name may have met this operation's page."""
+            """Return True if this operation's write to `name` may have caused another client's conflict."""
             until_s = inf if returns_s == inf else all_writes.again_by_s(name, returns_s)
             return any(
                 doubt.invoked_s <= until_s
@@ -213,7 +219,7 @@ class Search:
         return steps
 
     def run(self) -> Unexplained | None:
-        """The first answer that nothing explains, if there is one."""
+        """Return the first response that no order of operations explains, or None if there is none."""
         events = [(step.operation.invoked_s, 0, number) for number, step in enumerate(self._steps)]
         events += [(step.returns_s, 1, n) for n, step in enumerate(self._steps) if step.returns_s < inf]
         for now, returns, number in sorted(events):
@@ -234,7 +240,7 @@ class Search:
         return None
 
     def _after(self, number: int, now: float) -> set[_State]:
-        """All states in which this step, which returns now, has had its moment."""
+        """Return all reachable states in which step `number`, which returns now, has been linearized."""
         just = frozenset((number,))
         found: set[_State] = set()
         for state in self._states:
@@ -260,7 +266,8 @@ class Search:
         return _undominated(found, self._steps)
 
     def _connected(self, number: int) -> list[int]:
-        """Pending steps that change something, as far as shared pages connect them with this one."""
+        """Return the pending writes that are directly or indirectly connected to this step by shared pages.
+        """
         reached = set(self._steps[number].slots)
         rest = dict(self._pending)
         found: list[int] = []
@@ -285,8 +292,8 @@ class Search:
             step = self._steps[number]
             if step.optional:
                 if len(step.slots) == 1 and wanted.isdisjoint(step.slots):
-                    continue  # on one page it can as well wait until somebody asks for it
-                # Of several that would do the same, and need never happen, the first one stands for all.
+                    continue  # a single-page step can wait until another step depends on it
+                # Optional steps with identical reads and writes are interchangeable, so try only the first.
                 deed = (step.reads, step.writes)
                 if deed in alike:
                     continue
@@ -295,7 +302,8 @@ class Search:
                 yield self._moved(number, had, versions)
 
     def _may_overwrite(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> bool:
-        """A version does not come back: all steps that are to see it must have had their moment."""
+        """Return True if all readers of the versions this step overwrites are linearized; versions never
+        recur."""
         for slot, _ in self._steps[number].writes:
             if versions[slot]:
                 seers = self._seers.get((slot, versions[slot]))
@@ -311,12 +319,12 @@ class Search:
         for slot, version in step.writes:
             after[slot] = version
             if slot not in seen:
-                # Puts that nobody saw can have come just before, which never does harm.
+                # It is always safe to linearize puts that were never read just before this write.
                 moved |= {each for each, other in self._pending.items() if other.unseen == slot}
         return self._settled(had | moved, tuple(after))
 
     def _settled(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
-        """A step that sees what is there now and changes nothing is given this moment."""
+        """Return the state after linearizing every pending read-only step that matches `versions`."""
         more = [
             number
             for number, step in self._pending.items()
@@ -337,8 +345,11 @@ class Search:
 
 
 def due(operations: list[Operation]) -> list[float]:
-    """When each operation must have had its moment: at its answer, or if it has none at the first one that
-    rests on it; inf: perhaps never."""
+    """Return the latest possible linearization time of each operation.
+
+    That is its response time or, without a response, the earliest response that depends on the operation. The
+    time is inf if the operation may never have taken effect.
+    """
     due_s = [inf if each.returned_s is None else each.returned_s for each in operations]
     unanswered = {
         item: number
@@ -363,7 +374,7 @@ def _by_slot(pages: dict[str, int], slots: dict[str, int]) -> tuple[tuple[int, i
 
 
 def _undominated(states: set[_State], steps: list[_Step]) -> set[_State]:
-    """Of states that differ only in steps that need never happen, those that used up the fewest."""
+    """Among states that differ only in their optional steps, keep those that used a minimal set of them."""
     if len(states) < 2 or not any(steps[number].optional for had, _ in states for number in had):
         return states
     best: dict[_State, list[frozenset[int]]] = defaultdict(list)

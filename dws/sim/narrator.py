@@ -1,8 +1,4 @@
-"""A run told for people: every message as it arrives, in one line.
-
-What lives here: how a message is shown. What must not: which messages there are
-(dws/messages.py), and where lines go.
-"""
+"""Prints a human-readable trace of a simulation, with one line for each delivered message."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -24,12 +20,12 @@ _decode: Final = msgspec.msgpack.Decoder().decode
 _TEXT_MAX: Final = 150
 _ITEMS_MAX: Final = 4
 _SMALL_MAX: Final = 1 << COUNTER_BITS
-#: A simulation has few starts of a balancer.
+#: Simulations restart balancers rarely, so a number with a higher epoch part is not a page version.
 _EPOCH_MAX: Final = 1 << 10
 
 
 def narrate(world: World, line: Callable[[str], None]) -> None:
-    """From now on all that happens in this world is told."""
+    """Pass every later log line and network message of this simulation to the `line` callback."""
     world.narrate = line
 
     def tell(way: Way, frames: Frames) -> None:
@@ -40,7 +36,7 @@ def narrate(world: World, line: Callable[[str], None]) -> None:
 
 
 def describe(frames: Frames) -> str:
-    """The message's tag and fields, cut short; and how many bytes lie beside it."""
+    """Return a one-line summary of a message: its tag, its shortened fields and its payload size."""
     frame = frames[0]
     header_bytes = _HEADERS[frame[0]]
     body: Any = _decode(frame[header_bytes:])
@@ -66,6 +62,6 @@ def _shown(value: Any) -> str:
         return f"{value:.3g}"
     if isinstance(value, int) and value > _SMALL_MAX:
         epoch = epoch_of(value)
-        # A version; or a nonce, a digest, an incarnation.
+        # A large integer is either a page version, or a nonce, digest or incarnation.
         return format_version(value) if 0 < epoch < _EPOCH_MAX else f"{value:x}"[:8]
     return str(value)

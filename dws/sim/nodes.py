@@ -1,9 +1,6 @@
-"""What all simulated nodes share: a life on a host, calls and services on its sockets, a wake-up, a writer.
+"""Building blocks of simulated nodes: process lifecycle, timers, RPC clients and servers, and a disk writer.
 
-What lives here: the shape of dws/nodes' shells, on the network of
-patterns/sim and with the pattern machines that production uses. What must not:
-what a balancer, a server or a client does (balancer_node.py, server_node.py,
-client_node.py), and any decision.
+They mirror the I/O layer of real nodes, and run the production protocol code on a simulated network.
 """
 
 from collections import Counter
@@ -26,7 +23,7 @@ from patterns.sim.network import DEALER, ROUTER, Frames, Host, Network, Socket, 
 
 BALANCER_HOST: Final = "balancer"
 CLIENTS_PORT, SERVERS_PORT, BEATS_PORT = 5600, 5601, 5602
-"""Of every balancer."""
+"""The ports on which every simulated balancer listens."""
 CLIENTS_ENDPOINT: Final = f"tcp://{BALANCER_HOST}:{CLIENTS_PORT}"
 SERVERS_ENDPOINT: Final = f"tcp://{BALANCER_HOST}:{SERVERS_PORT}"
 
@@ -35,7 +32,7 @@ Result = TypeVar("Result")
 
 
 class Surroundings(Protocol):
-    """All that a node may use of the cluster around it; cluster.py says what each does."""
+    """The part of the simulated cluster that a node may use. `Cluster` documents each member."""
 
     clock: Clock
     network: Network
@@ -55,14 +52,14 @@ class Surroundings(Protocol):
     def balancer(self) -> "Node": ...
     def server_at(self, jobs_endpoint: str) -> "Node | None": ...
 
-    # Checks, and the log for people.
+    # Invariant checks and logging.
     def touched(self, machine: Any) -> None: ...
     def acted(self) -> None: ...
     def checked(self, check: Callable[[], None]) -> None: ...
     def note(self, source: str, level: str, text: str) -> None: ...
     def note_decision(self, decision: Decision, what: str) -> None: ...
 
-    # What the catalog names.
+    # Tracking of the catalog state.
     def opened(self) -> None: ...
     def decided(self, decisions: list[Decision]) -> None: ...
     def knows(self, number: int) -> None: ...
@@ -70,7 +67,7 @@ class Surroundings(Protocol):
     def reveals(self) -> None: ...
     def rebuilt(self, effect: Rebuilt) -> None: ...
 
-    # Disks and lives.
+    # Disks and process lifecycle.
     def fsync_s(self, node: "Node") -> float: ...
     def sync_fails(self, node: "Node") -> bool: ...
     def kill(self, node: "Node", away_s: float) -> None: ...
@@ -78,7 +75,8 @@ class Surroundings(Protocol):
 
 
 class Node:
-    """A process: made anew by `start`, gone with `crash`. name: its host's, which never changes."""
+    """A simulated process that `start` creates and `crash` kills. `name` is its host name and never changes.
+    """
 
     def __init__(self, world: Surroundings, name: str) -> None:
         self.world = world
@@ -109,30 +107,28 @@ class Node:
             self.world.observer.crashed(self)
 
     def begin(self) -> None:
-        """A new life: make the machine and its sockets."""
+        """Create the node's state machine and sockets. Called at every process start."""
         raise NotImplementedError
 
     def ended(self) -> None:
-        """The life is over: what of it was not durable is gone."""
-
-    # -- time ------------------------------------------------------------------------------
+        """Discard everything that was not durable. Called when the process crashes."""
 
     def wake_at(self) -> float:
         raise NotImplementedError
 
     def woken(self) -> None:
-        """The time has come that `wake_at` named."""
+        """Handle the timer that was set for the time returned by `wake_at`."""
         raise NotImplementedError
 
     def arm(self) -> None:
-        """Be woken in time; called whenever `wake_at` may have changed."""
+        """Set the node's timer. Call this whenever the result of `wake_at` may have changed."""
         wake_at = self.wake_at()
         if wake_at < self._armed_at:
             self._armed_at = wake_at
             self.host.at(wake_at, self._wake, wake_at)
 
     def _wake(self, armed_at: float) -> None:
-        # An earlier wake-up may have been asked for since.
+        # Ignore this timer if an earlier one has replaced it.
         if armed_at == self._armed_at:
             self._armed_at = inf
             self.woken()
@@ -140,9 +136,7 @@ class Node:
 
 
 class Calls:
-    """The asking side of a node: one DEALER for each endpoint, one table of calls (as zeromq/calls.py).
-
-    answered(tag, body, data): called with each awaited reply.
+    """A node's RPC client, with one DEALER socket per endpoint. It calls `answered` with each expected reply.
     """
 
     def __init__(
@@ -165,7 +159,7 @@ class Calls:
     ) -> None:
         request_id, frame = self.requester.request(body, tag, deadline)
         if not endpoint:
-            return  # there is nobody to send it to: it expires
+            return  # there is no endpoint, so let the request time out
         self._node.world.observer.request(self._node.name, endpoint, request_id, body, asker)
         frames = (frame,) if data is None else (frame, bytes(data))
         if not self.link(endpoint).send(frames):
@@ -181,7 +175,7 @@ class Calls:
         return socket
 
     def unread(self, endpoint: str) -> int:
-        """Requests that may still arrive there, awaited or not."""
+        """Return the number of requests still in flight to an endpoint, including those that timed out."""
         return self._links[endpoint].unread if endpoint in self._links else 0
 
     def drop(self, endpoint: str) -> None:
@@ -205,10 +199,7 @@ class Calls:
 
 
 class Service:
-    """The answering side: a ROUTER at an endpoint (as zeromq/service.py).
-
-    answer(peer, request frame, body, data): called with each request.
-    """
+    """A node's RPC server: a ROUTER socket that calls `answer(peer, frame, body, data)` for each request."""
 
     def __init__(
         self,
@@ -249,10 +240,10 @@ class Service:
 
 
 class DiskWriter(Generic[Job, Result]):
-    """The thread that commits (as zeromq/writer.py), in virtual time.
+    """A simulated writer thread that commits jobs in batches.
 
-    write, sync: begin a commit of jobs, and end it: a result for each. done: called with each job and its
-    result, a moment after it is durable: a crash may come in between.
+    `write` begins a commit, and `sync` completes it and returns one result per job. `done` is called with
+    each job and its result shortly after the job is durable, so a crash can happen in between.
     """
 
     def __init__(
@@ -276,16 +267,16 @@ class DiskWriter(Generic[Job, Result]):
         return len(self._queue) + self._busy
 
     def submit(self, name: str, job: Job, cost: int) -> bool:
-        """False if its class is at its bound."""
+        """Queue a job for the next commit. Return False if the queue of its class is full."""
         accepted = self._queue.offer(name, job, cost)
         if accepted and not self._busy:
             self._busy = True
-            # What comes in the same moment shares the commit.
+            # Jobs submitted at the same virtual time share a commit.
             self._node.host.after(0.0, self._begin)
         return accepted
 
     def _begin(self) -> None:
-        # The thread finds what has come by then: sometimes a part of it.
+        # Like a real thread, sometimes pick up only part of the queued jobs.
         budget = 1 if self._node.world.rng_disks.random() < 0.3 else self._batch
         jobs = self._queue.take(budget)
         self._write(jobs)

@@ -1,11 +1,7 @@
-"""What is seen of a simulated cluster: the hooks that an oracle fills in.
+"""Hooks for observing a simulated cluster, which an oracle overrides to check invariants.
 
-What lives here: the shape of the hooks, of a client's call, and of a broken
-invariant. What must not: what must hold (oracle.py).
-
-Hooks are called at the moment at which the thing happens, before anything that
-follows from it. They must not change the world, draw from its randomness or
-schedule events: a run is the same with any observer.
+Each hook is called when its event happens, before any consequence of that event. Hooks must not change the
+simulation, use its random generators or schedule events: a run is identical with any observer.
 """
 
 import inspect
@@ -19,7 +15,7 @@ from dws.stores.interface import Decision, OpResult, PageStoreOp
 
 
 class BrokenInvariant(Exception):
-    """Something that must always hold does not. rule: its short name."""
+    """An invariant of the cluster was violated. `rule` is the invariant's short name."""
 
     def __init__(self, rule: str, text: str) -> None:
         super().__init__(f"{rule}: {text}")
@@ -27,19 +23,19 @@ class BrokenInvariant(Exception):
         self.text = text
 
 
-#: A client's call is one of these.
+#: The kinds of client calls.
 PUT, REMOVE, GET, STREAM, ASK = "put", "remove", "get", "stream", "ask"
-#: What it was told in the end. unknown: it may or may not take effect, now or never later. A reader's
-#: "missing" is NotFound; "failed" any error that promises that nothing took effect.
+#: The outcomes of client calls. "unknown": the call may or may not take effect. "missing": a read got
+#: NotFound. "failed": any error that guarantees that the call had no effect.
 DONE, CONFLICT, MISSING = "done", "conflict", "missing"
 FAILED, UNKNOWN, CRASHED = "failed", "unknown", "crashed"
 
 
 class Call(Struct, eq=False):
-    """One call of a virtual client, from its beginning to what it was told.
+    """The record of one call by a simulated client, from its start to its outcome.
 
-    began, ended: virtual seconds; since: the last decision that the balancer knew
-    to be durable when the call began.
+    `began` and `ended` are in virtual seconds. `since` is the last decision that the balancer knew to be
+    durable when the call began.
     """
 
     client: str
@@ -48,22 +44,22 @@ class Call(Struct, eq=False):
     began: float
     since: int
     pages: dict[str, bytes] = {}
-    """A put's bytes."""
+    """The content that a put writes, by page name."""
     conditions: dict[str, int] = {}
-    """A put's or removal's, where there is one: name → version, ABSENT is 0."""
+    """The conditions of a put or removal, as page name → expected version (0: the page must be absent)."""
     batches: list[bytes] = []
-    """Every batch id that a put or removal was tried under."""
+    """Every batch id that a put or removal used, including retries."""
     ended: float = -1.0
     outcome: str = ""
     error: str = ""
     got: dict[str, bytes] = {}
-    """A reader's: name → bytes."""
+    """The content that a read returned, by page name."""
     versions: dict[str, int] = {}
-    """Name → version, of a put (its own) and of what a reader was told the version of."""
+    """Page name → the version that a put wrote or that a read reported."""
     copies: int = 0
-    """A put's: how many copies it wanted."""
+    """The number of replicas that a put requested."""
     max_stale_s: float = 0.0
-    """How old its client allows pages to be; then `since` is as much earlier."""
+    """The maximum staleness that the client allows. `since` is moved back by this many seconds."""
 
 
 def _takes_body_and_asker(request: Callable[..., None]) -> bool:
@@ -86,8 +82,10 @@ def _without_body_and_asker(request: Callable[..., None]) -> Callable[..., None]
 
 
 class Observer:
-    """Sees everything, and does nothing. The world and its nodes import this, so only subclasses name their
-    types."""
+    """A base class of simulation hooks that do nothing by default.
+
+    The world and its nodes import this module, so only subclasses can use their types in annotations.
+    """
 
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
@@ -95,69 +93,58 @@ class Observer:
             cls.request = _without_body_and_asker(cls.request)  # type: ignore[method-assign]
 
     def attach(self, world: Any) -> None:
-        """The world is made; its nodes have not started."""
-
-    # -- nodes ---------------------------------------------------------------------------
+        """Called after the simulated world is created and before its nodes start."""
 
     def started(self, node: Any) -> None:
-        """A new life of a node has begun: its machine is made."""
+        """Called after a node has started or restarted and has created its state machine."""
 
     def crashed(self, node: Any) -> None:
-        """A life has ended; what was not durable is gone."""
-
-    # -- the balancer --------------------------------------------------------------------
+        """Called after a node has crashed and lost its non-durable state."""
 
     def heard(self, message: Any) -> None:
-        """The balancer takes in what a server asks or reports; its answer may follow at once."""
+        """Called when the balancer receives a web server's request or report. The reply may follow at once.
+        """
 
     def told(self, node: str, message: Any) -> None:
-        """The balancer sends somebody this answer."""
+        """Called when the balancer sends a reply."""
 
     def ordered(self, balancer: Any, server: Any, job: Drop | Copy) -> None:
-        """A job goes to a server's PUSH socket."""
+        """Called when the balancer pushes a copy or drop job to a web server."""
 
     def handed(self, decision: Decision) -> None:
-        """A decision goes to the balancer's writer."""
+        """Called when the balancer submits a decision to its disk writer."""
 
     def decided(self, decisions: list[Decision]) -> None:
-        """Decisions are durable, in this order; `world.truths` does not show them yet."""
-
-    # -- web servers ---------------------------------------------------------------------
+        """Called when decisions have become durable, in this order, before `world.truths` includes them."""
 
     def server_committed(self, server: Any, ops: list[PageStoreOp], results: list[OpResult]) -> None:
-        """Operations on a server's disk are durable (or refused: see each result's code)."""
+        """Called when operations on a server's disk are durable or were refused (see each result's code)."""
 
     def let_through(self, server: Any, frame: bytes) -> None:
-        """A server takes a job's frame to be one for it, and new."""
-
-    # -- requests ------------------------------------------------------------------------
+        """Called when a web server accepts a job frame as new and addressed to it."""
 
     def request(
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
     ) -> None:
-        """A node sends a request to an endpoint. asker: which of its operations does, if it has several.
+        """Called when a node sends a request. `asker` identifies the node's operation, if it has several.
 
         An override may leave out both `body` and `asker`.
         """
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
-        """A node sends the answer to a request that came over a connection (peer) to an endpoint of its."""
-
-    # -- clients -------------------------------------------------------------------------
+        """Called when a node replies to a request that it received at `endpoint` over connection `peer`."""
 
     def called(self, call: Call) -> None:
-        """A client's call begins."""
+        """Called when a client call starts."""
 
     def returned(self, call: Call) -> None:
-        """It has ended, as `call.outcome` says; also when its client crashed."""
-
-    # -- judging -------------------------------------------------------------------------
+        """Called when a client call ends, even by a client crash. `call.outcome` holds the result."""
 
     def check(self) -> None:
-        """After every event, at the cost of what it touched. Raises BrokenInvariant."""
+        """Check the state that the last event touched, and raise BrokenInvariant on a violation."""
 
     def check_all(self) -> None:
-        """Every thousand events and at the end: everything."""
+        """Check all invariants. Called every thousand events and at the end of the run."""
 
     def check_end(self) -> None:
-        """When all has come to rest."""
+        """Run the final checks, after the cluster has converged."""

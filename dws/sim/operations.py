@@ -1,8 +1,6 @@
-"""Operations as clients saw them.
+"""Records of client operations for the linearizability checker.
 
-What lives here: what dws/sim/history.py judges. What must not: the judging, files,
-clocks, and anything of a cluster's inside: the simulator, a drill with real
-processes and a test by hand record alike.
+They hold only what clients observe, so the simulator, fault drills and hand-written tests can all use them.
 """
 
 from typing import Final, Literal
@@ -17,22 +15,23 @@ UNKNOWN: Final = "unknown"
 
 
 class BadHistory(DwsError):
-    """A history that cannot be; the text says which operation and why."""
+    """A history contains a malformed operation. The message names the operation and the problem."""
 
     code = "bad-history"
 
 
 class Operation(Struct, array_like=True, frozen=True):
-    """One operation of one client. Times in seconds, of one clock that all clients of a history share.
+    """One operation by one client. Times are in seconds, on a clock shared by all clients of the history.
 
-    outcome: "ok"; "failed": the client was told that it took no effect; "unknown": it may have, then
-        or later (returned_s is None).
-    reads: name → version that was visible at the operation's moment: what a get brought, the conditions
-        that a put was accepted on, pages that a put left alone since they had its bytes.
-    writes: name → version that it made visible; 0: removed.
-    unlike: conditions of an operation that was refused for them: at its moment one of these names had
-        another version than this.
-    died_s: when its client died without an answer; None: it did not.
+    Attributes:
+        outcome: "ok", "failed" (reported to have had no effect), or "unknown" (it may take effect at any
+            time, and returned_s is None).
+        reads: Page name → version visible when the operation took effect. This covers the results of a get,
+            the conditions of an accepted put, and pages that a put skipped as unchanged.
+        writes: Page name → version that the operation made visible, or 0 for a removal.
+        unlike: The conditions of an operation that was rejected with a conflict. At least one of these pages
+            had a different version at that time.
+        died_s: The time at which the client died without a response, or None.
     """
 
     kind: Literal["get", "put", "remove"]
@@ -57,7 +56,7 @@ class Operation(Struct, array_like=True, frozen=True):
 
 
 def examine(operation: Operation, where: str) -> None:
-    """Raises BadHistory if there can be no such operation."""
+    """Raise BadHistory if the operation's fields are inconsistent."""
     if operation.outcome != UNKNOWN and operation.returned_s is None:
         raise BadHistory(f"{where}: an operation with an outcome returned at some time: {operation}")
     versions = (*operation.reads.values(), *operation.writes.values(), *operation.unlike.values())

@@ -1,8 +1,4 @@
-"""What a simulated run is like: drawn from its seed, or said.
-
-What lives here: every option with its meaning, how it is drawn, and which
-combinations cannot be. What must not: what an option does.
-"""
+"""The options of a simulation run, which are derived from its seed unless they are set explicitly."""
 
 from math import inf
 from random import Random
@@ -22,7 +18,7 @@ FULL, CATALOG_FULL, SLOW, FSYNC = "full", "catalog-full", "slow", "fsync"
 ROT, LOSE_DISK, OLD_CATALOG = "rot", "lose-disk", "old-catalog"
 ETCD, PAIR = "etcd", "pair"
 
-#: Fault → what it is, for people.
+#: Fault name → description for the help text.
 FAULTS: Final = {
     CRASH: "a node is killed, and comes back after a while",
     PAUSE: "a node stops for a while, as by SIGSTOP",
@@ -41,12 +37,12 @@ FAULTS: Final = {
     PAIR: "two web servers cannot reach each other any more, and all others can",
     ETCD: "of several balancers, one cannot reach etcd for a while; or etcd has no majority, or no room",
 }
-#: Those of which a cluster survives one at a time: at most one of them is in a run drawn from a seed.
+#: A cluster is only guaranteed to survive one of these faults at a time, so a seed selects at most one.
 _DAMAGE: Final = (ROT, LOSE_DISK, OLD_CATALOG)
 
 _COMMON: Final = [fault for fault in FAULTS if fault not in (*_DAMAGE, ETCD, PAIR)]
 
-#: So many seeds have hosts that are far, or behind slow lines, and these; `--far` and `--line` say others.
+#: This fraction of seeds has high-latency or low-bandwidth hosts. `--far` and `--line` override the values.
 _LINES_SHARE: Final = 0.25
 _FAR_S: Final = (0.0, 0.02, 0.15)
 _LINES_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
@@ -57,10 +53,10 @@ _HOLDERS_SHARE: Final = 0.2
 _CALLERS_SHARE: Final = 0.15
 
 NONE, HOSTS, REGIONS, ROOMS = "none", "hosts", "regions", "rooms"
-#: Each server on a host of its own; two on each host; in regions; in rooms of regions.
+#: Topologies: one server per host, two servers per host, servers in regions, servers in rooms within regions.
 PLACES: Final = (NONE, HOSTS, REGIONS, ROOMS)
 
-#: Slow clocks run fast, so that a run of some ten seconds sees them all.
+#: A configuration with shortened intervals, so that all timers fire within a run of about ten seconds.
 HASTY: Final = Config(
     down_dead_s=1.0, dead_s=2.0, garbage_s=1.0, stage_idle_s=3.0, job_reissue_s=0.5, period_s=3.0,
     repair_after_s=0.5, probe_s=1.0, behind_s=0.5, rebuild_quiet_s=1.0, scrub_every_s=6.0, lease_s=0.0,
@@ -72,57 +68,57 @@ class Options(Struct, frozen=True, kw_only=True):
     clients: int = 3
     copies: int = 2
     pages: int = 6
-    """Names that clients use."""
+    """The number of distinct page names that clients use."""
     policy: str = "least-load"
     seconds: float = 20.0
-    """Of the phase with work and faults."""
+    """The duration of the phase with client work and faults, in virtual seconds."""
     calm_s: float = 120.0
-    """Within this time after the faults the cluster must have come to rest."""
+    """The time within which the cluster must converge after the faults end."""
     think_s: float = 0.5
-    """Mean pause of a client between two calls."""
+    """A client's mean pause between two calls."""
     faults: tuple[str, ...] = ()
     fault_s: float = 2.0
-    """Mean time between two faults; inf: none."""
+    """The mean time between two faults. inf disables faults."""
     delay_s: float = 0.002
-    """The longest time a message takes."""
+    """The maximum network delay of a message."""
     late_s: float = 0.0
-    """The longest additional time, of one message in ten."""
+    """The maximum extra delay that is added to one message in ten."""
     fsync_s: float = 0.02
-    """The longest time an fsync takes."""
+    """The maximum duration of an fsync."""
     far_s: float = 0.0
-    """What the distance of the farthest host adds to each message, one way."""
+    """The maximum one-way latency that a remote host adds to each message."""
     line_bytes_s: float = inf
-    """The rate of the slowest line that a host can have; inf: messages are not slower for their size."""
+    """The bandwidth of the slowest possible network link. inf means unlimited bandwidth."""
     hwm: int = 1000
-    """High-water mark of all sockets but those of heartbeats."""
+    """The high-water mark (queue limit) of all sockets except heartbeat sockets."""
     log_max: int = 1000
-    """Changes that a server can report one by one."""
+    """The number of recent changes that a web server keeps in its change log for incremental sync."""
     ports_change: bool = False
-    """Whether a server that comes back listens elsewhere."""
+    """If True, a web server listens on different ports after each restart."""
     large: float = 0.02
-    """Share of puts of a page over 1 MiB."""
+    """The fraction of puts that write a page of about 1 MiB or more."""
     balancers: int = 1
-    """With more than one, the one that leads is killed and cut off like the others."""
+    """The number of balancers. With several, the leader is killed and partitioned like the others."""
     rebalance: bool = False
-    """Whether clients have pages spread over the servers, now and then."""
+    """If True, clients occasionally request a rebalance of pages across the servers."""
     max_stale_s: float = 0.0
-    """How old a page may be that the last of several clients reads."""
+    """The maximum staleness that the last client accepts in reads, if there are several clients."""
     places: str = NONE
-    """One of PLACES."""
+    """The topology of failure domains: one of PLACES."""
     regions: int = 2
-    """How many there are, if any."""
+    """The number of regions, if the topology has regions."""
     places_change: bool = False
-    """Whether some begin without their region, and a server that comes back may name another."""
+    """If True, some nodes start without a region, and a server may restart in a different region."""
     hot: bool = False
-    """Whether a few visits make a page hot, for a few seconds."""
+    """If True, a few reads are enough to mark a page as hot for a few seconds."""
     apps: int = 0
-    """Processes of apps, which are drained, killed and cut off like web servers."""
+    """The number of app processes. They are drained, killed and partitioned like web servers."""
     holders: int = 0
-    """Processes that hold a lease, and read from memory; without any, leases are turned off."""
+    """The number of processes that hold a lease and serve reads from memory. 0 disables leases."""
     callers: int = 0
-    """So many more call through the first client, and share its messages."""
+    """The number of additional callers that share the first client, which batches their requests."""
     spans: bool = False
-    """Some pages of puts are made of spans of pages that are visible."""
+    """If True, some puts build their pages from byte ranges of existing pages."""
 
     def __post_init__(self) -> None:
         unknown = [fault for fault in self.faults if fault not in FAULTS]
@@ -181,15 +177,13 @@ class Options(Struct, frozen=True, kw_only=True):
         return replace(config, hot_visits=2, hot_keep_s=4.0) if self.hot else config
 
     def text(self) -> str:
-        """All options, in one line; those of a seed are printed before it runs."""
+        """Return all options as one line of name=value pairs."""
         return " ".join(f"{name}={_plain(value)}" for name, value in asdict(self).items())
 
 
 def drawn(seed: int, **said: Any) -> Options:
-    """The options of a seed; those that are said stand in place of what was drawn.
-
-    Raises ConfigError if they cannot be together, saying which.
-    """
+    """Return the options derived from a seed, with the given overrides. Raise ConfigError if they are
+    invalid."""
     rng = Random(f"options {seed}")
     said = {name: value for name, value in said.items() if value is not None}
     unknown = sorted(set(said) - {field.name for field in fields(Options)})
@@ -219,7 +213,7 @@ def drawn(seed: int, **said: Any) -> Options:
         "ports_change": rng.random() < 0.5,
         "rebalance": rng.random() < 0.3,
     }
-    # What is said fits what is drawn, unless what is said does not fit itself.
+    # Adjust the random values to fit the overrides. Overrides that conflict with each other are an error.
     if "servers" in said:
         values["copies"] = max(1, min(values["copies"], said["servers"]))
     if "copies" in said:
@@ -232,7 +226,7 @@ def drawn(seed: int, **said: Any) -> Options:
     lines = Random(f"lines {seed}")
     if lines.random() < _LINES_SHARE:
         values |= {"far_s": lines.choice(_FAR_S), "line_bytes_s": lines.choice(_LINES_BYTES_S)}
-        # A queue of a few messages would lose what a slow line takes its time to bring.
+        # A tiny socket queue would drop messages that are waiting for a slow link.
         values["hwm"] = 1000
     where = Random(f"where {seed}")
     values |= {
