@@ -137,10 +137,10 @@ class BalancerNode(Node):
         return min(self.machine.wake_at(), self.calls.wake_at())
 
     def woken(self) -> None:
-        for asker, tag in self.calls.expire(self.now):
-            if asker is self.front:
+        for owner, tag in self.calls.expire(self.now):
+            if owner is self.front:
                 self._do_reply(self.front.relayed(tag, None))
-            elif asker is self.machine:
+            elif owner is self.machine:
                 self.handle(Unanswered(tag))
         if self.now >= self.machine.wake_at():
             for step in self.front.poll(self.now):
@@ -149,15 +149,15 @@ class BalancerNode(Node):
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by
-        shown = self._shown()
+        durable = self._last_durable_decision()
         effects = self.machine.handle(event, self.now)
-        if self._shown() != shown and self.leads:
-            self.world.knows(self._shown())
+        if self._last_durable_decision() != durable and self.leads:
+            self.world.knows(self._last_durable_decision())
         for effect in effects:
             perform[type(effect)](effect)
         self.world.touched(self.machine)
 
-    def _shown(self) -> int:
+    def _last_durable_decision(self) -> int:
         return self.machine.decisions.durable if isinstance(self.machine, Balancer) else 0
 
     def check(self) -> None:
@@ -186,10 +186,10 @@ class BalancerNode(Node):
             self.arm()
 
     def _answered(self, asked: Any, body: memoryview, data: Any) -> None:
-        asker, tag = asked
-        if asker is self.front:
+        owner, tag = asked
+        if owner is self.front:
             self._do_reply(self.front.relayed(tag, body))
-        elif asker is self.machine:
+        elif owner is self.machine:
             self.handle(self.front.answered(tag, body))
 
     def _persisted(self, decision: Decision, result: None) -> None:
@@ -233,7 +233,7 @@ class BalancerNode(Node):
         self.persist(decision)
 
     def persist(self, decision: Decision) -> None:
-        assert self.writer.submit("decisions", decision, 1), "decisions are not bounded like that"
+        assert self.writer.submit("decisions", decision, 1), "the decision queue must never be full"
 
     def _do_connect(self, effect: Connect) -> None:
         self._unlink(effect.server)

@@ -26,13 +26,13 @@ class Belief:
         self._changes: dict[int, dict[str, int]] = {}
         """Index of a catalog state that the balancer has not seen yet → its new page versions (0: removed).
         """
-        self._followed: dict[int, tuple[tuple[int, int], int]] = {}
+        self._last_seen: dict[int, tuple[tuple[int, int], int]] = {}
         """Server number → ((balancer epoch, server incarnation known to the balancer), last applied change).
         """
-        self._named: Counter[int] = Counter()
+        self._visible_versions: Counter[int] = Counter()
         """The page versions that a lookup may return."""
-        self._named_at = 0
-        self._named_truth: dict[str, int] = {}
+        self._visible_at = 0
+        self._visible: dict[str, int] = {}
 
     @property
     def balancer(self) -> Balancer | None:
@@ -57,65 +57,65 @@ class Belief:
             known = machine.members.by_id.get(server.disk.identity.server)
             if known is None:
                 continue
-            life, applied = self._followed.get(known.number, ((0, 0), 0))
+            previous, applied = self._last_seen.get(known.number, ((0, 0), 0))
             now = (self._world.catalog.epoch, known.incarnation)
-            text = f"{known.name} is taken for incarnation {now[1]}, after {life[1]}"
-            require(now[0] != life[0] or now[1] >= life[1], "incarnation", text)
+            text = f"the balancer went back from incarnation {previous[1]} to {now[1]} of {known.name}"
+            require(now[0] != previous[0] or now[1] >= previous[1], "incarnation", text)
             change = machine.sync.applied(known.number)
-            text = f"of {known.name} change {change} is applied after change {applied}"
-            require(now != life or change >= applied or change < 0, "picture", text)
+            text = f"the balancer applied change {change} of {known.name} after change {applied}"
+            require(now != previous or change >= applied or change < 0, "picture", text)
             if change == server.disk.number:
                 sums = machine.catalog.pictures[known.number].sums
-                text = f"at change {change} the picture of {known.name} is not what its disk has"
+                text = f"the balancer's replica map of {known.name} differs from its disk at change {change}"
                 require(sums == server.disk.summary()[1], "picture", text)
-            self._followed[known.number] = (now, change)
+            self._last_seen[known.number] = (now, change)
         if len(machine.catalog.pages) <= _COMPARED_PAGES:
             self._check_holders(machine)
 
     def check_located(self, located: Located) -> None:
         if not self._world.remembers:
             return
-        self._follow()
+        self._catch_up()
         for page in located.pages:
             if page is not None:
-                text = f"a lookup names version {page[0]}, which is not visible"
-                require(self._named[page[0]], "located", text)
+                text = f"a lookup returned version {page[0]}, which is not visible"
+                require(self._visible_versions[page[0]], "located", text)
 
     def check_shown(self) -> None:
         """Check that the balancer's in-memory catalog reflects the decisions that it knows to be durable."""
-        if self._world.remembers and self._world.known != self._named_at:
-            changed, machine = self._follow(), self.balancer
+        if self._world.remembers and self._world.known != self._visible_at:
+            changed, machine = self._catch_up(), self.balancer
             if machine is not None:
                 for name in changed:
                     self._check_entry(machine, name)
 
-    def _follow(self) -> set[str]:
+    def _catch_up(self) -> set[str]:
         """Advance the visible versions to the last state the balancer knows is durable. Return changed names.
         """
         world = self._world
-        begin, self._named_at = self._named_at, world.known
+        begin, self._visible_at = self._visible_at, world.known
         changes = [self._changes.pop(number, None) for number in range(begin + 1, world.known + 1)]
         if world.known < begin or None in changes:
             # The catalog was rebuilt or restored from a backup.
-            self._named_truth = dict(world.truths[world.known])
-            self._named = Counter(self._named_truth.values())
-            return set(self._named_truth)
+            self._visible = dict(world.truths[world.known])
+            self._visible_versions = Counter(self._visible.values())
+            return set(self._visible)
         changed = {name: version for each in changes if each for name, version in each.items()}
         for name, version in changed.items():
-            self._named[self._named_truth.pop(name, 0)] -= 1
+            self._visible_versions[self._visible.pop(name, 0)] -= 1
             if version:
-                self._named_truth[name] = version
-                self._named[version] += 1
+                self._visible[name] = version
+                self._visible_versions[version] += 1
         return set(changed)
 
     def _check_entry(self, machine: Balancer, name: str) -> None:
         """Check that the balancer's in-memory entry for a page matches the durable catalog."""
-        entry, version = machine.catalog.pages.get(name), self._named_truth.get(name)
-        text = f"{name} is not in the catalog, and the balancer has it"
+        entry, version = machine.catalog.pages.get(name), self._visible.get(name)
+        text = f"{name} is not in the durable catalog, but the balancer still has an entry for it"
         require(entry is None or version is not None, "revived", text)
-        text = f"{name} is {version}, and the balancer has {entry and entry.version}"
+        text = f"{name} is at version {version}, but the balancer has version {entry and entry.version}"
         require(entry is None or entry.version == version, "located", text)
-        text = f"{name} is visible, and the balancer has it not"
+        text = f"{name} is visible, but the balancer has no entry for it"
         require(entry is not None or version is None, "located", text)
 
     def check_alone(self) -> None:
@@ -124,17 +124,17 @@ class Belief:
             return
         machine = self._world.balancer.machine
         if isinstance(machine, Balancer):
-            led = [server.name for server in machine.members.by_number.values() if server.incarnation]
-            text = f"a balancer on an old copy of the catalog counts on {', '.join(led)}"
-            require(not led, "wrong-catalog", text)
+            registered = [server.name for server in machine.members.by_number.values() if server.incarnation]
+            text = f"servers registered with a balancer that runs on an outdated catalog: {', '.join(registered)}"
+            require(not registered, "wrong-catalog", text)
 
     def check_catalog(self) -> None:
         """Check every entry of the balancer's in-memory catalog, including its replicas."""
         machine = self.balancer
         if machine is None or not self._world.remembers:
             return
-        self._follow()
-        for name in machine.catalog.pages.keys() | self._named_truth.keys():
+        self._catch_up()
+        for name in machine.catalog.pages.keys() | self._visible.keys():
             self._check_entry(machine, name)
         self._check_holders(machine)
 
@@ -143,7 +143,7 @@ class Belief:
         disks = {disk.identity.server: disk for disk in self._world.disks}
         members = machine.members.by_number
         for name, entry in machine.catalog.pages.items():
-            require(len(set(entry.holders)) == len(entry.holders), "twice", f"{name} lies on {entry.holders}")
+            require(len(set(entry.holders)) == len(entry.holders), "twice", f"{name} is on {entry.holders}")
             for number in entry.holders:
                 if self._world.shared is not None and machine.sync.applied(number) < 0:
                     continue  # data from the balancer's time as a standby does not count yet
@@ -152,6 +152,6 @@ class Belief:
                     continue
                 # A disk never deletes a replica that counts, but it quarantines a corrupt one on its own. The
                 # balancer cannot know about that until it has applied the change.
-                is_aside = key in disk.aside and machine.sync.applied(number) != disk.number
-                text = f"{members[number].name} counts as a holder of {name} {entry.version} and has it not"
-                require(is_aside, "presence", text)
+                is_quarantined = key in disk.aside and machine.sync.applied(number) != disk.number
+                text = f"{members[number].name} is listed as a replica of {name} {entry.version} but lacks it"
+                require(is_quarantined, "presence", text)

@@ -27,13 +27,13 @@ class ClientNode(Node):
         self.calls = Calls(self, self._answered, learn_realm=True)
         endpoints = [f"tcp://{each.name}:{CLIENTS_PORT}" for each in self.world.balancers]
         self._balancers = Balancers(endpoints, self.directory)
-        self._look_at = inf
+        self._search_at = inf
 
     def run(self, operation: Operation, finished: Finished) -> None:
         """Start an operation. `finished(operation)` is called once it has a result or an error."""
         operation.began = self.now
         if not self.running:
-            self._heard()
+            self._reset_idle_timer()
         self.running[operation] = finished
         self._send(operation, operation.start(self.now))
         self.arm()
@@ -43,13 +43,13 @@ class ClientNode(Node):
         self.running.clear()
 
     def wake_at(self) -> float:
-        wake_at = min(self.calls.wake_at(), self._look_at if self.running else inf)
+        wake_at = min(self.calls.wake_at(), self._search_at if self.running else inf)
         for operation in self.running:
             wake_at = min(wake_at, operation.wake_at())
         return wake_at
 
     def woken(self) -> None:
-        if self.running and self.now >= self._look_at:
+        if self.running and self.now >= self._search_at:
             self._look_for_leader()
         for operation, tag, endpoint in self.calls.expire(self.now, self._hoped_until):
             if operation in self.running:
@@ -64,16 +64,16 @@ class ClientNode(Node):
         operation, tag, _ = asked
         return operation.hoped_until(tag) if operation in self.running else 0.0
 
-    def _heard(self) -> None:
+    def _reset_idle_timer(self) -> None:
         """Restart the idle timer after which the client searches the other balancers, if any, for the leader.
         """
-        self._look_at = self.now + SILENT_S if self._balancers.others else inf
+        self._search_at = self.now + SILENT_S if self._balancers.others else inf
 
     def _look_for_leader(self) -> None:
-        self._look_at = self.now + AGAIN_S
-        self._look(self._balancers.looks())
+        self._search_at = self.now + AGAIN_S
+        self._send_probes(self._balancers.looks())
 
-    def _look(self, looks: list[tuple[str, Ping | Relay]]) -> None:
+    def _send_probes(self, looks: list[tuple[str, Ping | Relay]]) -> None:
         for endpoint, look in looks:
             self.calls.call(endpoint, encode(look), (None, look, endpoint), self.now + PING_S)
 
@@ -87,12 +87,12 @@ class ClientNode(Node):
             if self._balancers.answered(endpoint, message, tag if operation is None else None):
                 self.calls.requester.hasten(lambda tag: tag[2] == silent)
         if operation in self.running:
-            self._heard()
+            self._reset_idle_timer()
             self._send(operation, operation.answered(tag, message, data, self.now))
 
     def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
         self.world.acted()
-        self._look(self._balancers.looks_back(self.now))
+        self._send_probes(self._balancers.looks_back(self.now))
         for send in sends:
             message = send.message
             if send.server == 0:

@@ -42,9 +42,9 @@ CHECK_ALL_EVENTS: Final = 1_000
 _CHECKED_SERVERS: Final = 10
 #: One state machine runs its self-check every this many events, counted over all state machines.
 _CHECKED_EVERY: Final = 5
-_FAR_SHARE: Final = 0.5
+_REMOTE_SHARE: Final = 0.5
 #: The fastest randomly chosen network link is at most this many times faster than the slowest.
-_FASTER_MOST: Final = 10.0
+_LINK_SPEEDUP_MAX: Final = 10.0
 _LOG_LINES: Final = 200
 #: The delay before a process that exited on its own is restarted.
 ENDED_S: Final = 0.5
@@ -81,7 +81,7 @@ class Cluster:
         """If True, `truths` keeps every catalog state. With a large catalog, only the latest is kept."""
         self.known = 0
         """The index in `truths` of the latest catalog state that the balancer knows to be durable."""
-        self._knew: list[tuple[float, int]] = [(0.0, 0)]
+        self._known_history: list[tuple[float, int]] = [(0.0, 0)]
         """The history of `known`, as (time of change, value) pairs."""
         self.revealed = 0
         """The value of `known` when the balancer last sent page versions to a client. A restarted balancer
@@ -89,7 +89,7 @@ class Cluster:
         self._number_of_first = 0
         self.shared: SharedStoreInMemory | None = None
         self.balancers: list[BalancerNode] = (
-            [BalancerNode(self)] if options.balancers == 1 else self._several(options.balancers)
+            [BalancerNode(self)] if options.balancers == 1 else self._create_ha_balancers(options.balancers)
         )
         self.topology = Topology(seed, options)
         self.servers: list[ServerNode] = []
@@ -109,14 +109,14 @@ class Cluster:
             self.clients[-1].max_stale_s = options.max_stale_s
         self.apps = [AppNode(self, number) for number in range(1, options.apps + 1)]
         self.gateways = [HolderNode(self, f"holder-{number}") for number in range(1, options.holders + 1)]
-        self._draw_lines()
+        self._randomize_links()
         self._failing: set[Node] = set()
         self._check_all_at = CHECK_ALL_EVENTS
         self._is_touched = False
         self._handled = 0
         self._is_small = options.servers <= _CHECKED_SERVERS
 
-    def _several(self, count: int) -> list[BalancerNode]:
+    def _create_ha_balancers(self, count: int) -> list[BalancerNode]:
         """Create balancers that share a replicated log, each with its own catalog disk."""
         disks = [SharedCatalogDisk(self.rng_disks, lambda: self.clock.now) for _ in range(count + 1)]
         self.catalog = disks.pop()
@@ -124,13 +124,13 @@ class Cluster:
         self.shared = SharedStoreInMemory(self.network, rng, lambda: self.fsync_longest_s, self._written)
         return [PeerNode(self, f"balancer-{number}", disk) for number, disk in enumerate(disks, 1)]
 
-    def _draw_lines(self) -> None:
+    def _randomize_links(self) -> None:
         """Give about half of the hosts a random latency and bandwidth limit. The others have no limits."""
         rng, options = Random(f"places {self.seed}"), self.options
         for node in self.nodes:
-            if rng.random() < _FAR_SHARE:
+            if rng.random() < _REMOTE_SHARE:
                 node.host.away_s = options.far_s * rng.random()
-                node.host.bytes_s = options.line_bytes_s * _FASTER_MOST ** rng.random()
+                node.host.bytes_s = options.line_bytes_s * _LINK_SPEEDUP_MAX ** rng.random()
 
     @property
     def balancer(self) -> BalancerNode:
@@ -210,7 +210,7 @@ class Cluster:
         try:
             check()
         except AssertionError as error:
-            raise BrokenInvariant("machine", f"a machine's own check failed: {error}") from error
+            raise BrokenInvariant("machine", f"a state machine's self-check failed: {error}") from error
 
     def _after_event(self) -> None:
         if not self._is_touched:
@@ -265,27 +265,27 @@ class Cluster:
 
     def opened(self) -> None:
         """Record that the balancer has loaded its catalog."""
-        self._know(len(self.truths) - 1)
+        self._set_known(len(self.truths) - 1)
         self._number_of_first = self.catalog.decision - self.known
 
     def knows(self, number: int) -> None:
         """Record that the balancer has made all decisions up to this number visible."""
-        self._know(number - self._number_of_first)
+        self._set_known(number - self._number_of_first)
 
     def reveals(self) -> None:
         """Record that the balancer is sending page versions to a client."""
         self.revealed = self.known
 
-    def _know(self, index: int) -> None:
+    def _set_known(self, index: int) -> None:
         self.known = index
         if self.options.max_stale_s:
-            self._knew.append((self.now, index))
+            self._known_history.append((self.now, index))
 
     def known_at(self, at_s: float) -> int:
         """Return the value that `known` had at virtual time `at_s`."""
         if at_s >= self.now:
             return self.known
-        return self._knew[bisect_right(self._knew, at_s, key=itemgetter(0)) - 1][1]
+        return self._known_history[bisect_right(self._known_history, at_s, key=itemgetter(0)) - 1][1]
 
     def server_at(self, jobs_endpoint: str) -> ServerNode | None:
         socket = self.network.bound.get(jobs_endpoint)
@@ -316,11 +316,11 @@ class Cluster:
     def revive(self, node: Node) -> None:
         if not node.up:
             node.start()
-            self.note(node.name, "", "starts again")
+            self.note(node.name, "", "restarts")
 
     def process_ended(self, node: Node, why: str) -> None:
         """Simulate a process that exits on its own and is restarted by its supervisor."""
-        self.note(node.name, "error", f"ends: {why}")
+        self.note(node.name, "error", f"exits: {why}")
         self.kill(node, ENDED_S)
 
     def lose_disk(self, server: ServerNode, away_s: float) -> None:
@@ -337,7 +337,7 @@ class Cluster:
         """Check that the server never registered with the balancer that ran on this outdated catalog."""
         identity = server.disk.identity
         follows = (identity.start_epoch, identity.start_nonce) == (catalog.head.epoch, catalog.head.nonce)
-        require(not follows, "wrong-catalog", f"{server.name} follows an old copy of the catalog")
+        require(not follows, "wrong-catalog", f"{server.name} accepted a balancer with an outdated catalog")
 
     def rebuild(self) -> None:
         """Simulate the loss of the balancer's disk, and restart it to rebuild the catalog from the servers.

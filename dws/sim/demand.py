@@ -60,9 +60,7 @@ def zipf_exponent(skew: str) -> float | None:
     except ValueError:
         exponent = -1.0
     if kind != "zipf" or not 0 < exponent <= ZIPF_MAX:
-        raise ConfigError(
-            f"skew {skew!r} is neither 'uniform' nor 'zipf:S' with S above 0 and at most {ZIPF_MAX:g}"
-        )
+        raise ConfigError(f"skew must be 'uniform' or 'zipf:S' with S in (0, {ZIPF_MAX:g}], got {skew!r}")
     return exponent
 
 
@@ -75,7 +73,9 @@ def most_wanted_share(skew: str, page_count: int) -> float:
     return 1 / whole
 
 
-def drawn(rate: float, requests: int, page_count: int, skew: str, rng: Random, progress: Progress) -> Demand:
+def generate(
+    rate: float, requests: int, page_count: int, skew: str, rng: Random, progress: Progress
+) -> Demand:
     """Generate a random schedule of `requests` requests, at `rate` per second, for `page_count` pages."""
     exponent = zipf_exponent(skew)
     by_rank = list(range(page_count))
@@ -91,7 +91,7 @@ def drawn(rate: float, requests: int, page_count: int, skew: str, rng: Random, p
             now += wait(rate)
             times.append(now)
         pages.extend(rng.choices(by_rank, cum_weights=weights or None, k=count))
-        progress("drawing requests", len(times) / requests)
+        progress("generating requests", len(times) / requests)
     return Demand(times, pages, page_count)
 
 
@@ -102,7 +102,7 @@ class _Header(Struct):
     trace: int
 
 
-class _Asked(Struct):
+class _TraceRequest(Struct):
     at_s: float
     kind: str
     names: list[str]
@@ -113,8 +113,8 @@ def recorded(lines: Iterable[bytes], where: str) -> Demand:
 
     Pages are numbered in name order, as in a directory upload. Raise ConfigError if the trace is invalid.
     """
-    asked: list[tuple[float, str]] = []
-    decode = msgspec.json.Decoder(_Asked).decode
+    downloads: list[tuple[float, str]] = []
+    decode = msgspec.json.Decoder(_TraceRequest).decode
     number = 0
     for number, line in enumerate(lines, 1):
         if number == 1:
@@ -125,31 +125,29 @@ def recorded(lines: Iterable[bytes], where: str) -> Demand:
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise ConfigError(f"{where}, line {number}: {error}") from None
         if not (isfinite(each.at_s) and each.at_s >= 0):
-            raise ConfigError(f"{where}, line {number}: at_s {each.at_s}, and 0 or more seconds are wanted")
+            raise ConfigError(f"{where}, line {number}: at_s must be finite and at least 0, got {each.at_s}")
         if not each.names:
-            raise ConfigError(f"{where}, line {number}: a request for nothing")
+            raise ConfigError(f"{where}, line {number}: the request has no page names")
         if each.kind == "download":
-            asked += [(each.at_s, name) for name in each.names]
-        if len(asked) > REQUESTS_MAX:
-            raise ConfigError(f"{where}, line {number}: more than {REQUESTS_MAX:,} pages were asked for")
+            downloads += [(each.at_s, name) for name in each.names]
+        if len(downloads) > REQUESTS_MAX:
+            raise ConfigError(f"{where}, line {number}: too many page requests (limit: {REQUESTS_MAX:,})")
     if number == 0:
-        raise ConfigError(f"{where} is empty: wanted is a trace, as loadgen records one")
-    if len({at for at, _ in asked}) < 2:
-        raise ConfigError(f"{where} has no downloads at two different moments: there is no rate to study")
-    asked.sort(key=lambda each: each[0])
-    numbers = {name: page for page, name in enumerate(sorted({name for _, name in asked}))}
-    begin = asked[0][0]
-    times = array("d", (at - begin for at, _ in asked))
-    return Demand(times, array("L", (numbers[name] for _, name in asked)), len(numbers))
+        raise ConfigError(f"{where} is empty; expected a trace recorded by loadgen")
+    if len({at for at, _ in downloads}) < 2:
+        raise ConfigError(f"{where} needs downloads at two different times to calculate a request rate")
+    downloads.sort(key=lambda each: each[0])
+    numbers = {name: page for page, name in enumerate(sorted({name for _, name in downloads}))}
+    begin = downloads[0][0]
+    times = array("d", (at - begin for at, _ in downloads))
+    return Demand(times, array("L", (numbers[name] for _, name in downloads)), len(numbers))
 
 
 def _check_header(line: bytes, where: str) -> None:
     try:
         version = msgspec.json.decode(line, type=_Header).trace
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        raise ConfigError(
-            f"{where} is no trace: its first line is not that of loadgen's recordings"
-        ) from None
+        raise ConfigError(f"{where} is not a loadgen trace: its first line is not a trace header") from None
     if version != TRACE_VERSION:
         raise ConfigError(
             f"{where} is a trace of version {version}; this program reads version {TRACE_VERSION}"

@@ -382,9 +382,9 @@ class CatalogDisk:
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Begin a commit. Raise Stale or Full without changing anything if the commit is not possible."""
         if epoch != self.epoch:
-            raise Stale(f"the last start is of epoch {self.epoch}, not {epoch}")
+            raise Stale(f"cannot write with epoch {epoch}: the catalog's current epoch is {self.epoch}")
         if self.full:
-            raise Full("no room for the catalog's entries")
+            raise Full("cannot write to the catalog: the disk is full")
         self._unsynced = (list(decisions), epoch)
 
     def sync(self) -> None:
@@ -395,7 +395,7 @@ class CatalogDisk:
 
     def decide(self, decision: Decision) -> None:
         """Apply one durable decision to the catalog."""
-        assert decision.number == self.decision + 1, "decision numbers rise one by one"
+        assert decision.number == self.decision + 1, "decision numbers must be consecutive"
         self.decision = decision.number
         self.decisions.append(decision)
         self.pages |= {record.name: record for record in decision.puts}

@@ -23,7 +23,7 @@ from patterns.sim.clock import Clock
 
 #: The round-trip time of a probe to an idle server.
 RTT_S: Final = 0.5e-3
-_ROOM_BYTES: Final = 1 << 50
+_FREE_BYTES: Final = 1 << 50
 
 
 class _Server:
@@ -97,7 +97,7 @@ class Farm:
             number,
             Beat(
                 number=0, sums_digest=0, served=book.served, failed=0, waiting=waiting, service_s=service_s,
-                workers=self.workers, bytes_stored=server.stored_bytes, bytes_free=_ROOM_BYTES,
+                workers=self.workers, bytes_stored=server.stored_bytes, bytes_free=_FREE_BYTES,
                 pages=server.stored_pages, visits=book.visits, visits_last=book.visits_last,
                 period_left_s=book.left_s(now), cpu_share=0.0, bytes_sent=0, last_write_age_s=-1.0,
                 last_read_age_s=-1.0,
@@ -124,8 +124,8 @@ class Farm:
         self.clock.after(self._config.probe_s, self._probe_on, number)
 
 
-def percentile(rising: "array[float]", share: float) -> float:
+def percentile(sorted_values: "array[float]", share: float) -> float:
     """Return the percentile `share` (0 to 1) of values sorted in ascending order, or 0 if there are none."""
-    if not rising:
+    if not sorted_values:
         return 0.0
-    return rising[min(len(rising) - 1, int(share * len(rising)))]
+    return sorted_values[min(len(sorted_values) - 1, int(share * len(sorted_values)))]

@@ -37,10 +37,10 @@ from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.shared_store import HOST
 from dws.sim.workload import Workload
 
-_AWAY_S: Final = (0.01, 0.3, 1.5, 4.0)
+_DOWNTIME_S: Final = (0.01, 0.3, 1.5, 4.0)
 _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
 _CUT_S: Final = (0.2, 1.0, 4.0, 10.0)
-_SHORTAGE_S: Final = (0.5, 2.0, 5.0)
+_DISK_FAULT_S: Final = (0.5, 2.0, 5.0)
 #: The mean time between extra faults that target lease holders, in addition to the faults for all nodes.
 _HOLDER_TROUBLE_S: Final = 3.0
 _SLOW_FACTOR: Final = 50.0
@@ -61,7 +61,7 @@ class Faults:
         self.rotting: ServerNode | None = None
         self._has_pair = False
         self._backups: list[CatalogDisk] = []
-        self._right_catalog: CatalogDisk | None = None
+        self._current_catalog: CatalogDisk | None = None
         self._by_name: dict[str, Callable[[], bool]] = {
             CRASH: self._crash,
             PAUSE: self._pause,
@@ -100,12 +100,12 @@ class Faults:
         for server in world.servers:
             self._enough_room(server)
             server.disk.fsync_factor = 1.0
-        if self._right_catalog is not None:
+        if self._current_catalog is not None:
             self._put_right_back()
 
     @property
     def is_catalog_old(self) -> bool:
-        return self._right_catalog is not None
+        return self._current_catalog is not None
 
     def _activate(self, active: bool) -> None:
         self.active = active
@@ -141,8 +141,8 @@ class Faults:
         node = self._node()
         if not node.up or (self.is_catalog_old and not isinstance(node, ServerNode)):
             return False
-        away_s = self._rng.choice(_AWAY_S)
-        self._note(f"{node.name} is killed, for {away_s:g} s")
+        away_s = self._rng.choice(_DOWNTIME_S)
+        self._note(f"{node.name} is killed and restarts in {away_s:g} s")
         self._world.kill(node, away_s)
         return True
 
@@ -163,16 +163,16 @@ class Faults:
         if not changing:
             return False
         client = self._rng.choice(changing)
-        self._note(f"{client.name} is killed, and what it has sent still arrives")
+        self._note(f"{client.name} is killed, but the messages it already sent still arrive")
         client.abandon()
         self._workload.crashed(client)
-        self._later(self._rng.choice(_AWAY_S), self._bury, client)
+        self._later(self._rng.choice(_DOWNTIME_S), self._bury, client)
         return True
 
     def _bury(self, client: ClientNode) -> None:
         """Close the connections of a crashed client, and start a new client in its place."""
         if self.active:
-            self._world.kill(client, self._rng.choice(_AWAY_S))
+            self._world.kill(client, self._rng.choice(_DOWNTIME_S))
 
     def _next_trouble(self) -> None:
         self._later(self._rng_holders.expovariate(1 / _HOLDER_TROUBLE_S), self._trouble_holder)
@@ -182,10 +182,10 @@ class Faults:
         if not self.active:
             return
         world, rng = self._world, self._rng_holders
-        holder, for_s = rng.choice(world.gateways), rng.choice(_AWAY_S)
+        holder, for_s = rng.choice(world.gateways), rng.choice(_DOWNTIME_S)
         if rng.random() < 0.5:
             source, target = rng.sample([holder.name, world.balancer.name], 2)
-            self._note(f"nothing comes through from {source} to {target} for {for_s:g} s")
+            self._note(f"the network is blocked from {source} to {target} for {for_s:g} s")
             world.network.cut(source, target)
             self._later(for_s, world.network.heal, source, target)
         elif holder.up and not holder.host.paused:
@@ -217,7 +217,7 @@ class Faults:
         pairs = [(one.name, other.name)]
         if both:
             pairs.append((other.name, one.name))
-        self._note(f"nothing comes through {'between' if both else 'from'} {one.name} "
+        self._note(f"the network is blocked {'between' if both else 'from'} {one.name} "
                    f"{'and' if both else 'to'} {other.name} for {cut_s:g} s")  # fmt: skip
         for pair in pairs:
             self._world.network.cut(*pair)
@@ -231,7 +231,7 @@ class Faults:
             return False
         self._has_pair = True
         one, other = self._rng.sample(self._world.servers, 2)
-        self._note(f"{one.name} and {other.name} cannot reach each other any more")
+        self._note(f"{one.name} and {other.name} can no longer reach each other")
         for pair in ((one.name, other.name), (other.name, one.name)):
             self._world.network.cut(*pair)
         return True
@@ -239,9 +239,9 @@ class Faults:
     def _full(self) -> bool:
         server = self._rng.choice(self._world.servers)
         server.disk.quota_bytes = server.disk.usage()[1] + self._rng.choice([0, 1000, 1 << 20])
-        shortage_s = self._rng.choice(_SHORTAGE_S)
-        self._note(f"the disk of {server.name} is full for {shortage_s:g} s")
-        self._later(shortage_s, self._enough_room, server)
+        duration_s = self._rng.choice(_DISK_FAULT_S)
+        self._note(f"the disk of {server.name} is full for {duration_s:g} s")
+        self._later(duration_s, self._enough_room, server)
         return True
 
     def _enough_room(self, server: ServerNode) -> None:
@@ -249,9 +249,9 @@ class Faults:
 
     def _catalog_full(self) -> bool:
         self._catalog().full = True
-        shortage_s = self._rng.choice(_SHORTAGE_S)
-        self._note(f"the balancer's disk is full for {shortage_s:g} s")
-        self._later(shortage_s, self._catalog_has_room)
+        duration_s = self._rng.choice(_DISK_FAULT_S)
+        self._note(f"the balancer's disk is full for {duration_s:g} s")
+        self._later(duration_s, self._catalog_has_room)
         return True
 
     def _catalog_has_room(self) -> None:
@@ -278,7 +278,7 @@ class Faults:
                 world.network.cut(*pair)
                 self._later(for_s, world.network.heal, *pair)
             return True
-        self._note(f"etcd has no {'majority' if kind == 'away' else 'room'} for {for_s:g} s")
+        self._note(f"etcd has no {'quorum' if kind == 'away' else 'free space'} for {for_s:g} s")
         world.shared.is_away, world.shared.items.is_full = kind == "away", kind == "full"
         self._later(for_s, self._etcd_is_well)
         return True
@@ -290,7 +290,7 @@ class Faults:
     def _slow(self) -> bool:
         server = self._rng.choice(self._world.servers)
         server.disk.fsync_factor = _SLOW_FACTOR
-        slow_s = self._rng.choice(_SHORTAGE_S)
+        slow_s = self._rng.choice(_DISK_FAULT_S)
         self._note(f"the disk of {server.name} is slow for {slow_s:g} s")
         self._later(slow_s, self._fast, server)
         return True
@@ -321,7 +321,7 @@ class Faults:
         if not candidates:
             return False
         name, version = self._rng.choice(candidates)
-        self._note(f"{name} (version {version}) rots on the disk of {server.name}")
+        self._note(f"{name} (version {version}) is corrupted on the disk of {server.name}")
         server.disk.rot(name, version)
         return True
 
@@ -331,7 +331,7 @@ class Faults:
         server = self._rng.choice(self._world.servers)
         self.lost_disks += 1
         self._note(f"{server.name} is killed and its disk is lost")
-        self._world.lose_disk(server, self._rng.choice(_AWAY_S))
+        self._world.lose_disk(server, self._rng.choice(_DOWNTIME_S))
         return True
 
     def _back_up(self) -> None:
@@ -347,10 +347,10 @@ class Faults:
         """
         world = self._world
         if world.shared is not None:
-            return self._old_catalog_of_one()
+            return self._old_catalog_in_ha_mode()
         if self.is_catalog_old or not world.balancer.up:
             return False
-        told = [server.disk.identity for server in world.servers]
+        identities = [server.disk.identity for server in world.servers]
         old = [
             backup
             for backup in self._backups
@@ -360,22 +360,22 @@ class Faults:
                     identity.decision > backup.decision
                     or not backup.knows_start(identity.start_epoch, identity.start_nonce)
                 )
-                for identity in told
+                for identity in identities
             )
         ]
         if not old:
             return False
-        self._note("the balancer is started on an old copy of its catalog")
+        self._note("the balancer restarts on an outdated catalog backup")
         world.balancer.crash()
         for client in [*world.clients, *world.gateways]:
             world.kill(client, _OLD_CATALOG_S + 1)
-        self._right_catalog = world.catalog
-        self._put(self._rng.choice(old))
+        self._current_catalog = world.catalog
+        self._install_catalog(self._rng.choice(old))
         world.balancer.start()
         self._later(_OLD_CATALOG_S, self._put_right_back)
         return True
 
-    def _old_catalog_of_one(self) -> bool:
+    def _old_catalog_in_ha_mode(self) -> bool:
         """Restore an outdated catalog backup on one of several balancers.
 
         That balancer then replays the shared log or copies another balancer's catalog. The log may have been
@@ -388,25 +388,25 @@ class Faults:
         others = [each for each in self._world.balancers if isinstance(each, PeerNode) and each is not node]
         if not any(each.has_all for each in others):
             return False
-        self._note(f"{node.name} is started on an old copy of its catalog")
+        self._note(f"{node.name} restarts on an outdated catalog backup")
         node.crash()
         node.disk.take(old)
-        self._world.kill(node, self._rng.choice(_AWAY_S))
+        self._world.kill(node, self._rng.choice(_DOWNTIME_S))
         return True
 
     def _put_right_back(self) -> None:
-        if self._right_catalog is None:
+        if self._current_catalog is None:
             return
         world = self._world
-        self._note("the balancer is started on the right catalog again")
+        self._note("the balancer restarts on the current catalog")
         world.balancer.crash()
         for server in world.servers:
             world.refused(server, world.catalog)
-        self._put(self._right_catalog)
-        self._right_catalog = None
+        self._install_catalog(self._current_catalog)
+        self._current_catalog = None
         world.balancer.start()
 
-    def _put(self, catalog: CatalogDisk) -> None:
+    def _install_catalog(self, catalog: CatalogDisk) -> None:
         """Replace the balancer's catalog. A full disk stays full, whichever catalog is on it."""
         catalog.full = self._world.catalog.full
         self._world.catalog = catalog

@@ -28,7 +28,7 @@ EXIT_CODES: Final = {OK: 0, BROKEN: 10, RESTLESS: 11, CRASH: 12}
 
 #: The time for every web server to register and synchronize before the workload starts.
 _WARM_UP_S: Final = 1.0
-_REST_STEP_S: Final = 0.5
+_POLL_S: Final = 0.5
 _READ_S: Final = 8.0
 
 
@@ -120,11 +120,11 @@ def settle(world: World) -> None:
     while why := unrest(world):
         resume_drained(world)
         if world.now - began > world.options.calm_s:
-            raise NoConvergence(f"{world.options.calm_s:g} s after the faults ended {why}")
-        world.run(_REST_STEP_S)
-    world.note("run", "", f"at rest after {world.now - began:.1f} s")
+            raise NoConvergence(f"{world.options.calm_s:g} s after the faults ended, {why}")
+        world.run(_POLL_S)
+    world.note("run", "", f"converged after {world.now - began:.1f} s")
     world.check_all()
-    check_rest(world)
+    check_final_state(world)
     check_spacing(world)
     _read_all(world)
     world.observer.check_end()
@@ -135,64 +135,65 @@ def unrest(world: World) -> str:
     if world.workload.open:
         longest = min(world.workload.open, key=lambda call: call.began)
         what = f"{longest.kind} {longest.names} of {longest.client} for {world.now - longest.began:.1f} s"
-        return f"{len(world.workload.open)} calls of clients go on, {what}"
+        return f"{len(world.workload.open)} client calls are still running; the oldest is {what}"
     # A request can still take effect after the call that sent it has ended.
     for node in world.balancers:
         if node.host.unread:
-            return f"{node.name} has not read all that came while it was paused"
+            return f"{node.name} has not read all messages that arrived while it was paused"
         if isinstance(node, PeerNode) and not node.is_settled:
-            return f"{node.name} has not taken in the whole log"
+            return f"{node.name} has not applied the whole shared log"
         if not is_up_to_date(node.front.apps, world.apps, world.now):
-            return f"{node.name} has a wrong picture of the processes of apps"
+            return f"{node.name} has an outdated list of app processes"
         for client in world.clients:
             if client.up and (unread := client.calls.unread(node.clients_endpoint)):
-                return f"{unread} requests of {client.name} are on their way"
+                return f"{unread} requests from {client.name} are still in flight"
     balancer = world.balancer.machine
     if not isinstance(balancer, Balancer):
         return "the catalog is being rebuilt"
     if any(len(service.replier) for service in world.balancer.services):
-        return "the balancer owes answers"
+        return "the balancer has requests that it has not replied to"
     if balancer.batches.open_batches:
         return f"{len(balancer.batches.open_batches)} batches are open"
     for server in world.servers:
         if len(server.service.replier):
-            return f"{server.name} owes answers"
+            return f"{server.name} has requests that it has not replied to"
         known = balancer.members.by_id.get(server.disk.identity.server)
         if known is None or not known.live:
             return f"{server.name} is not live"
         if not known.counts:
-            return f"the copies on {server.name} do not count: {known.unhealthy or 'it is drained'}"
+            return f"the replicas on {server.name} are not counted: {known.unhealthy or 'it is drained'}"
         picture = balancer.catalog.pictures[known.number]
         if picture.sums != server.disk.summary()[1]:
-            return f"the balancer's picture of {server.name} is not what its disk has"
+            return f"the balancer's replica map of {server.name} differs from that server's disk"
         if picture.strays or server.disk.staged or len(server.writer):
-            return f"there is garbage on {server.name}, or about to be"
-    copies = copies_of(world)
+            return f"{server.name} still has garbage, staged uploads or pending writes"
+    copies = count_good_copies(world)
     few = [name for name, count in copies.items() if count < world.options.copies]
     if few:
-        return f"{len(few)} pages have too few copies, {few[0]} has {copies[few[0]]}"
-    if why := _moving_copies(world):
+        return f"{len(few)} pages have too few copies; for example, {few[0]} has {copies[few[0]]}"
+    if why := _pending_replication(world):
         return why
     if balancer.orders.open_orders() and not world.faults.lost_disks:
-        return f"{balancer.orders.open_orders()} orders are open"
+        return f"{balancer.orders.open_orders()} copy or delete jobs are still pending"
     return ""
 
 
-def _moving_copies(world: World) -> str:
+def _pending_replication(world: World) -> str:
     """Return why replicas still need to be copied or deleted according to the balancer, or "" if none do."""
-    told = world.balancer.balancer.report.status(world.now)
-    if told.repair.missing or told.repair.moving:
-        return f"{told.repair.missing} pages have too few copies: {told.repair.text or 'repair goes on'}"
-    if told.repair.surplus:
-        return f"{told.repair.surplus} pages have too many copies"
-    if told.rebalance.running:
-        return f"pages are spread over the servers: {told.rebalance.text or 'they are copied'}"
-    if told.hot:
-        return f"{told.hot[0].name} is hot"
+    status = world.balancer.balancer.report.status(world.now)
+    if status.repair.missing or status.repair.moving:
+        return f"{status.repair.missing} pages have too few copies: {status.repair.text or 'repair is running'}"
+    if status.repair.surplus:
+        return f"{status.repair.surplus} pages have too many copies"
+    if status.rebalance.running:
+        return f"a rebalance is still running: {status.rebalance.text or 'pages are being copied'}"
+    if status.hot:
+        return f"{status.hot[0].name} is still marked as a hot page"
     # The status keeps counting the failure domain of a server that is permanently lost.
     all_are_here = len(world.servers) == len(world.disks)
-    if told.separation.too_near and (all_are_here or too_near(world)):
-        return f"{told.separation.too_near} pages lie too near: {told.separation.text or 'they are copied'}"
+    if status.separation.too_near and (all_are_here or too_near(world)):
+        reason = status.separation.text or "they are being copied"
+        return f"{status.separation.too_near} pages are in too few failure domains: {reason}"
     return ""
 
 
@@ -205,7 +206,7 @@ def resume_drained(world: World) -> None:
                 world.workload.resume_drained(server.name, server.number)
 
 
-def copies_of(world: World) -> dict[str, int]:
+def count_good_copies(world: World) -> dict[str, int]:
     """Return the number of uncorrupted replicas of each visible page on the current servers' disks."""
     return {
         name: sum(
@@ -216,27 +217,27 @@ def copies_of(world: World) -> dict[str, int]:
     }
 
 
-def check_rest(world: World) -> None:
+def check_final_state(world: World) -> None:
     """Check that the disks hold exactly the pages in the catalog, byte for byte, and nothing else."""
     for server in world.servers:
         for key, held in server.disk.held.items():
             name, version = key
             if world.truth.get(name) != version:
                 raise BrokenInvariant(
-                    "garbage", f"{server.name} keeps {name} {version}, which is not visible"
+                    "garbage", f"{server.name} still stores {name} {version}, which is not visible"
                 )
             if key not in server.disk.rotten and held.data != world.contents[key]:
-                raise BrokenInvariant("bytes", f"{server.name} has other bytes of {name} {version}")
+                raise BrokenInvariant("bytes", f"{server.name} stores wrong content for {name} {version}")
     pages = {name: entry.version for name, entry in world.balancer.balancer.catalog.pages.items()}
     on_disk = {name: record.version for name, record in world.catalog.pages.items()}
     if not pages == on_disk == world.truth:
-        raise BrokenInvariant("catalog", "the balancer, its disk and what was decided name different pages")
+        raise BrokenInvariant("catalog", "the balancer's memory, disk and decisions list different pages")
     for node in world.balancers:
         if isinstance(node, PeerNode) and not isinstance(node.machine, Rebuild):
             own = {name: record.version for name, record in node.disk.pages.items()}
             known = {name: entry.version for name, entry in node.machine.catalog.pages.items()}
             if not own == known == world.truth:
-                raise BrokenInvariant("catalog", f"{node.name} has another catalog than the log")
+                raise BrokenInvariant("catalog", f"the catalog of {node.name} differs from the shared log")
 
 
 def _read_all(world: World) -> None:
@@ -249,8 +250,8 @@ def _read_all(world: World) -> None:
     world.run(_READ_S + 2 * world.slowest_read_s(), until=lambda: not world.workload.open)
     for call in calls:
         if call.outcome != "done":
-            raise NoConvergence(f"at rest, {call.names} cannot be read: {call.error or 'no end'}")
+            raise NoConvergence(f"cannot read {call.names} after convergence: {call.error or 'timed out'}")
         for name in call.names:
             data = call.got.get(name)
             if data is not None and data != world.contents[name, world.truth[name]]:
-                raise BrokenInvariant("bytes", f"{name} was read with other bytes than were put")
+                raise BrokenInvariant("bytes", f"a read of {name} returned content that differs from the put")

@@ -68,17 +68,17 @@ def check(
     """
     found = list(operations)
     for operation in found:
-        examine(operation, "a history")
+        examine(operation, "invalid history")
     start = dict(initial or {})
-    violations, kept = _origins(found, start)
-    violations += _abandoned(kept)
+    violations, kept = _check_origins(found, start)
+    violations += _check_abandoned(kept)
     undecided = []
     for names, group in _groups(kept):
         try:
             broken = _search(names, group, start, states_max)
             if broken and len(names) > 1:
                 alone, _ = _by_page(names, group, start, states_max)
-                broken = alone or [_not_whole(broken[0])]
+                broken = alone or [_as_atomicity_violation(broken[0])]
         except TooManyStatesError:
             undecided.append(names)
             broken = []
@@ -97,14 +97,14 @@ def _search(
         return []
     listed = ", ".join(str(versions).replace(",)", ")") for versions in found.possible[:_SHOWN_MAX])
     text = (
-        f"no order of operations explains what {found.operation.client} was answered at "
-        f"{found.returned_s:.4f}; until then {', '.join(found.names)} could only be {listed}"
+        f"no order of operations explains the response to {found.operation.client} at "
+        f"{found.returned_s:.4f}; before it, {', '.join(found.names)} could only have had versions {listed}"
     )
     return [Violation(LINEARIZABLE, found.names, text, [found.operation, *found.near])]
 
 
-def _not_whole(broken: Violation) -> Violation:
-    text = f"each page alone could have been so, but not all at one moment: {broken.text}"
+def _as_atomicity_violation(broken: Violation) -> Violation:
+    text = f"each page is linearizable on its own, but the batch was not atomic: {broken.text}"
     return Violation(BATCH_WHOLE, broken.names, text, broken.operations)
 
 
@@ -117,7 +117,7 @@ def _by_page(
     touching: dict[str, list[Operation]] = {name: [] for name in names}
     for operation in group:
         for name in {**operation.reads, **operation.writes, **operation.unlike}:
-            touching[name].append(_alone(operation, name))
+            touching[name].append(_restrict_to_page(operation, name))
     for name, alone in touching.items():
         try:
             violations += _search([name], alone, start, states_max)
@@ -126,7 +126,7 @@ def _by_page(
     return violations, unsure
 
 
-def _alone(operation: Operation, name: str) -> Operation:
+def _restrict_to_page(operation: Operation, name: str) -> Operation:
     def only(pages: dict[str, int]) -> dict[str, int]:
         return {name: pages[name]} if name in pages else {}
 
@@ -135,7 +135,7 @@ def _alone(operation: Operation, name: str) -> Operation:
     return replace(operation, reads=only(operation.reads), writes=only(operation.writes), unlike=unlike)
 
 
-def _origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[Violation], list[Operation]]:
+def _check_origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[Violation], list[Operation]]:
     """Find duplicate versions, and reads of versions that were never successfully written.
 
     Return these violations, and the operations that had an effect or observed state, without the bad reads.
@@ -156,21 +156,21 @@ def _origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[V
         if not reused and (operation.outcome != FAILED or operation.unlike):
             kept.append(operation)
     for index, operation in enumerate(kept):
-        strange = [
+        bad_reads = [
             (item, writer)
             for item in operation.reads.items()
             if operation.outcome == OK and item[1] and start.get(item[0]) != item[1]
             if (writer := writers.get(item)) is None or writer.outcome == FAILED
         ]
-        for (name, version), writer in strange:
+        for (name, version), writer in bad_reads:
             if writer is None:
-                text = f"version {version} of {name}, which nobody wrote, was seen"
+                text = f"version {version} of {name} was read but never written"
                 violations.append(Violation(NEVER_WRITTEN, [name], text, [operation]))
             else:
-                text = f"version {version} of {name} was seen, and who put it was told that it failed"
+                text = f"version {version} of {name} was read, although its put was reported as failed"
                 violations.append(Violation(TOLD_FAILED, [name], text, [operation, writer]))
-        if strange:
-            wrong = {item for item, _ in strange}
+        if bad_reads:
+            wrong = {item for item, _ in bad_reads}
             reads = {
                 name: version for name, version in operation.reads.items() if (name, version) not in wrong
             }
@@ -178,7 +178,7 @@ def _origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[V
     return violations, kept
 
 
-def _abandoned(operations: list[Operation]) -> list[Violation]:
+def _check_abandoned(operations: list[Operation]) -> list[Violation]:
     """Find puts by dead clients that were read after a later client had replaced or removed the page."""
     died = {
         (name, version): each
@@ -197,26 +197,26 @@ def _abandoned(operations: list[Operation]) -> list[Violation]:
             if writer is None or writer.died_s is None:
                 continue
             if operation.invoked_s > writes.again_by_s(name, writer.died_s):
-                text = f"version {version} of {name} was seen after others had changed the page, and they "
-                text += "began when who put it had died"
+                text = f"version {version} of {name} was read after it had been replaced by a write that "
+                text += "started after the version's own client died"
                 violations.append(Violation(ABANDONED, [name], text, [operation, writer]))
     return violations
 
 
 def _groups(operations: list[Operation]) -> Iterator[tuple[list[str], list[Operation]]]:
     """Yield each group of pages that operations connect, together with the group's operations."""
-    leader: dict[str, str] = {}
+    parent: dict[str, str] = {}
 
     def find(name: str) -> str:
-        while leader.setdefault(name, name) != name:
-            leader[name] = leader[leader[name]]
-            name = leader[name]
+        while parent.setdefault(name, name) != name:
+            parent[name] = parent[parent[name]]
+            name = parent[name]
         return name
 
     touched = [list({**each.reads, **each.writes, **each.unlike}) for each in operations]
     for names in touched:
         for name in names[1:]:
-            leader[find(name)] = find(names[0])
+            parent[find(name)] = find(names[0])
     groups: dict[str, list[Operation]] = defaultdict(list)
     members: dict[str, set[str]] = defaultdict(set)
     for operation, names in zip(operations, touched, strict=True):

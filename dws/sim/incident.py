@@ -44,10 +44,10 @@ from dws.recording.frames import (
 from dws.webserver.webserver import WebServer
 
 _decode_list: Final = msgspec.msgpack.Decoder(list[int]).decode
-_DECODE_FAULTS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+_DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
-class Differs(Exception):
+class ReplayMismatch(Exception):
     """The state machine behaved differently from the recording, or the recording is corrupt."""
 
 
@@ -92,10 +92,10 @@ class _Reads:
 
     def next(self, name: str) -> Any:
         if not self._due:
-            raise Differs(f"it reads {name} of its store, which it did not then")
+            raise ReplayMismatch(f"the replay reads {name} from the store, but the recording has no such read")
         recorded, value = self._due.popleft()
         if recorded != name:
-            raise Differs(f"it reads {name} of its store, where it read {recorded} then")
+            raise ReplayMismatch(f"the replay reads {name} from the store, but the recording read {recorded}")
         decoded = msgspec.msgpack.decode(value)
         if name in STEADY:
             if decoded is not None:
@@ -105,7 +105,7 @@ class _Reads:
 
     def check(self) -> None:
         if self._due:
-            raise Differs(f"it does not read {self._due[0][0]} of its store, which it did then")
+            raise ReplayMismatch(f"the replay does not read {self._due[0][0]} from the store, but the recording did")
 
 
 class _ReplayStore:
@@ -133,12 +133,12 @@ class Player:
         self._tags: list[tuple[Any, ...]] = []
         try:
             first = next(self._frames, None)
-        except Differs as error:
-            raise ConfigError(f"this is no recording of a node: {error}") from None
+        except ReplayMismatch as error:
+            raise ConfigError(f"not a node recording: {error}") from None
         if not isinstance(first, BalancerStart | WebServerStart):
-            raise ConfigError("this is no recording of a node: it does not say how one started")
+            raise ConfigError("not a node recording: the start frame is missing")
         if first.version != VERSION:
-            raise ConfigError(f"a recording of version {first.version}; this program reads version {VERSION}")
+            raise ConfigError(f"unsupported recording version {first.version}; expected version {VERSION}")
         self.start: BalancerStart | WebServerStart = first
         self.machine: Balancer | WebServer
         self._changes: Changes
@@ -147,24 +147,24 @@ class Player:
     def __iter__(self) -> Iterator[Step]:
         verdict = self.verdict
         try:
-            self._make()
+            self._initialize()
             for frame in self._frames:
                 if isinstance(frame, Ended):
                     verdict.end = frame.reason
                     return
                 if not isinstance(frame, Happened):
-                    raise Differs(f"a {type(frame).__name__} is recorded where an event should be")
+                    raise ReplayMismatch(f"expected an event in the recording, got {type(frame).__name__}")
                 verdict.number += 1
                 yield self._step(frame)
                 if verdict.crash:
-                    verdict.end = "the machine failed"
+                    verdict.end = "the state machine raised an exception"
                     return
             verdict.end = "cut off: the node was killed, or is still running"
-        except Differs as error:
+        except ReplayMismatch as error:
             verdict.fault = str(error)
             verdict.number = verdict.events + 1
 
-    def _make(self) -> None:
+    def _initialize(self) -> None:
         records: list[Record] = []
         for frame in self._frames:
             if isinstance(frame, Happened) and not frame.kind:
@@ -172,14 +172,15 @@ class Player:
                 try:
                     self.machine = self._machine(self.start, records)
                 except Exception as error:
-                    raise Differs(f"the machine cannot be made: {type(error).__name__}: {error}") from error
+                    text = f"cannot create the state machine: {type(error).__name__}: {error}"
+                    raise ReplayMismatch(text) from error
                 self._reads.check()
                 break
             if not isinstance(frame, Records):
-                raise Differs("the recording does not tell how the machine was made")
+                raise ReplayMismatch("the recording lacks the frame that initializes the state machine")
             records += frame.records
         else:
-            raise Differs("the recording ends before the machine was made")
+            raise ReplayMismatch("the recording ends before the state machine was created")
         machine = self.machine
         self._changes = LoadChanges(machine) if isinstance(machine, Balancer) else BookChanges(machine)
 
@@ -199,8 +200,8 @@ class Player:
         event, effects, raised = self._handle(frame)
         step = self.last = Step(verdict.number, frame.now, frame.kind, event, effects, raised)
         if raised != frame.raised:
-            now_did = f"fails: {raised}" if raised else "does not fail"
-            raise Differs(f"it {now_did}, and then {f'it failed: {frame.raised}' if frame.raised else 'not'}")
+            replayed, recorded = raised or "no exception", frame.raised or "no exception"
+            raise ReplayMismatch(f"the replay raised {replayed}, but the recording has {recorded}")
         if not raised:
             self._compare(frame, effects)
         verdict.events += 1
@@ -216,15 +217,15 @@ class Player:
         try:
             event = self._event(frame)
             self._changes.put(frame.changed)
-        except (*_DECODE_FAULTS, ValueError, IndexError) as error:
-            raise Differs(f"this {frame.kind} cannot be read: {error}") from None
+        except (*_DECODE_ERRORS, ValueError, IndexError) as error:
+            raise ReplayMismatch(f"cannot decode the recorded {frame.kind} event: {error}") from None
         machine = self.machine
         try:
             if isinstance(machine, Balancer) and isinstance(event, Locate):
                 machine.locate(event, frame.now)
                 return event, [], ""
             return event, machine.handle(event, frame.now), ""
-        except Differs:
+        except ReplayMismatch:
             raise
         except Exception as error:
             # Any exception is acceptable here, as long as it matches the recorded one.
@@ -235,20 +236,20 @@ class Player:
             return Locate([], avoid=_decode_list(frame.fields[0]))
         shape = self._shapes.get(frame.kind)
         if shape is None or not shape.needed <= len(frame.fields) <= len(shape.names):
-            raise ValueError("there is no such event")
+            raise ValueError("unknown event type or wrong number of fields")
         values = [decode(bytes(raw)) for decode, raw in zip(shape.decoders, frame.fields, strict=False)]
         if "tag" in shape.names:
             index = shape.names.index("tag")
             if values[index] < 1:
-                raise ValueError("it answers what was never asked")
+                raise ValueError("the event is a reply to a request that was never sent")
             values[index] = self._tags[values[index] - 1]
         return shape.make(*values)
 
     def _compare(self, frame: Happened, effects: Effects) -> None:
         self._reads.check()
         if (len(effects), digest_of(effects)) != (frame.effects, frame.digest):
-            did = ", ".join(type(effect).__name__ for effect in effects) or "nothing"
-            raise Differs(f"a {frame.kind} led to {frame.effects} effects then, and now to others: {did}")
+            did = ", ".join(type(effect).__name__ for effect in effects) or "none"
+            raise ReplayMismatch(f"a {frame.kind} had {frame.effects} recorded effects; the replay's differ: {did}")
 
 
 def _frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
@@ -260,14 +261,14 @@ def _frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
             return
         length, checksum = PREFIX.unpack(prefix)
         if length > FRAME_MAX_BYTES:
-            raise Differs(f"the recording is damaged: a frame of {length:,} bytes")
+            raise ReplayMismatch(f"the recording is damaged: a frame of {length:,} bytes exceeds the size limit")
         body = read(length)
         if len(body) < length:
             return
         if chain.next(body) != checksum:
-            raise Differs("the recording is damaged or was changed: a checksum does not fit")
+            raise ReplayMismatch("the recording is damaged or was modified: checksum mismatch")
         try:
             frame: Frame = decode_frame(body)
-        except _DECODE_FAULTS as error:
-            raise Differs(f"the recording is damaged: {error}") from None
+        except _DECODE_ERRORS as error:
+            raise ReplayMismatch(f"the recording is damaged: {error}") from None
         yield frame

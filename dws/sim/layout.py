@@ -21,7 +21,7 @@ from dws.sim.demand import Progress
 #: Even a server that is saturated with reads gives this share of its bandwidth to repair, because its writer
 #: thread and its event loop alternate.
 _COPY_SHARE_MIN: Final = 0.1
-_ORDER_PAGES: Final = 256
+_JOB_PAGES: Final = 256
 
 
 class Placed(Struct, gc=False):
@@ -76,10 +76,10 @@ def mend(
 ) -> Mended:
     """Model the repair after the `lost` servers fail. `busy` is each server's share of time spent on reads.
     """
-    hurt = [each for each in placed if not lost.isdisjoint(each.holders)]
-    short = [each for each in hurt if not lost.issuperset(each.holders)]
+    affected = [each for each in placed if not lost.isdisjoint(each.holders)]
+    short = [each for each in affected if not lost.issuperset(each.holders)]
     rates = [copy_rate_bytes * max(_COPY_SHARE_MIN, 1 - share) for share in busy]
-    work = _Mending(lost, loads, rates, config, rng)
+    work = _RepairModel(lost, loads, rates, config, rng)
     # Repair the pages with the fewest remaining replicas first.
     for each in sorted(short, key=lambda each: len(lost.intersection(each.holders)), reverse=True):
         work.add(each, page_bytes)
@@ -87,21 +87,21 @@ def mend(
     return Mended(
         servers=len(lost),
         pages_short=sum(each.pages for each in short),
-        pages_gone=sum(each.pages for each in hurt) - sum(each.pages for each in short),
+        pages_gone=sum(each.pages for each in affected) - sum(each.pages for each in short),
         bytes_copied=work.bytes_copied,
         detected_s=config.down_dead_s,
         seconds=config.down_dead_s + config.repair_after_s + seconds,
     )
 
 
-class _Short(Struct):
+class _UnderReplicated(Struct):
     """A batch of under-replicated pages that are stored on the same servers."""
 
     holders: list[int]  # live servers only
-    orders: list[int]  # the size of each copy job, in bytes
+    jobs: list[int]  # the size of each copy job, in bytes
 
 
-class _Mending:
+class _RepairModel:
     """A model of the copy jobs of one repair, with the same limits as the balancer's repair."""
 
     def __init__(self, lost: set[int], loads: Loads, rates: list[float], config: Config, rng: Random) -> None:
@@ -112,50 +112,50 @@ class _Mending:
         self._rates = rates
         self._config = config
         self._rng = rng
-        self._waiting: list[_Short] = []
+        self._waiting: list[_UnderReplicated] = []
         self._sending = Counter[int]()  # running jobs, by source server
-        self._taking = Counter[int]()  # running jobs, by target server
+        self._receiving = Counter[int]()  # running jobs, by target server
         self._sent_at = [0.0] * len(rates)  # when each server finishes sending its assigned jobs
-        self._taken_at = [0.0] * len(rates)
-        self._under_way: list[tuple[float, int, int]] = []  # a heap: (done at, source, target)
+        self._received_at = [0.0] * len(rates)
+        self._running: list[tuple[float, int, int]] = []  # a heap: (done at, source, target)
 
     def add(self, placed: Placed, page_bytes: int) -> None:
         """Queue the copy jobs that restore the missing replicas of a batch."""
         holders = [number for number in placed.holders if number not in self._lost]
         wanted = min(self._config.copies, len(self._live)) - len(holders)
-        a_time = max(1, min(_ORDER_PAGES, self._config.repair_job_bytes // page_bytes))
-        whole, rest = divmod(placed.pages, a_time)
-        orders = ([a_time * page_bytes] * whole + [rest * page_bytes] * (rest > 0)) * wanted
-        if orders:
-            self._waiting.append(_Short(holders, orders))
+        pages_per_job = max(1, min(_JOB_PAGES, self._config.repair_job_bytes // page_bytes))
+        whole, rest = divmod(placed.pages, pages_per_job)
+        jobs = ([pages_per_job * page_bytes] * whole + [rest * page_bytes] * (rest > 0)) * wanted
+        if jobs:
+            self._waiting.append(_UnderReplicated(holders, jobs))
 
     def run(self) -> float:
         """Run all copy jobs and return the total time in seconds."""
         now = 0.0
-        while self._waiting or self._under_way:
+        while self._waiting or self._running:
             rate_free_at = self.bytes_copied / self._config.repair_bytes_s
-            if self._waiting and now >= rate_free_at and self._order_one(now):
+            if self._waiting and now >= rate_free_at and self._start_next_job(now):
                 continue
-            if self._under_way and (now >= rate_free_at or self._under_way[0][0] <= rate_free_at):
-                now, source, target = heappop(self._under_way)
+            if self._running and (now >= rate_free_at or self._running[0][0] <= rate_free_at):
+                now, source, target = heappop(self._running)
                 self._sending[source] -= 1
-                self._taking[target] -= 1
+                self._receiving[target] -= 1
             else:
                 now = rate_free_at
         return now
 
-    def _order_one(self, now: float) -> bool:
+    def _start_next_job(self, now: float) -> bool:
         """Start the first job that keeps both servers within repair_jobs. Return False if there is none."""
         most = self._config.repair_jobs
-        free = [number for number in self._live if self._taking[number] < most]
+        free = [number for number in self._live if self._receiving[number] < most]
         for index, short in enumerate(self._waiting):
             sources = [number for number in short.holders if self._sending[number] < most]
             targets = [number for number in free if number not in short.holders]
             if sources and targets:
                 source = min(sources, key=lambda number: (self._sending[number], self._sent_at[number]))
                 target = choose_targets(self._loads.upload(targets), 1, self._rng)[0]
-                self._begin(short.orders.pop(), source, target, now)
-                if not short.orders:
+                self._begin(short.jobs.pop(), source, target, now)
+                if not short.jobs:
                     del self._waiting[index]
                 return True
         return False
@@ -164,9 +164,9 @@ class _Mending:
         self._loads.reserve(target, size_bytes)
         self.bytes_copied += size_bytes
         sent_at = max(self._sent_at[source], now) + size_bytes / self._rates[source]
-        taken_at = max(self._taken_at[target], now) + size_bytes / self._rates[target]
+        received_at = max(self._received_at[target], now) + size_bytes / self._rates[target]
         self._sent_at[source] = sent_at
-        self._taken_at[target] = done_at = max(sent_at, taken_at)
+        self._received_at[target] = done_at = max(sent_at, received_at)
         self._sending[source] += 1
-        self._taking[target] += 1
-        heappush(self._under_way, (done_at, source, target))
+        self._receiving[target] += 1
+        heappush(self._running, (done_at, source, target))

@@ -20,7 +20,7 @@ from msgspec import Struct
 from dws.sim.operations import FAILED, OK, UNKNOWN, Operation
 
 
-class Unexplained(Struct):
+class Counterexample(Struct):
     """A response that no order of operations explains.
 
     `possible` lists the versions that the pages in `names` could have had before the response. `near` lists
@@ -35,7 +35,7 @@ class Unexplained(Struct):
 
 
 #: A placeholder for all versions that no operation observes, because they are interchangeable.
-_NOBODYS: Final = -1
+_UNOBSERVED: Final = -1
 
 
 class TooManyStatesError(Exception):
@@ -91,7 +91,7 @@ class Writes:
         return by_s[index] if index < len(by_s) else inf
 
 
-class _Wants:
+class _OptionalDependencies:
     """Tracks whether linearizing an optional step (one with an unknown outcome) could explain another step.
 
     That is only possible for a step that sees a page as absent or gets a conflict on it, before the page has
@@ -124,7 +124,7 @@ class _Wants:
     def returned(self, number: int) -> None:
         self._done.add(number)
 
-    def is_of_use(self, step: _Step, now: float) -> bool:
+    def is_useful(self, step: _Step, now: float) -> bool:
         return any(
             self._first(slot) <= self._writes.again_by_s(self._names[slot], now) for slot, _ in step.writes
         )
@@ -155,18 +155,18 @@ class Search:
         slots = {name: slot for slot, name in enumerate(names)}
         due_s = due(operations)
         writes = Writes(operations, due_s)
-        self._steps = self._made(operations, due_s, writes, slots, start)
+        self._steps = self._build_steps(operations, due_s, writes, slots, start)
         #: (slot, version) → the steps that read this version and have not returned yet.
-        self._seers: dict[tuple[int, int], set[int]] = defaultdict(set)
+        self._readers: dict[tuple[int, int], set[int]] = defaultdict(set)
         for number, step in enumerate(self._steps):
             if not step.optional:
                 for seen in step.reads:
-                    self._seers[seen].add(number)
-        self._wants = _Wants(self._steps, names, writes)
+                    self._readers[seen].add(number)
+        self._dependencies = _OptionalDependencies(self._steps, names, writes)
         self._pending: dict[int, _Step] = {}
         self._states: set[_State] = {(frozenset(), tuple(start.get(name, 0) for name in names))}
 
-    def _made(
+    def _build_steps(
         self,
         operations: list[Operation],
         due_s: list[float],
@@ -177,36 +177,36 @@ class Search:
         possible = {(name, 0) for name in slots} | {(name, start.get(name, 0)) for name in slots}
         possible |= {item for operation in operations for item in operation.writes.items()}
         refused = [each.unlike if each.unlike.items() <= possible else {} for each in operations]
-        doubts: dict[str, list[Operation]] = defaultdict(list)
-        for operation, wished in zip(operations, refused, strict=True):
-            for name in wished:
-                doubts[name].append(operation)
+        conflicts: dict[str, list[Operation]] = defaultdict(list)
+        for operation, conditions in zip(operations, refused, strict=True):
+            for name in conditions:
+                conflicts[name].append(operation)
 
-        def is_doubted(operation: Operation, name: str, returns_s: float) -> bool:
+        def may_have_conflicted(operation: Operation, name: str, returns_s: float) -> bool:
             """Return True if this operation's write to `name` may have caused another client's conflict."""
             until_s = inf if returns_s == inf else all_writes.again_by_s(name, returns_s)
             return any(
-                doubt.invoked_s <= until_s
-                and (doubt.returned_s is None or doubt.returned_s >= operation.invoked_s)
-                for doubt in doubts[name]
+                conflict.invoked_s <= until_s
+                and (conflict.returned_s is None or conflict.returned_s >= operation.invoked_s)
+                for conflict in conflicts[name]
             )
 
         read = {item for each in operations if each.outcome != FAILED for item in each.reads.items()}
         named = {(name, 0) for name in slots} | read
         named |= {item for unlike in refused for item in unlike.items()}
         steps = []
-        for operation, returns_s, wished in zip(operations, due_s, refused, strict=True):
+        for operation, returns_s, conditions in zip(operations, due_s, refused, strict=True):
             happened = operation.outcome != FAILED
             reads = _by_slot(operation.reads, slots) if happened else ()
             writes = _by_slot(operation.writes, slots) if happened else ()
             writes = tuple(
-                (slot, version if (self._names[slot], version) in named else _NOBODYS)
+                (slot, version if (self._names[slot], version) in named else _UNOBSERVED)
                 for slot, version in writes
             )
-            unlike = _by_slot(wished, slots)
+            unlike = _by_slot(conditions, slots)
             optional = operation.outcome == UNKNOWN and returns_s == inf
             matters = any(
-                version == 0 or (name, version) in read or is_doubted(operation, name, returns_s)
+                version == 0 or (name, version) in read or may_have_conflicted(operation, name, returns_s)
                 for name, version in operation.writes.items()
             )
             if optional and not matters:
@@ -218,7 +218,7 @@ class Search:
             steps.append(step)
         return steps
 
-    def run(self) -> Unexplained | None:
+    def run(self) -> Counterexample | None:
         """Return the first response that no order of operations explains, or None if there is none."""
         events = [(step.operation.invoked_s, 0, number) for number, step in enumerate(self._steps)]
         events += [(step.returns_s, 1, n) for n, step in enumerate(self._steps) if step.returns_s < inf]
@@ -227,16 +227,16 @@ class Search:
             if not returns:
                 self._pending[number] = step
                 if not step.writes:
-                    self._states = {self._settled(*state) for state in self._states}
+                    self._states = {self._linearize_reads(*state) for state in self._states}
                 continue
             before = self._states
             self._states = self._after(number, now)
             if not self._states:
-                return self._unexplained(step, before)
+                return self._counterexample(step, before)
             del self._pending[number]
-            self._wants.returned(number)
+            self._dependencies.returned(number)
             for seen in step.reads:
-                self._seers[seen].discard(number)
+                self._readers[seen].discard(number)
         return None
 
     def _after(self, number: int, now: float) -> set[_State]:
@@ -250,7 +250,7 @@ class Search:
         candidates = [
             each
             for each in self._connected(number)
-            if not self._steps[each].optional or self._wants.is_of_use(self._steps[each], now)
+            if not self._steps[each].optional or self._dependencies.is_useful(self._steps[each], now)
         ]
         met = set(stack)
         while stack:
@@ -285,7 +285,7 @@ class Search:
     def _successors(self, state: _State, candidates: list[int]) -> Iterator[_State]:
         had, versions = state
         alike: set[object] = set()
-        wanted = self._wants.wanted(self._pending, had)
+        wanted = self._dependencies.wanted(self._pending, had)
         for number in candidates:
             if number in had:
                 continue
@@ -294,24 +294,24 @@ class Search:
                 if len(step.slots) == 1 and wanted.isdisjoint(step.slots):
                     continue  # a single-page step can wait until another step depends on it
                 # Optional steps with identical reads and writes are interchangeable, so try only the first.
-                deed = (step.reads, step.writes)
-                if deed in alike:
+                signature = (step.reads, step.writes)
+                if signature in alike:
                     continue
-                alike.add(deed)
+                alike.add(signature)
             if step.fits(versions) and self._may_overwrite(number, had, versions):
-                yield self._moved(number, had, versions)
+                yield self._linearize(number, had, versions)
 
     def _may_overwrite(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> bool:
         """Return True if all readers of the versions this step overwrites are linearized; versions never
         recur."""
         for slot, _ in self._steps[number].writes:
             if versions[slot]:
-                seers = self._seers.get((slot, versions[slot]))
-                if seers and not seers <= had and not seers - had <= {number}:
+                readers = self._readers.get((slot, versions[slot]))
+                if readers and not readers <= had and not readers - had <= {number}:
                     return False
         return True
 
-    def _moved(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> _State:
+    def _linearize(self, number: int, had: frozenset[int], versions: tuple[int, ...]) -> _State:
         step = self._steps[number]
         after = list(versions)
         moved = {number}
@@ -321,9 +321,9 @@ class Search:
             if slot not in seen:
                 # It is always safe to linearize puts that were never read just before this write.
                 moved |= {each for each, other in self._pending.items() if other.unseen == slot}
-        return self._settled(had | moved, tuple(after))
+        return self._linearize_reads(had | moved, tuple(after))
 
-    def _settled(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
+    def _linearize_reads(self, had: frozenset[int], versions: tuple[int, ...]) -> _State:
         """Return the state after linearizing every pending read-only step that matches `versions`."""
         more = [
             number
@@ -332,7 +332,7 @@ class Search:
         ]
         return (had.union(more) if more else had, versions)
 
-    def _unexplained(self, step: _Step, before: set[_State]) -> Unexplained:
+    def _counterexample(self, step: _Step, before: set[_State]) -> Counterexample:
         slots = sorted(step.slots)
         names = [self._names[slot] for slot in slots]
         possible = sorted({tuple(versions[slot] for slot in slots) for _, versions in before})
@@ -341,7 +341,7 @@ class Search:
             for other in self._pending.values()
             if other is not step and not step.slots.isdisjoint(other.slots)
         ]
-        return Unexplained(step.operation, step.returns_s, names, possible, near)
+        return Counterexample(step.operation, step.returns_s, names, possible, near)
 
 
 def due(operations: list[Operation]) -> list[float]:

@@ -28,11 +28,11 @@ def narrate(world: World, line: Callable[[str], None]) -> None:
     """Pass every later log line and network message of this simulation to the `line` callback."""
     world.narrate = line
 
-    def tell(way: Way, frames: Frames) -> None:
+    def log_message(way: Way, frames: Frames) -> None:
         source, target = way.source.host.name, way.target.host.name
         world.note(source, "", f"→ {target}: {describe(frames)}")
 
-    world.network.watch = tell
+    world.network.watch = log_message
 
 
 def describe(frames: Frames) -> str:
@@ -42,22 +42,22 @@ def describe(frames: Frames) -> str:
     body: Any = _decode(frame[header_bytes:])
     what = _request_id(frame) if frame[0] == request_reply.SIGNATURE else ""
     tag, fields = (body[0], body[1:]) if body and isinstance(body[0], str) else ("beat", body)
-    text = f"{what}{tag} " + " ".join(_shown(field) for field in fields)
-    beside = f" + {len(frames[1]):,} bytes" if len(frames) > 1 and len(frames[1]) else ""
-    return text[:_TEXT_MAX] + ("…" if len(text) > _TEXT_MAX else "") + beside
+    text = f"{what}{tag} " + " ".join(_format(field) for field in fields)
+    payload = f" + {len(frames[1]):,} bytes" if len(frames) > 1 and len(frames[1]) else ""
+    return text[:_TEXT_MAX] + ("…" if len(text) > _TEXT_MAX else "") + payload
 
 
 def _request_id(frame: bytes) -> str:
-    kind = "asks" if frame[2] == request_reply.REQUEST else "is answered"
+    kind = "request" if frame[2] == request_reply.REQUEST else "reply"
     return f"[{int.from_bytes(frame[4:12], 'big') & 0xFFFF:04x}] {kind} "
 
 
-def _shown(value: Any) -> str:
+def _format(value: Any) -> str:
     if isinstance(value, bytes):
         return value[:4].hex() + ("…" if len(value) > 4 else "")
     if isinstance(value, list):
-        more = f" … {len(value)} in all" if len(value) > _ITEMS_MAX else ""
-        return "(" + " ".join(_shown(each) for each in value[:_ITEMS_MAX]) + more + ")"
+        more = f" … {len(value)} total" if len(value) > _ITEMS_MAX else ""
+        return "(" + " ".join(_format(each) for each in value[:_ITEMS_MAX]) + more + ")"
     if isinstance(value, float):
         return f"{value:.3g}"
     if isinstance(value, int) and value > _SMALL_MAX:

@@ -47,7 +47,7 @@ class Operation(Struct, array_like=True, frozen=True):
     def __str__(self) -> str:
         until = "…" if self.returned_s is None else f"{self.returned_s:.4f}"
         parts = [f"{self.client} {self.kind} [{self.invoked_s:.4f}, {until}] {self.outcome}"]
-        for what, pages in (("saw", self.reads), ("wrote", self.writes), ("not", self.unlike)):
+        for what, pages in (("read", self.reads), ("wrote", self.writes), ("conflict on", self.unlike)):
             if pages:
                 parts.append(what + " " + ", ".join(f"{name}={pages[name]}" for name in sorted(pages)))
         if self.died_s is not None:
@@ -58,9 +58,9 @@ class Operation(Struct, array_like=True, frozen=True):
 def examine(operation: Operation, where: str) -> None:
     """Raise BadHistory if the operation's fields are inconsistent."""
     if operation.outcome != UNKNOWN and operation.returned_s is None:
-        raise BadHistory(f"{where}: an operation with an outcome returned at some time: {operation}")
+        raise BadHistory(f"{where}: an operation with a known outcome needs a return time: {operation}")
     versions = (*operation.reads.values(), *operation.writes.values(), *operation.unlike.values())
     if min(versions, default=0) < 0:
-        raise BadHistory(f"{where}: a version is a number from 0 up: {operation}")
+        raise BadHistory(f"{where}: versions must not be negative: {operation}")
     if operation.returned_s is not None and operation.returned_s < operation.invoked_s:
-        raise BadHistory(f"{where}: it returned before it was invoked: {operation}")
+        raise BadHistory(f"{where}: the operation returned before it was invoked: {operation}")

@@ -20,22 +20,22 @@ ETCD, PAIR = "etcd", "pair"
 
 #: Fault name → description for the help text.
 FAULTS: Final = {
-    CRASH: "a node is killed, and comes back after a while",
-    PAUSE: "a node stops for a while, as by SIGSTOP",
-    ABANDON: "a client is killed, and what it has sent still arrives",
-    BREAK: "connections of a node are lost",
-    CUT: "two nodes cannot reach each other for a while",
-    CUT_ONE_WAY: "nothing comes through from one node to another for a while",
-    FULL: "a server's disk is full for a while",
-    CATALOG_FULL: "the balancer's disk is full for a while, which ends it",
-    SLOW: "fsync of a server takes fifty times as long for a while",
-    FSYNC: "an fsync fails, which ends the node",
-    ROT: "a byte of a stored page changes on its disk",
-    LOSE_DISK: "a server is killed and comes back with an empty disk, as a new server",
-    OLD_CATALOG: "the balancer is started on an old copy of its catalog, then on the right one again;"
-    " of several, one is, and stays",
-    PAIR: "two web servers cannot reach each other any more, and all others can",
-    ETCD: "of several balancers, one cannot reach etcd for a while; or etcd has no majority, or no room",
+    CRASH: "a node is killed and restarts after a delay",
+    PAUSE: "a node is suspended temporarily, as with SIGSTOP",
+    ABANDON: "a client is killed, but the messages it already sent still arrive",
+    BREAK: "a node's network connections are dropped",
+    CUT: "two nodes temporarily cannot reach each other",
+    CUT_ONE_WAY: "traffic from one node to another is temporarily blocked in one direction",
+    FULL: "a web server's disk is temporarily full",
+    CATALOG_FULL: "the balancer's disk is temporarily full, which makes the balancer exit",
+    SLOW: "fsync on a web server temporarily takes fifty times as long",
+    FSYNC: "an fsync fails, which makes the node exit",
+    ROT: "one byte of a stored page is corrupted on disk",
+    LOSE_DISK: "a web server is killed and restarts with an empty disk, as a new server",
+    OLD_CATALOG: "the balancer restarts on an outdated catalog backup, then on the current catalog;"
+    " with several balancers, one keeps the backup",
+    PAIR: "two web servers cannot reach each other, but all other nodes can reach both",
+    ETCD: "with several balancers: one cannot reach etcd, or etcd loses its quorum or is full",
 }
 #: A cluster is only guaranteed to survive one of these faults at a time, so a seed selects at most one.
 _DAMAGE: Final = (ROT, LOSE_DISK, OLD_CATALOG)
@@ -43,9 +43,9 @@ _DAMAGE: Final = (ROT, LOSE_DISK, OLD_CATALOG)
 _COMMON: Final = [fault for fault in FAULTS if fault not in (*_DAMAGE, ETCD, PAIR)]
 
 #: This fraction of seeds has high-latency or low-bandwidth hosts. `--far` and `--line` override the values.
-_LINES_SHARE: Final = 0.25
+_SLOW_LINKS_SHARE: Final = 0.25
 _FAR_S: Final = (0.0, 0.02, 0.15)
-_LINES_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
+_LINK_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
 _PAIR_SHARE: Final = 0.15
 _HOT_SHARE: Final = 0.25
 _APPS_SHARE: Final = 0.1
@@ -122,52 +122,52 @@ class Options(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         unknown = [fault for fault in self.faults if fault not in FAULTS]
-        for possible, text in (
-            (not unknown, f"faults: {', '.join(unknown)} is none of {', '.join(FAULTS)}"),
-            (1 <= self.servers <= SERVERS_MAX, f"servers: {self.servers} is not within 1 and {SERVERS_MAX}"),
+        for is_valid, text in (
+            (not unknown, f"faults: unknown fault {', '.join(unknown)}; choose from {', '.join(FAULTS)}"),
+            (1 <= self.servers <= SERVERS_MAX, f"servers: must be 1 to {SERVERS_MAX}, got {self.servers}"),
             (
                 1 <= self.balancers <= BALANCERS_MAX,
-                f"balancers: {self.balancers} is not within 1 and {BALANCERS_MAX}",
+                f"balancers: must be 1 to {BALANCERS_MAX}, got {self.balancers}",
             ),
-            (1 <= self.clients <= 100, f"clients: {self.clients} is not within 1 and 100"),
-            (0 <= self.apps <= 100, f"apps: {self.apps} is not within 0 and 100"),
-            (0 <= self.holders <= 100, f"holders: {self.holders} is not within 0 and 100"),
-            (0 <= self.callers <= 100, f"callers: {self.callers} is not within 0 and 100"),
-            (1 <= self.copies <= 16, f"copies: {self.copies} is not within 1 and 16"),
+            (1 <= self.clients <= 100, f"clients: must be 1 to 100, got {self.clients}"),
+            (0 <= self.apps <= 100, f"apps: must be 0 to 100, got {self.apps}"),
+            (0 <= self.holders <= 100, f"holders: must be 0 to 100, got {self.holders}"),
+            (0 <= self.callers <= 100, f"callers: must be 0 to 100, got {self.callers}"),
+            (1 <= self.copies <= 16, f"copies: must be 1 to 16, got {self.copies}"),
             (
                 self.copies <= self.servers,
-                f"copies: {self.copies} copies need as many servers, there are {self.servers}",
+                f"copies: must not exceed the number of servers ({self.servers}), got {self.copies}",
             ),
-            (self.pages >= 4, f"pages: {self.pages} is less than the 4 of the largest batch"),
+            (self.pages >= 4, f"pages: must be at least 4 (the largest batch), got {self.pages}"),
             (
                 self.policy in POLICIES,
-                f"policy: {self.policy!r} is none of {', '.join(sorted(POLICIES))}",
+                f"policy: unknown policy {self.policy!r}; choose from {', '.join(sorted(POLICIES))}",
             ),
-            (0 < self.seconds <= 1e6, f"seconds: {self.seconds:g} is not within 0 and 1,000,000"),
-            (0 < self.calm_s <= 1e6, f"calm: {self.calm_s:g} is not within 0 and 1,000,000"),
-            (self.think_s > 0, f"think: {self.think_s:g} is not above 0"),
-            (self.fault_s > 0, f"fault-every: {self.fault_s:g} is not above 0"),
-            (0 < self.delay_s < inf, f"delay: {self.delay_s:g} is not above 0"),
-            (0 <= self.late_s < inf, f"late: {self.late_s:g} is not at least 0"),
-            (0 <= self.far_s < inf, f"far: {self.far_s:g} is not at least 0"),
-            (self.line_bytes_s >= 1000, f"line: {self.line_bytes_s:g} is not at least 1,000"),
-            (0 < self.fsync_s < inf, f"fsync: {self.fsync_s:g} is not above 0"),
-            (self.hwm >= 1, f"hwm: {self.hwm} is not at least 1"),
-            (self.log_max >= 1, f"log: {self.log_max} is not at least 1"),
+            (0 < self.seconds <= 1e6, f"seconds: must be over 0 and at most 1,000,000, got {self.seconds:g}"),
+            (0 < self.calm_s <= 1e6, f"calm: must be over 0 and at most 1,000,000, got {self.calm_s:g}"),
+            (self.think_s > 0, f"think: must be greater than 0, got {self.think_s:g}"),
+            (self.fault_s > 0, f"fault-every: must be greater than 0, got {self.fault_s:g}"),
+            (0 < self.delay_s < inf, f"delay: must be finite and greater than 0, got {self.delay_s:g}"),
+            (0 <= self.late_s < inf, f"late: must be finite and at least 0, got {self.late_s:g}"),
+            (0 <= self.far_s < inf, f"far: must be finite and at least 0, got {self.far_s:g}"),
+            (self.line_bytes_s >= 1000, f"line: must be at least 1,000 bytes/s, got {self.line_bytes_s:g}"),
+            (0 < self.fsync_s < inf, f"fsync: must be finite and greater than 0, got {self.fsync_s:g}"),
+            (self.hwm >= 1, f"hwm: must be at least 1, got {self.hwm}"),
+            (self.log_max >= 1, f"log: must be at least 1, got {self.log_max}"),
             (
                 0 <= self.max_stale_s < inf,
-                f"max-stale: {self.max_stale_s:g} is not at least 0",
+                f"max-stale: must be finite and at least 0, got {self.max_stale_s:g}",
             ),
-            (self.places in PLACES, f"places: {self.places!r} is none of {', '.join(PLACES)}"),
-            (self.regions >= 1, f"regions: {self.regions} is not at least 1"),
-            (0 <= self.large <= 1, f"large: {self.large:g} is not within 0 and 1"),
+            (self.places in PLACES, f"places: must be one of {', '.join(PLACES)}, got {self.places!r}"),
+            (self.regions >= 1, f"regions: must be at least 1, got {self.regions}"),
+            (0 <= self.large <= 1, f"large: must be between 0 and 1, got {self.large:g}"),
             (
                 LOSE_DISK not in self.faults or self.copies >= 2,
-                "faults: lose-disk loses the only copy where copies is 1",
+                "faults: lose-disk would destroy the only replica; use at least 2 copies",
             ),
-            (ROT not in self.faults or self.copies >= 2, "faults: rot takes the only copy where copies is 1"),
+            (ROT not in self.faults or self.copies >= 2, "faults: rot requires at least 2 copies, got 1"),
         ):
-            if not possible:
+            if not is_valid:
                 raise ConfigError(text)
 
     @property
@@ -181,12 +181,12 @@ class Options(Struct, frozen=True, kw_only=True):
         return " ".join(f"{name}={_plain(value)}" for name, value in asdict(self).items())
 
 
-def drawn(seed: int, **said: Any) -> Options:
+def drawn(seed: int, **overrides: Any) -> Options:
     """Return the options derived from a seed, with the given overrides. Raise ConfigError if they are
     invalid."""
     rng = Random(f"options {seed}")
-    said = {name: value for name, value in said.items() if value is not None}
-    unknown = sorted(set(said) - {field.name for field in fields(Options)})
+    overrides = {name: value for name, value in overrides.items() if value is not None}
+    unknown = sorted(set(overrides) - {field.name for field in fields(Options)})
     if unknown:
         raise ConfigError(f"no such option: {', '.join(unknown)}")
     servers = rng.choice([3, 3, 3, 4, 5])
@@ -214,18 +214,18 @@ def drawn(seed: int, **said: Any) -> Options:
         "rebalance": rng.random() < 0.3,
     }
     # Adjust the random values to fit the overrides. Overrides that conflict with each other are an error.
-    if "servers" in said:
-        values["copies"] = max(1, min(values["copies"], said["servers"]))
-    if "copies" in said:
-        values["servers"] = max(values["servers"], min(said["copies"], SERVERS_MAX))
-    balancers = said.get("balancers", Random(f"balancers {seed}").choice([1, 1, 1, 1, 3]))
+    if "servers" in overrides:
+        values["copies"] = max(1, min(values["copies"], overrides["servers"]))
+    if "copies" in overrides:
+        values["servers"] = max(values["servers"], min(overrides["copies"], SERVERS_MAX))
+    balancers = overrides.get("balancers", Random(f"balancers {seed}").choice([1, 1, 1, 1, 3]))
     if balancers > 1:
         values["faults"] += (ETCD, ETCD)
     if Random(f"pair {seed}").random() < _PAIR_SHARE:
         values["faults"] += (PAIR,)
     lines = Random(f"lines {seed}")
-    if lines.random() < _LINES_SHARE:
-        values |= {"far_s": lines.choice(_FAR_S), "line_bytes_s": lines.choice(_LINES_BYTES_S)}
+    if lines.random() < _SLOW_LINKS_SHARE:
+        values |= {"far_s": lines.choice(_FAR_S), "line_bytes_s": lines.choice(_LINK_BYTES_S)}
         # A tiny socket queue would drop messages that are waiting for a slow link.
         values["hwm"] = 1000
     where = Random(f"where {seed}")
@@ -238,11 +238,11 @@ def drawn(seed: int, **said: Any) -> Options:
         "holders": 2 if Random(f"holders {seed}").random() < _HOLDERS_SHARE else 0,
         "callers": 6 if Random(f"callers {seed}").random() < _CALLERS_SHARE else 0,
     }
-    if "regions" in said and values["places"] != ROOMS:
+    if "regions" in overrides and values["places"] != ROOMS:
         values["places"] = REGIONS
     stale_s = Random(f"stale {seed}").choice([0.0, 0.0, 0.5, 4.0])
-    values |= {"balancers": balancers, "max_stale_s": stale_s} | said
-    if values["copies"] == 1 and "faults" not in said:
+    values |= {"balancers": balancers, "max_stale_s": stale_s} | overrides
+    if values["copies"] == 1 and "faults" not in overrides:
         values["faults"] = tuple(fault for fault in values["faults"] if fault not in (ROT, LOSE_DISK))
     return Options(**values)
 
