@@ -1,8 +1,4 @@
-"""dws sim fuzz, replay, scale: seeds played through the simulator.
-
-What lives here: flags, processes that share the seeds, and what is printed.
-What must not: the simulation (dws.sim).
-"""
+"""The `dws sim fuzz` command, and the replay of a single seed for `dws sim replay`."""
 
 import gc
 import json
@@ -26,14 +22,14 @@ if TYPE_CHECKING:
     from dws.sim.fuzz import Verdict
     from dws.sim.options import Options
 
-#: Random starts are below this, so that seeds are short to write.
+#: A random first seed is below this limit, so that seeds are short enough to type.
 _START_MAX: Final = 10_000_000
 _SEEDS_MAX: Final = 10_000_000
 _JOBS_MAX: Final = 64
-#: Objects made between two collections of garbage. A run makes many and drops few: with the usual 700 a tenth
-#: of the time goes into looking for what is not there, and with many more memory outgrows the caches.
+#: The garbage collection threshold, in allocations. A run creates many objects and frees few, so Python's
+#: default of 700 wastes a tenth of the time. With a much higher value, memory use outgrows the CPU caches.
 _COLLECT_EVERY: Final = 20_000
-#: Seeds that one process plays before it says how they went.
+#: The maximum number of seeds that a worker process runs before it reports their results.
 _CHUNK_MAX: Final = 200
 _SHOWN_MAX: Final = 10
 
@@ -58,7 +54,7 @@ def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, 
     return names
 
 
-#: Flags that override what a seed draws; their names are those of dws.sim.options.Options.
+#: Flags that override the values derived from a seed. Their names match dws.sim.options.Options.
 _FLAGS: Final = (
     click.option("--servers", type=int, metavar="N", help="Web servers."),
     click.option("--balancers", type=int, metavar="N", help="One, or several that share a log."),
@@ -110,7 +106,7 @@ def _drawn(seed: int, said: dict[str, Any]) -> "Options":
 
 
 def _as_flags(said: dict[str, Any]) -> list[str]:
-    """The said options once more, for another process or a person to say."""
+    """Convert option overrides back into command-line flags, for a worker process or for the user to copy."""
     flags = {parameter.name: parameter.opts[0] for parameter in fuzz.params if parameter.name}
     words = []
     for name, value in said.items():
@@ -143,7 +139,7 @@ seed to a line of code."""
 @click.option("--lines", is_flag=True, hidden=True, help="One line of JSON for each seed.")
 @run_options
 def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, **said: Any) -> int:
-    """Play many seeds: random work, random faults, then rest; and look whether every promise was kept."""
+    """Run many simulations with random workloads and faults, and check the cluster's invariants."""
     if start is None:
         start = random.randrange(_START_MAX)
     _drawn(start, said)
@@ -166,7 +162,7 @@ def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, 
                     _show_failure(found, said)
             _progress(sum(counts.values()), seeds)
     finally:
-        # After Ctrl-C, too: hours may have gone into it.
+        # Print the summary after Ctrl-C too, because the run may have taken hours.
         _progress(0, 0)
         spent_s = max(1e-9, _cpu_s() - cpu_s)
         told = ", ".join(f"{count:,} {kind}" for kind, count in counts.items()) or "none played"
@@ -180,7 +176,7 @@ def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, 
 def _played(
     start: int, seeds: int, jobs: int, said: dict[str, Any], play_all: bool
 ) -> Iterator[dict[str, Any]]:
-    """What became of each seed, in any order; ends soon after a failure unless all are to be played."""
+    """Yield the result of each seed, in any order. Stop soon after a failure unless `play_all` is set."""
     if jobs == 1:
         for seed in range(start, start + seeds):
             found = _play(seed, said)
@@ -248,11 +244,10 @@ def _cpu_s() -> float:
     return times.user + times.system + times.children_user + times.children_system
 
 
-# -- replay ------------------------------------------------------------------------------
 
 
 def replay_seed(seed: int, trace: bool, said: dict[str, Any]) -> int:
-    """Play one seed once more, and tell how it went."""
+    """Run one seed again, print the result, and return the exit code."""
     from dws.sim.fuzz import EXIT_CODES, OK, run
     from dws.sim.narrator import narrate
 

@@ -1,8 +1,4 @@
-"""A recording of a node played back: what `dws sim replay FILE` prints.
-
-What lives here: the report, and the events that --events shows. What must not:
-playing (dws.sim.incident), and seeds (fuzz.py).
-"""
+"""Replays a node's recording and prints the report for `dws sim replay FILE`."""
 
 import sys
 from collections.abc import Iterator
@@ -28,7 +24,7 @@ _BYTES_SHOWN: Final = 8
 
 
 def replay_file(path: Path, events: tuple[int, int] | None) -> int:
-    """Play a recording, show these events of it (numbers, both included), and tell how it went."""
+    """Replay a recording, print the events in the inclusive range `events`, and return the exit code."""
     from dws.sim.incident import Player
 
     with path.open("rb") as file:
@@ -52,7 +48,7 @@ def replay_file(path: Path, events: tuple[int, int] | None) -> int:
 
 
 def events_of(text: str) -> tuple[int, int]:
-    """`120` or `120-130`; click.UsageError for anything else."""
+    """Parse an event range such as `120` or `120-130`. Raise click.UsageError if it is invalid."""
     first, _, last = text.partition("-")
     if not (first.isdecimal() and (last or first).isdecimal()) or int(first) > int(last or first):
         raise click.UsageError(f"--events {text!r}: wanted is a number, or two as in 120-130")
@@ -90,7 +86,6 @@ def _verdict_text(verdict: "Verdict") -> str:
     return f"{same}; the recording ends: {output.printable(verdict.end)}"
 
 
-# -- events ------------------------------------------------------------------------------------
 
 
 def step_text(step: "Step", player: "Player") -> str:
@@ -102,7 +97,7 @@ def step_text(step: "Step", player: "Player") -> str:
 
 
 def _text(value: Any) -> str:
-    """A value as source code would have it, long bytes and lists cut short."""
+    """Format a value like a Python expression, truncating long bytes and long output."""
     text = _short(value)
     return text if len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…"
 

@@ -1,8 +1,4 @@
-"""dws sim replay: a seed, or a recording of a real node, once more.
-
-What lives here: which of the two it is. What must not: how either is played
-(dws.cli.fuzz, dws.cli.incident).
-"""
+"""The `dws sim replay` command, which replays either a simulation seed or a recording of a real node."""
 
 from pathlib import Path
 from typing import Any
@@ -42,7 +38,7 @@ Exit codes:
 @click.option("--events", metavar="N[-N]", help="Of a recording: show these events and their effects.")
 @run_options
 def replay(what: str, trace: bool, events: str | None, **said: Any) -> int:
-    """Play a seed, or a recording of a node, again: the same events, byte by byte."""
+    """Replay a simulation seed or a node's recording, reproducing exactly the same events."""
     if what.isascii() and what.isdecimal():
         if events is not None:
             raise click.UsageError("--events is for recordings; a seed is told by --trace")

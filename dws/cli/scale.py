@@ -1,8 +1,4 @@
-"""dws sim scale: a large simulated cluster on one core.
-
-What lives here: flags and what is printed. What must not: the simulation
-(dws.sim.scale).
-"""
+"""The `dws sim scale` command, which simulates a large cluster on one CPU core."""
 
 import resource
 import sys
@@ -17,7 +13,7 @@ from dws.errors import ConfigError
 if TYPE_CHECKING:
     from dws.sim.scale import Stage
 
-# getrusage tells kilobytes, but bytes on a Mac.
+# getrusage reports kilobytes, except on macOS, where it reports bytes.
 _MAXRSS_IN_A_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
 
 
@@ -44,7 +40,7 @@ def scale(
     servers: int, pages: int, copies: int, clients: int, seconds: float, regions: int, kill: int | None,
     seed: int,
 ) -> int:  # fmt: skip
-    """Start a large cluster, let it work, kill servers and wait until all copies are made again."""
+    """Simulate a large cluster: run a workload, kill servers, and wait until all replicas are restored."""
     from dws.sim.fuzz import BROKEN, EXIT_CODES, RESTLESS, NoConvergence
     from dws.sim.observer import BrokenInvariant
     from dws.sim.options import NONE, REGIONS, Options

@@ -1,15 +1,11 @@
-"""dws sim: the production machines and policies in virtual time.
-
-What lives here: the group and its list of commands. What must not: any command's
-work: a module each beside this one.
-"""
+"""The `dws sim` command group. Each subcommand is in its own module and is imported on demand."""
 
 from importlib import import_module
 from typing import Final
 
 import click
 
-# Command → module below dws.cli and the command's name in it. The order is that of --help.
+# Command → (module in dws.cli, attribute name). --help lists the commands in this order.
 _COMMANDS: Final = {
     "fuzz": ("fuzz", "fuzz"),
     "replay": ("replay", "replay"),
@@ -40,4 +36,4 @@ Examples:
 """,
 )
 def sim() -> None:
-    """Run the cluster's own code in virtual time: what would happen, and what did."""
+    """Simulate a cluster in virtual time with the production code, or replay a node's recording."""

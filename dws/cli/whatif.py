@@ -1,8 +1,4 @@
-"""dws sim whatif: a load under one policy or another, with servers that nobody has yet.
-
-What lives here: flags, the report, and the line of progress. What must not: the
-model (dws.sim.whatif and what it names).
-"""
+"""The `dws sim whatif` command, which compares load-balancing policies on a modelled cluster."""
 
 import re
 import sys
@@ -24,7 +20,7 @@ if TYPE_CHECKING:
 
 _TIME: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(s|ms|us|µs)?")
 _TIME_UNITS: Final = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, None: 1.0}
-#: Options that a recording answers itself.
+#: Options that conflict with --trace, because the trace determines their values.
 _OF_THE_TRACE: Final = ("rate", "skew", "pages", "requests")
 
 
@@ -95,7 +91,8 @@ what the model leaves out.
 @json_option
 @pass_session
 def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags: Any) -> int:
-    """Compare policies under a load: balance, waits, and the repair after losing 1 % of the servers."""
+    """Compare load-balancing policies by fairness, wait times, and repair time after losing 1 % of servers.
+    """
     from dws.sim.whatif import Study, run
 
     given = {name: value for name, value in flags.items() if value is not None}
@@ -124,7 +121,8 @@ def _recorded(trace: Path) -> "Demand":
 
 @contextmanager
 def _progress() -> "Iterator[Progress]":
-    """One line on a terminal that says what is done; on anything else, nothing."""
+    """Yield a callback that updates a progress line on stderr, or does nothing if stderr is not a terminal.
+    """
     is_shown = sys.stderr.isatty()
 
     def progress(what: str, share: float) -> None:
@@ -138,7 +136,6 @@ def _progress() -> "Iterator[Progress]":
             click.echo("\r\x1b[K", nl=False, err=True)
 
 
-# -- the report --------------------------------------------------------------------------------
 
 
 def report(findings: "Findings") -> str:
@@ -182,7 +179,7 @@ def _row(outcome: "Outcome") -> tuple[str, ...]:
 
 
 def _doubts(findings: "Findings") -> list[str]:
-    """What makes figures mean less than they seem to."""
+    """Return warnings about conditions that make the study's results misleading."""
     study = findings.study
     doubts = []
     if findings.holders_needed > study.copies:
@@ -200,5 +197,5 @@ def _doubts(findings: "Findings") -> list[str]:
     return doubts
 
 
-#: So many heartbeats a server should be heard of before figures are believed.
+#: The results are only reliable if the run lasts at least this many heartbeat intervals.
 _BEATS_MIN: Final = 8

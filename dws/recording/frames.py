@@ -1,23 +1,17 @@
-"""The format of a recording of what happened to a node.
+"""The file format of node recordings.
 
-What lives here: what is written of a machine's start, of every event and of what
-the machine did. What must not: writing it (recorder.py), files
-(nodes/recording.py), and playing it back (incident.py).
+A recording is a sequence of frames. Each has a u32 length, an 8-byte checksum of this and all earlier frames,
+and a msgpack array. The start frame comes first, then a balancer's catalog records, one frame per event, and
+an end frame.
 
-A recording is a sequence of frames: u32 length, 8 bytes of checksum over the frame
-and all before it, then a msgpack array: first the start, then records of the
-catalog if it is a balancer's, `Happened` for each event, and `Ended`.
+Every input of the state machine is recorded, so that it can be replayed:
+- Events and their times. A reply's tag belongs to the state machine, so only its sequence number is stored.
+- The results of store reads during each event, in order.
+- Changes made by lookups (server loads) and page reads (load counters) since the previous event. These are
+  direct method calls on the data plane, and recording each one would cost more than the call itself. Only a
+  lookup that reports a failing server is recorded individually.
 
-Whatever a machine is given is recorded, so that it can be given again:
-  - events, with their times. An answer's tag is the machine's own; recorded is
-    which of the tags that it gave out it was;
-  - what it read of its store meanwhile, in order;
-  - what lookups and reads changed since the event before. These are the data plane:
-    they are methods, not events, and recording each would cost more than itself.
-    Of lookups that is the loads, of reads the load book's tallies. A lookup that
-    complains of a server is recorded as itself.
-What the machine did is recorded as a digest of its effects. Left out of it are
-figures that the shell's sockets and the data plane count, which only reports show.
+The output is recorded as a digest of the effects, without the socket and data-plane counters in reports.
 """
 
 from collections.abc import Callable, Iterable
@@ -42,12 +36,11 @@ from dws.webserver.webserver import WebServer
 
 VERSION: Final = 1
 PREFIX: Final = Layout(">I8s")
-#: Over the largest event: a message and its data frame.
+#: The frame size limit, above the largest event (a message plus its data). A larger frame ends the recording.
 FRAME_MAX_BYTES: Final = 64 << 20
 _DIGEST_BYTES: Final = 8
 
 
-# -- frames ------------------------------------------------------------------------------
 
 
 class _Frame(Struct, array_like=True):
@@ -55,7 +48,7 @@ class _Frame(Struct, array_like=True):
 
 
 class BalancerStart(_Frame, tag="balancer"):
-    """How a balancer began; the catalog's records follow. code: a digest over the machines' sources."""
+    """The first frame of a balancer's recording. `code` is a digest of the state machines' source code."""
 
     version: int
     software: str
@@ -84,10 +77,13 @@ class Records(_Frame, tag="records"):
 
 
 class Happened(_Frame, tag="event"):
-    """kind: the event's class; empty: the machine was made. changed: what its data plane changed before.
+    """One recorded event.
 
-    reads: (what, value) of each read of a store; a value of nil is that of the last read of the same.
-    raised: how the machine failed at it, if it did; then there are no effects.
+    Attributes:
+        kind: The event's class name, or "" for the creation of the state machine.
+        changed: The changes that the data plane made before this event.
+        reads: The (method name, result) of each store read. A nil result repeats that method's last result.
+        raised: The exception that the state machine raised, if any. In that case there are no effects.
     """
 
     kind: str
@@ -111,7 +107,8 @@ NOTHING: Final = Raw(encode(None))
 
 
 class Chain:
-    """Checksums, each over its frame and all before it: a frame that was changed or moved is found."""
+    """Chained checksums. Each covers its frame and all earlier ones, which detects changed or moved frames.
+    """
 
     def __init__(self) -> None:
         self.last = bytes(8)
@@ -121,13 +118,13 @@ class Chain:
         return self.last
 
 
-# -- what is in an event -----------------------------------------------------------------------
 
 
 class Shape(Struct):
-    """An event class and how each of its fields is read back.
+    """An event class and the decoders for its fields.
 
-    needed: fields without a default. The others may be missing: they are younger than some recordings."""
+    `needed` counts the fields without a default. The other fields may be missing from older recordings.
+    """
 
     make: Callable[..., Any]
     needed: int
@@ -136,7 +133,7 @@ class Shape(Struct):
 
 
 def _tagged() -> Any:
-    """All wire messages that say what they are, between any two nodes."""
+    """Return a union type of all tagged wire messages."""
     found = [each for each in vars(messages).values() if isinstance(each, type) and issubclass(each, Struct)]
     union: Any = None
     for each in found:
@@ -170,13 +167,12 @@ def _shapes(union: Any) -> dict[str, Shape]:
     return shapes
 
 
-#: A lookup that complained of servers: no event, but it leads to probes.
+#: The recorded kind for a lookup that reports failing servers. It is not an event, but it triggers probes.
 COMPLAINT: Final = "Complaint"
 BALANCER_EVENTS: Final = _shapes(balancer_events.Event)
 WEBSERVER_EVENTS: Final = _shapes(webserver_events.Event)
 
 
-# -- what is read of a store ----------------------------------------------------------------------
 
 
 def _reads(store: Any, names: Iterable[str]) -> dict[str, Callable[[bytes], Any]]:
@@ -188,21 +184,20 @@ def _reads(store: Any, names: Iterable[str]) -> dict[str, Callable[[bytes], Any]
     return decoders
 
 
-#: Nor those of the data plane, which no event leads to.
+#: Store methods that are not recorded: those that read nothing, and data-plane reads, which no event causes.
 _NO_READS: Final = ("commit", "close", "get_each")
 PAGE_STORE_NAMES: Final = tuple(
     name for name in vars(PageStore) if not name.startswith("_") and name not in _NO_READS
 )
 READS: Final = _reads(PageStore, PAGE_STORE_NAMES) | _reads(CatalogStore, ("outcome", "knows_start"))
-#: Properties, read at almost every event and mostly the same.
+#: Store properties that are read at almost every event and rarely change.
 STEADY: Final = ("identity", "number")
 
 
-# -- what a machine did --------------------------------------------------------------------------
 
 
 def digest_of(effects: Effects) -> bytes:
-    """Of all effects in their order; empty if there are none."""
+    """Return a digest of the effects in order, or b"" if there are none."""
     if not effects:
         return b""
     plain = [(type(effect).__name__, _without_counts(effect)) for effect in effects]
@@ -212,36 +207,35 @@ def digest_of(effects: Effects) -> bytes:
 def _without_counts(effect: Effect) -> Effect:
     message = getattr(effect, "message", None)
     if isinstance(message, ClusterStatus):
-        # Apps and other balancers are known outside the machine that is recorded.
+        # Data about apps and other balancers comes from outside the recorded state machine.
         own = replace(message, counters={}, choices=[], lookups=0, apps=[], balancers=[], log="")
         return replace(effect, message=own)
     if isinstance(message, NodeStatsAre):
         bare = replace(message, counters={}, hot=[], hot_last=[], response=[], demand=[])
         return replace(effect, message=bare)
     if isinstance(message, Because):
-        # Which server would be chosen next depends on how many were before.
+        # The next chosen server depends on the number of earlier lookups, which are not recorded.
         return replace(effect, message=replace(message, chosen=""))
     return effect
 
 
-# -- what the data plane changes ---------------------------------------------------------------
 
 
 class Changes(Protocol):
-    """What is changed between two events by methods that are no events."""
+    """Tracks the state that data-plane calls (lookups and page reads) change between two events."""
 
     def take(self) -> Raw:
-        """What changed since `settle`; nil if nothing did."""
+        """Return the encoded changes since the last `settle`, or nil if there are none."""
 
     def settle(self) -> None:
-        """An event was handled: what it changed follows from it."""
+        """Reset the baseline after an event. The event's own changes are reproduced by replaying it."""
 
     def put(self, changed: Raw) -> None:
-        """Change the same, in another machine."""
+        """Apply recorded changes to the state machine that is being replayed."""
 
 
 class LoadChanges:
-    """Lookups assign: download loads that changed, by server number."""
+    """Tracks the changes that lookups make to the balancer's per-server download loads."""
 
     _decode = staticmethod(msgspec.msgpack.Decoder(list[tuple[int, float]] | None).decode)
 
@@ -266,7 +260,7 @@ class LoadChanges:
 
 
 class BookChanges:
-    """Reads are counted: the book's tallies, if they changed."""
+    """Tracks the changes that page reads make to a web server's load counters."""
 
     _decode = staticmethod(msgspec.msgpack.Decoder(list[float] | None).decode)
 

@@ -1,8 +1,4 @@
-"""What stands between a shell and its machine while what happens is recorded.
-
-What lives here: `Recorder`. What must not: the format (frames.py), and files:
-frames go to a `Sink` (nodes/recording.py).
-"""
+"""A wrapper between a node's I/O layer and its state machine that records every input to a `Sink`."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, Protocol
@@ -42,22 +38,22 @@ _TEXT_MAX: Final = 2_000
 
 class Sink(Protocol):
     def write(self, frame: bytes) -> bool:
-        """False: it was not written, and only the last frame will be."""
+        """Write a frame. Return False if it was not written; after that, only `finish` can write."""
 
     def finish(self, frame: bytes, reason: str) -> None:
-        """The last frame, for which there is always room."""
+        """Write the final frame, for which space is always reserved."""
 
     def flush(self) -> None: ...
 
 
 class Recorder:
-    """Between a shell and its machine: `handle` instead of the machine's own.
+    """Records a state machine's inputs. The I/O layer calls `handle` here instead of on the state machine.
 
-    1. Make one with the start.
-    2. Make the machine of `records(…)`, `noting(…)` or `reading(…)` of its store.
-    3. `begin(machine)`; from then on `handle`, and a balancer's `locate`.
-    4. `end(reason)`.
-    Once the sink takes no more, only the machine is left.
+    1. Create the recorder with a start frame.
+    2. Create the state machine, wrapping its store with `records`, `noting` or `reading`.
+    3. Call `begin(machine)`. From then on, use `handle` and, for a balancer, `locate`.
+    4. Call `end(reason)`.
+    Once the sink is full, calls are passed to the state machine without being recorded.
     """
 
     def __init__(self, sink: Sink, start: BalancerStart | WebServerStart) -> None:
@@ -66,7 +62,7 @@ class Recorder:
         self._recording = True
         self._machine: Any = None
         self._handle: Callable[[Any, float], Effects]
-        self._inside = True  # so that what the machine reads while it is made is noted
+        self._inside = True  # also record the reads made while the state machine is being created
         self._reads: list[tuple[str, Raw]] = []
         self._steady: dict[str, Any] = {}
         self._tags: dict[int, _Tag] = {}
@@ -75,10 +71,8 @@ class Recorder:
         self._start = start
         self._write(start)
 
-    # -- what the machine is made of -----------------------------------------------------
-
     def records(self, records: Iterable[Record]) -> Iterator[Record]:
-        """The same, recorded on their way into the machine."""
+        """Yield the catalog records unchanged, writing them to the recording as they pass."""
         group: list[Record] = []
         for record in records:
             group.append(record)
@@ -90,7 +84,7 @@ class Recorder:
             self._write(Records(group))
 
     def noting(self, name: str, read: Callable[..., Any]) -> Callable[..., Any]:
-        """The same reading method, its answers recorded while an event is handled."""
+        """Wrap a store's read method so that its results are recorded while an event is being handled."""
 
         def noted(*arguments: Any) -> Any:
             value = read(*arguments)
@@ -101,7 +95,7 @@ class Recorder:
         return noted
 
     def reading(self, store: PageStore) -> PageStore:
-        """The same store, what the machine reads of it recorded while an event is handled."""
+        """Wrap a page store so that its reads are recorded while an event is being handled."""
         recorded: Any = _ReadStore(self, store)
         return recorded  # type: ignore[no-any-return]
 
@@ -119,10 +113,8 @@ class Recorder:
         self._note("", self._start.now, [], NOTHING, [])
         self._sink.flush()
 
-    # -- what happens to it ----------------------------------------------------------------
-
     def handle(self, event: Any, now: float) -> Effects:
-        """The machine's, and noted."""
+        """Pass an event to the state machine, record it, and return the effects."""
         if not self._recording:
             return self._handle(event, now)
         assert self._changes is not None
@@ -149,7 +141,7 @@ class Recorder:
         return effects
 
     def locate(self, request: Locate, now: float) -> Located:
-        """A balancer's, which is not noted unless it complains."""
+        """Pass a lookup to the balancer. It is recorded only if it reports failing servers."""
         if request.avoid and self._recording:
             assert self._changes is not None
             changed = self._changes.take()
@@ -158,7 +150,7 @@ class Recorder:
         return located
 
     def end(self, reason: str) -> None:
-        """Nothing is recorded any more, for a reason that the recording tells."""
+        """Stop recording, and write `reason` to the end frame."""
         if self._recording:
             self._recording = False
             self._tags.clear()
@@ -166,7 +158,8 @@ class Recorder:
             self._sink.finish(PREFIX.pack(len(body), self._chain.next(body)) + body, reason)
 
     def _fields(self, event: Any) -> list[Raw]:
-        """Before the event is handled, since the machine may keep and change what is in it."""
+        """Encode an event's fields. Call this before handling the event, as the state machine may modify
+        them."""
         return [
             Raw(encode(self._take_back(value) if name == "tag" else value))
             for name, value in zip(event.__struct_fields__, msgspec.structs.astuple(event), strict=True)
@@ -190,11 +183,9 @@ class Recorder:
             self._chain.last = before
             self.end("the recording is as long as it may be")
 
-    # -- tags ------------------------------------------------------------------------------
-
     def _give(self, tag: tuple[Any, ...]) -> None:
         self._tags_given += 1
-        # Several effects may carry one and the same tuple; which of them is answered makes no difference.
+        # Several effects may share one tag tuple. It does not matter which of them a reply belongs to.
         given = self._tags.setdefault(id(tag), _Tag(tag, 0, 0))
         given.number = self._tags_given
         given.open += 1
@@ -211,13 +202,13 @@ class Recorder:
 
 
 class _Tag(Struct):
-    tag: tuple[Any, ...]  # keeps the tuple, and so its id, alive
+    tag: tuple[Any, ...]  # this reference keeps the tuple alive, so that its id is not reused
     number: int
     open: int
 
 
 class _ReadStore:
-    """A page store, every read of which is noted."""
+    """A page store wrapper that records the results of reads."""
 
     def __init__(self, recorder: Recorder, store: PageStore) -> None:
         self._recorder = recorder

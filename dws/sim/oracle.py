@@ -1,12 +1,8 @@
-"""What must always hold, and the judge of it: sees everything, keeps its own account, and compares.
+"""The simulator's oracle, which observes every event and checks the invariants listed in `rules.RULES`.
 
-What lives here: the invariants, each with a name (rules.py). What must not: how a
-cluster comes to break them (faults.py, workload.py), or when it has come to rest
-(fuzz.py).
-
-Most are judged at the event that could break them, at the cost of what that event
-touched; those about everything every thousand events and at the end. The account
-rests on what is durable on the simulated disks, never on what a machine believes.
+Most invariants are checked at the event that could break them, looking only at the state that the event
+touched. Cluster-wide invariants are checked every thousand events and at the end. The oracle relies on the
+durable contents of the simulated disks, never on a state machine's own view.
 """
 
 from math import inf
@@ -60,13 +56,13 @@ from patterns.jobs import HEADER, HEADER_BYTES
 from patterns.sim.network import Way
 
 _SHOWN: Final = 5
-#: A call's deadline is at most 10 s; then the outcome may be asked for as long again, by a client that may
-#: have been paused.
+#: The longest time that a client call may take. Its deadline is at most 10 s, querying its outcome may take
+#: as long again, and the client may be paused in between.
 _CALL_MAX_S: Final = 60.0
-#: The walk over all pages is left to the end where there are more.
+#: Above this many pages, the check of every page runs only at the end.
 _WALKED_PAGES: Final = 5_000
 _HISTORY_CALLS: Final = 5_000
-#: Requests that are remembered, to find those that are repeated.
+#: The number of requests remembered for detecting duplicates. Past it, the oldest is forgotten.
 _ASKED_MAX: Final = 10_000
 
 
@@ -79,25 +75,25 @@ class Oracle(Observer):
         self._durable: set[int] = set()
         self._handed = 0
         self._last_on: dict[str, int] = {}
-        """Page → the last decision on it, counted as they were handed over."""
+        """Page name → the sequence number, in submission order, of the last decision about that page."""
         self._died: dict[Call, int] = {}
-        """Call whose client died → the last decision of all by then."""
+        """Call whose client died → the sequence number of the last decision submitted before the death."""
         self._dropped: set[tuple[str, int]] = set()
         self._until: dict[Call, int] = {}
-        """Call that has ended → how many truths there were by then."""
+        """Finished call → the length of `world.truths` when the call ended."""
         self._newest: dict[tuple[str, str], int] = {}
-        """(Client that allows pages to be old, page) → the truth by which the newest version appeared that it
-        has seen or written."""
+        """(Client that allows stale reads, page) → the index in `world.truths` at which the newest version
+        that this client has read or written first appeared."""
         self._index_of: dict[Call, int] = {}
-        """Put or removal → the truth that it made."""
+        """Put or removal → the index of the catalog state that it produced in `world.truths`."""
         self._open: dict[Call, None] = {}
         self._asked: set[int] = set()
         self._replied: set[tuple[str, str, int, int]] = set()
         self._passed: dict[ServerNode, tuple[tuple[int, int], int]] = {}
-        """Server → its balancer's epoch and its own incarnation, and the last job of them."""
+        """Server → ((balancer epoch, server incarnation), number of the last job accepted for that pair)."""
         self._transfers: dict[str, None] = {}
         self._hello: Hello
-        """The last that the balancer took in."""
+        """The last Hello message that the balancer received."""
 
     def attach(self, world: World) -> None:
         self._world = world
@@ -106,10 +102,9 @@ class Oracle(Observer):
 
     @property
     def _is_old(self) -> bool:
-        """Whether the balancer is on an old copy of its catalog, whose word is no truth."""
+        """True while the balancer runs on an outdated catalog backup, so its replies are not authoritative.
+        """
         return self._world.faults.is_catalog_old
-
-    # -- starts ----------------------------------------------------------------------------
 
     def started(self, node: Any) -> None:
         world = self._world
@@ -122,13 +117,11 @@ class Oracle(Observer):
                 self._epochs[catalog.cluster] = catalog.epoch
 
     def crashed(self, node: Any) -> None:
-        """Its next life has seen nothing."""
+        """Forget which versions the node has seen, because a restarted client has no history."""
         self._newest = {key: index for key, index in self._newest.items() if key[0] != node.name}
 
-    # -- decisions -------------------------------------------------------------------------
-
     def handed(self, decision: Decision) -> None:
-        """Enough disks have the batch before its decision is as much as begun."""
+        """Check that a batch is stored on enough disks before its decision is submitted to the writer."""
         self._handed += 1
         parts = self._world.workload.parts(decision)
         if not parts:
@@ -144,18 +137,18 @@ class Oracle(Observer):
             require(disks >= call.copies, "copies", text)
 
     def _check_abandoned(self, decision: Decision, call: Call | None) -> None:
-        """What nobody waits for any more comes before all that was decided since, or not at all."""
+        """Check that a dead client's write does not take effect after a later write to the same page."""
         changed = [*(record.name for record in decision.puts), *decision.removes]
         if call in self._died:
             for name in changed:
                 text = f"{call.client} was gone when {name} was decided, and after that its {call.kind} is"
                 require(self._last_on.get(name, 0) <= self._died[call], "abandoned", text)
-        # A page that had the bytes already is decided on, too: its client is told that they are there.
+        # An unchanged page also counts as written, because its client is assured that the content is stored.
         for name in call.names if call is not None else changed:
             self._last_on[name] = self._handed
 
     def _has(self, disk: Any, record: Record) -> bool:
-        # What it found damaged and set aside it had promised, and the balancer may not have heard of it yet.
+        # A quarantined replica still counts: the server acknowledged it, and the balancer may not know yet.
         key = record.name, record.version
         held = disk.held.get(key) or disk.aside.get(key)
         return held is not None and held.record.digest == record.digest
@@ -206,8 +199,6 @@ class Oracle(Observer):
         text = f"version {version} names batch {batch.hex()[:8]} and before that {owner.hex()[:8]}"
         require(owner == batch, "version-reused", text)
 
-    # -- what the balancer says --------------------------------------------------------------
-
     def heard(self, message: Any) -> None:
         if isinstance(message, Hello):
             self._hello = message
@@ -231,7 +222,10 @@ class Oracle(Observer):
                 self._belief.check_following()
 
     def _check_welcome(self, hello: Hello) -> None:
-        """Of an old catalog's balancer: a hello that was long on its way says less than its sender knows."""
+        """Check that a balancer with an outdated catalog rejects a Hello that proves the catalog outdated.
+
+        A long-delayed Hello may be accepted, because it can predate its sender's newer knowledge.
+        """
         catalog = self._world.catalog
         knows = catalog.knows_start(hello.start_epoch, hello.start_nonce) or not hello.cluster
         text = f"a balancer on an old copy of the catalog welcomes {hello.name}, which says to know more"
@@ -242,8 +236,8 @@ class Oracle(Observer):
             return
         require(not self._is_old, "wrong-catalog", f"a drop is ordered of {server.server_name}")
         if job.start_nonce != server.disk.identity.start_nonce:
-            # It refuses that. The sender may not know yet that another balancer leads, which counts the
-            # copies without it; should the server drop anything all the same, that is judged then.
+            # The server will reject this job. The sender may be a deposed leader that does not know it yet,
+            # and the new leader counts replicas on its own. Any actual deletion is checked when it happens.
             return
         for each in job.records:
             self._check_drop(server, each.name, each.version)
@@ -255,7 +249,7 @@ class Oracle(Observer):
         machine = world.balancer.machine if world.balancer.up else None
         if isinstance(machine, Balancer):
             text = f"{name} {version} of an open batch is dropped from {server.server_name}"
-            # One that does not lead any more may not know yet that its batches never will be decided.
+            # A deposed leader may not know yet that its open batches will never commit.
             may_be_decided = epoch_of(version) == world.catalog.epoch
             require(not (may_be_decided and machine.batches.is_open(version)), "drop-open", text)
         if world.truth.get(name) == version:
@@ -269,11 +263,10 @@ class Oracle(Observer):
             require(copies >= self._promised(), "last-copy", text)
 
     def _promised(self) -> int:
-        """Unspoilt copies that each visible page has at any time."""
+        """Return the minimum number of uncorrupted replicas that every visible page must have at all times.
+        """
         faults = self._world.faults
         return self._world.options.copies - faults.lost_disks - (faults.rotting is not None)
-
-    # -- web servers ---------------------------------------------------------------------
 
     def server_committed(self, server: ServerNode, ops: list[PageStoreOp], results: list[OpResult]) -> None:
         for op, result in zip(ops, results, strict=True):
@@ -298,7 +291,8 @@ class Oracle(Observer):
         _, _, _, realm, epoch, incarnation, number = HEADER.unpack_from(frame)
         identity = server.disk.identity
         text = f"{server.server_name} takes job {number}, which is for another life of it, or of its balancer"
-        # A start is on the disk a moment before the server hears so; until then the job's nonce tells.
+        # A new epoch reaches the disk just before the server learns of it. Until then the job's nonce
+        # decides.
         epochs = identity.start_epoch, server.machine.epoch
         meant = (realm, incarnation) == (identity.cluster, identity.incarnation) and epoch in epochs
         require(meant, "stale-job", text)
@@ -309,8 +303,6 @@ class Oracle(Observer):
         job = decode_job(frame[HEADER_BYTES:])
         own = isinstance(job, Copy) and job.source.incarnation == identity.incarnation
         require(not own, "twice", f"{server.server_name} is to copy from itself")
-
-    # -- requests ------------------------------------------------------------------------
 
     def request(
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
@@ -328,8 +320,6 @@ class Oracle(Observer):
         self._replied.add(key)
         if self._repeats is not None:
             self._repeats.reply(endpoint, peer, request_id)
-
-    # -- clients -------------------------------------------------------------------------
 
     def called(self, call: Call) -> None:
         self._open[call] = None
@@ -365,8 +355,10 @@ class Oracle(Observer):
             require(failed, "conflict", text)
 
     def _moments(self, call: Call) -> list[dict[str, int]]:
-        """What was visible between the call's beginning and now. Before a write is durable nobody knows of
-        it, and a page's old version may be told until the balancer has heard that the new one is."""
+        """Return the catalog states that a call may have observed between its start and now.
+
+        A write is invisible until durable, and the old version may be served until the balancer learns that.
+        """
         world = self._world
         return world.truths[call.since :] if world.remembers else world.truths
 
@@ -396,7 +388,7 @@ class Oracle(Observer):
             self._check_order(call)
 
     def _check_order(self, call: Call) -> None:
-        """Of a client that may be told what was there before it asked: nothing older than it knows."""
+        """Check that a client that allows stale reads never reads a version older than one it has seen."""
         truths = self._world.truths
         keys = [(call.client, name) for name in call.names]
         newest = max(self._newest.get(key, 0) for key in keys)
@@ -419,10 +411,8 @@ class Oracle(Observer):
             return False
         return name not in call.got or self._world.contents.get((name, version)) == call.got[name]
 
-    # -- judging -------------------------------------------------------------------------
-
     def check(self) -> None:
-        """After every event: what became visible by it, and transfers of nodes that asked for something."""
+        """Check the pages that the last event made visible, and the transfers of nodes that sent requests."""
         self._belief.check_shown()
         self._belief.check_alone()
         if self._transfers:
@@ -442,7 +432,7 @@ class Oracle(Observer):
         world = self._world
         for call in self._open:
             took_s = world.now - call.began
-            # A read goes on for as long as bytes come.
+            # A read may continue for as long as data keeps arriving.
             in_time = took_s < _CALL_MAX_S or took_s < _CALL_MAX_S + 2 * world.slowest_read_s()
             text = f"{call.kind} {call.names} of {call.client} has not ended after {took_s:.0f} s"
             require(in_time, "deadline", text)
@@ -481,23 +471,23 @@ class Oracle(Observer):
 
 
 class Repeats:
-    """To ask again for what is on its way wastes a slow line.
+    """Detects repeated requests for data that is already in flight, which waste bandwidth on a slow link.
 
-    A holder that has brought something all the time since it was asked gives no reason to ask it again: the
-    answer is behind that. One that was silent for a while may be asked, and two operations of one client may
-    read the same page; so may a copy that the balancer had begin anew, by naming another source in between.
-    Judged where lines are slow.
+    If a server has been sending data continuously since a request, the reply is queued behind that data, and
+    the request must not be repeated. A repeat is allowed after the server was silent for a while, from
+    another operation of the same client, or when the balancer restarted a copy job by switching its source.
+    This check runs only in simulations with slow links.
     """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._asked: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
-        """(Node, operation, endpoint, what is asked) → the last request, and when."""
+        """(Node, operation, endpoint, request body) → the id and time of the last such request."""
         self._answers: dict[int, tuple[Way, int]] = {}
-        """Request → the way by which its answer comes, and its number among the messages on that way."""
+        """Request id → the connection that carries the reply, and the reply's sequence number on it."""
 
     def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
-        """Raises BrokenInvariant."""
+        """Record a read request. Raise BrokenInvariant if it repeats one whose reply is in flight."""
         if not isinstance(_decoded(body), Read | Fetch):
             return
         key = node, asker, endpoint, body
@@ -514,7 +504,7 @@ class Repeats:
             self._answers.pop(oldest, None)
 
     def reply(self, endpoint: str, peer: int, request_id: int) -> None:
-        """Is about to be sent."""
+        """Record the connection and queue position of a reply that is about to be sent."""
         way = self._world.network.bound[endpoint].way_to(peer)
         if way is not None and not way.is_full:
             self._answers[request_id] = way, way.delivered + way.unread + 1
@@ -524,4 +514,4 @@ def _decoded(body: bytes) -> object:
     try:
         return decode_page_request(body)
     except msgspec.MsgspecError:
-        return None  # it is for a balancer
+        return None  # the request is addressed to a balancer

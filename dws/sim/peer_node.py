@@ -1,8 +1,4 @@
-"""One of several balancers in virtual time: the shells of dws/nodes/one_of_several.py and shared_log.py.
-
-What lives here: carrying out what the production machines want of the store that balancers share, and of the
-own catalog. What must not: any decision.
-"""
+"""A simulated high-availability balancer, which connects the production state machines to etcd and a disk."""
 
 from collections.abc import Callable
 from random import Random
@@ -23,7 +19,7 @@ from dws.stores.interface import Decision, Step
 from dws.stores.shared_log import Transacted
 from patterns.request_reply import NO_REALM
 
-#: So short that the log is trimmed, and balancers fall behind it, within some seconds.
+#: These limits are so low that the shared log is trimmed, and balancers fall behind it, within a few seconds.
 PACE: Final = Pace(kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after_s=0.1)
 _AGAIN_S: Final = 0.3
 
@@ -43,7 +39,7 @@ class PeerNode(BalancerNode):
 
     @property
     def leads(self) -> bool:
-        """Whether nobody has taken over from it."""
+        """True if this balancer became the leader and no other balancer has taken over since."""
         return self.up and isinstance(self.machine, Balancer) and self.epoch == self.world.catalog.epoch
 
     def begin(self) -> None:
@@ -82,8 +78,6 @@ class PeerNode(BalancerNode):
         self.world.acted()
         self.world.checked(self.succession.check)
 
-    # -- the store that all share --------------------------------------------------------------
-
     def _do_transact(self, effect: Transact) -> None:
         def told(answer: Transacted | None, is_refused: bool) -> None:
             if answer is None:
@@ -99,8 +93,6 @@ class PeerNode(BalancerNode):
 
     def persist(self, decision: Decision) -> None:
         self.perform_log(self.succession.append(decision, self.now))
-
-    # -- the own catalog -----------------------------------------------------------------------
 
     def _do_take_in(self, effect: TakeIn) -> None:
         assert self.entries.submit("steps", effect.steps, 1), "entries are not bounded like that"
@@ -126,8 +118,6 @@ class PeerNode(BalancerNode):
         if self.succession.state == FOLLOWING:
             self.handle(Decided([decision for step in steps for decision in step.entry.decisions]))
         self.perform_log(self.succession.taken_in(steps, self.now))
-
-    # -- leading ---------------------------------------------------------------------------------
 
     def _lead(self) -> None:
         standby, world, disk = self.machine, self.world, self.disk
@@ -157,7 +147,7 @@ class PeerNode(BalancerNode):
             self.host.after(0.0, world.kill, self, _AGAIN_S)
 
     def _begin_on_copy(self) -> None:
-        """The leader's catalog, as it is now on its disk. Without one it tries again."""
+        """Copy the leader's durable catalog and restart. If no leader is available, restart to try again."""
         world, leader = self.world, self.world.balancer
         if leader is not self and isinstance(leader, PeerNode) and leader.up and not leader.host.paused:
             self.disk.take(leader.disk)
@@ -165,12 +155,13 @@ class PeerNode(BalancerNode):
 
     @property
     def has_all(self) -> bool:
-        """Whether its disk has all that the log says."""
+        """True if this balancer's disk has applied every entry of the shared log."""
         log = self.world.catalog
         return isinstance(log, SharedCatalogDisk) and self.disk.position == log.position
 
     @property
     def is_settled(self) -> bool:
-        """Whether its memory, too, has all that the log says, and it knows whether it leads."""
+        """True if this balancer has applied the whole log, also in memory, and knows whether it is the
+        leader."""
         is_taken_in = self.has_all and not len(self.entries)
         return self.up and is_taken_in and (self.leads or self.succession.state != LEADING)

@@ -1,8 +1,4 @@
-"""A program in virtual time, whose many callers share one client.
-
-What lives here: the production Gathering on a client's loop. What must not: which calls are made
-(workload.py), and whether what they are told is right (oracle.py).
-"""
+"""A simulated program whose many callers share one client, using the production request coalescer."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -22,7 +18,7 @@ class ProgramNode(ClientNode):
     def __init__(self, world: Surroundings, name: str, place: str = "") -> None:
         super().__init__(world, name, place=place)
         self.batches: dict[bytes, Sequence[Caller]] = {}
-        """Batch id → whose pages are in it, of all lives."""
+        """Batch id → the callers whose pages are in that batch. Kept across restarts."""
         self._new_id = partial(Random(f"batches of {name}").randbytes, 16)
 
     def begin(self) -> None:

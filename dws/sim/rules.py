@@ -1,14 +1,10 @@
-"""The invariants of a cluster, by name.
-
-What lives here: what must hold, in words, and how a breach is told. What must
-not: the judging (oracle.py).
-"""
+"""The names and descriptions of the invariants that the simulator checks."""
 
 from typing import Final
 
 from dws.sim.observer import BrokenInvariant
 
-#: Invariant → what must hold.
+#: Invariant name → description.
 RULES: Final = {
     "acknowledged": "what is told to be visible is on the catalog's disk, and as it was asked for",
     "told-failed": "a put or removal whose client was told that it failed never takes effect",
@@ -49,7 +45,7 @@ RULES: Final = {
 
 
 def require(holds: object, rule: str, text: str) -> None:
-    """Raises BrokenInvariant unless it holds."""
+    """Raise BrokenInvariant for `rule`, with the message `text`, if `holds` is false."""
     if not holds:
         assert rule in RULES
         raise BrokenInvariant(rule, text)

@@ -1,10 +1,7 @@
-"""A large cluster, with pages on its disks already, on one core.
+"""Simulates a large cluster with preloaded pages on one CPU core.
 
-What lives here: the making of a cluster that has been running for long, and what
-is measured of it: how long until every server is in sync, the work of some
-virtual seconds, and how long until a server's pages have all their copies again
-after it died. What must not: the nodes (they are those of every simulation), and
-the real clock (cli/scale.py).
+It measures the time until all servers are in sync, a few virtual seconds of client work, and the time to
+restore all replicas after servers die.
 """
 
 from collections.abc import Callable
@@ -38,7 +35,7 @@ _PATIENCE_S: Final = 600.0
 
 
 class Stage(Struct):
-    """One part of the run. virtual_s: how much virtual time it took."""
+    """The result of one stage of a scale run. `virtual_s` is the virtual time that the stage took."""
 
     name: str
     virtual_s: float
@@ -47,9 +44,10 @@ class Stage(Struct):
 
 
 def run(options: Options, pages: int, kill: int | None, told: Callable[[Stage], None], seed: int = 1) -> None:
-    """kill: how many servers die, region by region; None: those of one region, or one if there are none.
+    """Run the scale simulation, and call `report` with the result of each stage.
 
-    Raises ConfigError, and NoConvergence or BrokenInvariant if the cluster does not do what it should.
+    `kill` servers die, region by region. None kills one whole region, or one server if there are no regions.
+    Raise ConfigError for invalid arguments, and NoConvergence or BrokenInvariant if the cluster misbehaves.
     """
     if kill is None:
         kill = ceil(options.servers / options.regions) if options.places == REGIONS else 1
@@ -80,7 +78,7 @@ def run(options: Options, pages: int, kill: int | None, told: Callable[[Stage], 
 
 
 def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
-    """Put pages on the disks, and into the catalog, as if they had been put long ago."""
+    """Preload pages onto the disks and into the catalog, as if they had been uploaded long ago."""
     copies = world.options.copies
     head = world.catalog.open()
     held: list[list[Held]] = [[] for _ in world.servers]
@@ -110,7 +108,7 @@ def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYT
 
 
 def _drawn_holders(regions: list[list[int]], copies: int, rng: Random) -> list[int]:
-    """One server in each of so many regions; any servers where there are fewer."""
+    """Choose one random server in each of `copies` regions, or any servers if there are too few regions."""
     if len(regions) >= max(2, copies):
         return [rng.choice(region) for region in rng.sample(regions, copies)]
     return rng.sample(range(sum(map(len, regions))), copies)
@@ -148,13 +146,17 @@ def _in_sync(world: World) -> bool:
 
 
 def _is_spaced(world: World) -> bool:
-    """By the disks. Copies too many are not waited for: here nearly each is a group, and takes seconds."""
+    """Return True if the replicas on disk are spread over as many failure domains as possible.
+
+    Surplus replicas are ignored: nearly each is its own placement group here, and takes seconds to delete.
+    """
     resume_drained(world)
     return not too_near(world)
 
 
 def _has_copies(world: World) -> bool:
-    """As the balancer sees it, of live servers; and that it sees what the disks have."""
+    """Return True if the balancer sees enough live replicas of every page, and check that view against the
+    disks."""
     balancer = _balancer(world)
     here = {server.disk.identity.server for server in world.servers}
     members = balancer.members.by_number.items()

@@ -1,8 +1,4 @@
-"""A web server's process in virtual time: the shell of dws/nodes/webserver.py around the production machine.
-
-What lives here: carrying out effects and bringing events. What must not: any
-decision.
-"""
+"""A simulated web server, which feeds events to the production state machine and performs its effects."""
 
 from collections.abc import Callable
 from functools import partial
@@ -51,14 +47,14 @@ _FIGURES = Figures()
 
 
 def _asker(tag: object) -> object:
-    """Which of a server's transfers a request belongs to: several may want the same bytes."""
+    """Return a key for the transfer that sent a request. Several transfers may request the same bytes."""
     if isinstance(tag, SpanQuestion):
         return tag.key, tag.attempt
     return tag.key if isinstance(tag, Question) else None
 
 
 class ServerNode(Node):
-    """disk: outlives its lives. server_name: what it calls itself, another one after a lost disk."""
+    """A simulated web server. Its disk survives restarts; `server_name` changes when the disk is lost."""
 
     machine: WebServer
 
@@ -104,7 +100,7 @@ class ServerNode(Node):
         self._jobs = Socket(self.host, PULL, world.hwm)
         self._jobs.on_message = self._job_came
         self._jobs.bind(jobs)
-        # One PUB has all these connections in production; here a socket has one.
+        # Production uses one PUB socket for all balancers, but a simulated socket has only one connection.
         self._beats = [Socket(self.host, PUB, _BEATS_HWM) for _ in hosts]
         for host, beats in zip(hosts, self._beats, strict=True):
             beats.connect(f"tcp://{host}:{BEATS_PORT}")
@@ -145,8 +141,6 @@ class ServerNode(Node):
             perform[type(effect)](effect)
         self.world.touched(self.machine)
 
-    # -- events in -----------------------------------------------------------------------------
-
     def _page_asked(self, peer: int, frame: bytes, body: memoryview, data: Any) -> None:
         message = messages.decode_page_request(body)
         if isinstance(message, Fetch):
@@ -178,8 +172,6 @@ class ServerNode(Node):
             self.handle(BalancerUp(index))
             self.arm()
 
-    # -- effects out ---------------------------------------------------------------------------
-
     def _do_answer(self, effect: Answer) -> None:
         self.service.send(*self.service.replier.resolve(effect.token, encode(effect.message)))
 
@@ -200,7 +192,7 @@ class ServerNode(Node):
             self.handle(Written(effect.tag, OpResult(None, TryAgain.code, "the disk is behind")))
 
     def _do_inspect(self, effect: Inspect) -> None:
-        # A thread of its own, which nothing but the disk holds up.
+        # Production inspects pages in a separate thread, so only the disk delays it.
         self.host.after(self.world.fsync_s(self) / 4, self._inspect, effect)
 
     def _inspect(self, effect: Inspect) -> None:

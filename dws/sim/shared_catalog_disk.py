@@ -1,8 +1,4 @@
-"""The disk of one of several balancers: a SharedCatalogStore (dws/stores/interface.py) in memory.
-
-What lives here: taking in entries of the log, whole or not at all, and copies of another one. What must not:
-when a write begins and ends (peer_node.py).
-"""
+"""An in-memory SharedCatalogStore: the catalog disk of a high-availability balancer."""
 
 from collections.abc import Callable, Sequence
 from copy import copy
@@ -38,7 +34,7 @@ class SharedCatalogDisk(CatalogDisk):
                 self._coming[each.batch] = RememberedBatch(each.version, self.clock() + each.keep_s)
 
     def write_steps(self, steps: Sequence[Step]) -> None:
-        """Begin to take in entries. Raises Full: then nothing was done."""
+        """Begin applying log entries. Raise Full, without changing anything, if the disk is full."""
         if self.full:
             raise Full("no room for the catalog's entries")
         self._steps = list(steps)
@@ -60,14 +56,14 @@ class SharedCatalogDisk(CatalogDisk):
         self._renew()
 
     def crash(self) -> list[Decision]:
-        """In the middle of taking in: all or nothing."""
+        """Simulate a crash while log entries are being applied: either all or none of them become durable."""
         if self.rng.random() < 0.5:
             self.sync()
         self._steps, self._coming = [], {}
         return []
 
     def take(self, other: "SharedCatalogDisk") -> None:
-        """Everything as it is durable there."""
+        """Replace this catalog with a copy of the durable state of `other`."""
         copied = copy(other.backup())
         own = {"rng": self.rng, "clock": self.clock, "full": self.full}
         self.__dict__.update(copied.__dict__ | own)

@@ -1,12 +1,11 @@
-"""The store that balancers share (dws/stores/shared_log.py), in virtual time, and what etcd does besides.
+"""A simulated etcd: the transactional store that high-availability balancers share.
 
-What lives here: transactions that take effect whole and once, at some moment between question and answer or
-after it; answers that are late, slow or never come; members that have not heard the latest; room that ends.
-What must not: what the keys mean, but that each entry of the log that takes effect is told to the world.
+A transaction takes effect atomically and at most once, possibly after its caller has timed out. Replies can
+be late, slow or lost, reads can come from a lagging member, and the store can be full.
 
-A seed draws how late every answer is, and how many bytes a second a question or an answer has. As with real
-connections there are so many for each lane, and what is over that waits; and time is up when no answer has
-begun to come, however long it takes then.
+The seed chooses the reply latency and the bandwidth. As with real etcd connections, each worker pool has a
+limited number of connections, and further requests wait. A request times out only if its reply has not
+started to arrive, however long the transfer then takes.
 """
 
 from bisect import bisect_right
@@ -31,33 +30,33 @@ from dws.stores.shared_log import (
 from patterns.sim.network import Host, Network
 
 HOST: Final = "etcd"
-#: Shares of transactions, while there are faults: whose answer is lost, and which take effect long after
-# that.
+#: While faults are active, these fractions of transactions lose their reply or take effect very late.
 _LOST: Final = 0.03
 _LATE: Final = 0.04
 _LATE_S: Final = 6.0
-#: How late etcd is all the time, with busy disks or far away; bytes a second, where entries have hundreds.
+#: Choices for etcd's constant latency (busy disks or distance) and its bandwidth (entries are hundreds of
+#: bytes).
 _ANSWERS_S: Final = (0.0, 0.0, 0.0, 0.25, 1.0)
 _BYTES_S: Final = (inf, inf, 10_000.0)
-#: How far a member may be behind.
+#: The maximum time by which an etcd member can lag behind.
 _LAG_S: Final = 0.5
 
-#: Told what a transaction brought: its answer, or None, and whether it was refused.
+#: A callback that receives a transaction's reply, or None, and whether the transaction was refused.
 Told = Callable[[Transacted | None, bool], None]
 
 
 class Items:
-    """What the store holds, at each revision. written: told of every Put that takes effect."""
+    """A key-value store that keeps every revision. It calls `written` for every Put that takes effect."""
 
     def __init__(self, written: Callable[[str, bytes], None] = lambda key, value: None) -> None:
         self.is_full = False
         self.revision = 0
         self._written = written
         self._items: dict[str, list[tuple[int, bytes | None]]] = {}
-        """Key → its values, each with the revision since which it had it."""
+        """Key → its history, as (revision, value) pairs. A value of None marks a deletion."""
 
     def transact(self, transaction: Transaction, revision: int | None = None) -> Transacted | None:
-        """At once; as of a revision, if one is named. None: there is no room."""
+        """Run a transaction immediately, reading at `revision` if given. Return None if the store is full."""
         done = all(self._holds(condition) for condition in transaction.conditions)
         steps = transaction.then if done else transaction.otherwise
         writes = [step for step in steps if not isinstance(step, Read)]
@@ -112,7 +111,7 @@ class Items:
 
 
 class _Connections:
-    """Those of one lane in one life of a balancer."""
+    """The etcd connections of one worker pool, for one run of a balancer process."""
 
     def __init__(self, life: int) -> None:
         self.life = life
@@ -121,7 +120,7 @@ class _Connections:
 
 
 class SharedStoreInMemory:
-    """written: told of every Put that takes effect."""
+    """A simulated etcd cluster. It calls `written` for every Put that takes effect."""
 
     def __init__(
         self,
@@ -133,21 +132,21 @@ class SharedStoreInMemory:
         self.host = network.host(HOST)
         self.items = Items(written)
         self.is_away = False
-        """Whether there is no majority."""
+        """True while etcd has no quorum."""
         self.answers_s = rng.choice(_ANSWERS_S)
         self.bytes_s = rng.choice(_BYTES_S)
         self.is_unreliable = False
-        """Whether some requests come late, and some answers are lost."""
+        """True while some requests are delayed and some replies are lost."""
         self._network = network
         self._clock = network.clock
         self._fsync_longest_s = fsync_longest_s
         self._rng = rng
         self._times: list[float] = []
-        """When each revision took effect."""
+        """The time at which each revision took effect."""
         self._connections: dict[tuple[str, int], _Connections] = {}
 
     def ask(self, node: Host, question: Transact, told: Told) -> None:
-        """told: called in the node's life, once, when the time is over without an answer at the latest."""
+        """Send a transaction. Unless the node crashes first, call `on_reply` once, on reply or on timeout."""
         key = node.name, question.lane
         connections = self._connections.get(key)
         if connections is None or connections.life != node.life:
@@ -214,5 +213,5 @@ class SharedStoreInMemory:
         return network.is_cut(*ends)
 
     def _lagging(self) -> int:
-        """The revision that some member has got to."""
+        """Return the revision that a randomly lagging etcd member has reached."""
         return bisect_right(self._times, self._clock.now - self._rng.random() ** 4 * _LAG_S)

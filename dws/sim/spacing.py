@@ -1,7 +1,6 @@
-"""At rest the copies of each page are in as many places as can be, and no more than are wanted.
+"""Checks that each page ends up with no surplus replicas, in as many failure domains as possible.
 
-What lives here: the judge of that, which counts on the disks. What must not: anything of dws/places.py or
-the balancer, since a mistake there would then be one here too.
+The checks inspect the disks directly. They use no production placement code, so they cannot share its bugs.
 """
 
 from collections import defaultdict
@@ -13,7 +12,7 @@ from dws.sim.world import World
 
 
 def holders_of(world: World) -> dict[str, list[ServerNode]]:
-    """Visible page → the servers that have it on their disks."""
+    """Return, for each visible page, the servers that have it on disk."""
     having = defaultdict(list)
     for server in world.servers:
         for key in server.disk.held:
@@ -22,7 +21,7 @@ def holders_of(world: World) -> dict[str, list[ServerNode]]:
 
 
 def check_spacing(world: World) -> None:
-    """Raises BrokenInvariant."""
+    """Raise BrokenInvariant if a page has too many replicas or is in too few failure domains."""
     wanted = world.options.copies
     for name, holders in holders_of(world).items():
         require(len(holders) <= wanted, "surplus", f"{name} has {len(holders)} copies, {wanted} are wanted")
@@ -31,7 +30,8 @@ def check_spacing(world: World) -> None:
 
 
 def too_near(world: World) -> str:
-    """The first page that could be in more places, in words; empty if there is none."""
+    """Describe the first page that could be spread over more failure domains, or return "" if there is none.
+    """
     levels = range(1, 1 + max(len(_path(server)) for server in world.servers))
     possible = {level: min(world.options.copies, _places(world.servers, level)) for level in levels}
     for name, holders in holders_of(world).items():

@@ -1,9 +1,6 @@
-"""What a load would do under one policy or another, with servers that nobody has yet.
+"""What-if studies, which compare load-balancing policies on a modelled cluster under the same requests.
 
-What lives here: a study's options and their checks, and the run of each policy
-over the same demand. What must not: a policy, or how loads are made: the balancer's
-policy.py and load.py are what production runs. The model of servers is farm.py's, that of
-placement and repair layout.py's, that of demand demand.py's.
+The policies and the load tracking are production code. Servers, placement, repair and requests are models.
 """
 
 from array import array
@@ -34,11 +31,11 @@ from dws.sim.farm import Farm, percentile
 from dws.sim.layout import Mended, Placed
 
 COPIES_MAX: Final = 16
-#: What is drawn when nobody says how much: this many requests, or this long if that is less.
+#: By default a study generates this many requests, or _DURATION_S worth of requests if that is fewer.
 _REQUESTS: Final = 1_000_000
 _DURATION_S: Final = 120.0
 _REQUESTS_MIN: Final = 20_000
-#: This share of the requests, at the beginning, is not measured: queues fill, loads become known.
+#: This initial fraction of requests is not measured, so that queues can fill and loads can be reported.
 _WARM_UP: Final = 0.1
 _LOST_SHARE: Final = 0.01
 _PROGRESS_EVERY: Final = 20_000
@@ -46,27 +43,27 @@ SERVICES: Final = ("exponential", "constant")
 
 
 class Study(Struct, frozen=True, kw_only=True):
-    """What to ask. Raises ConfigError, naming the option, if it cannot be."""
+    """The parameters of a what-if study. Raises ConfigError, naming the option, if one is invalid."""
 
     servers: int = 5
     pages: int = 10_000
     copies: int = 2
     policies: tuple[str, ...] = tuple(POLICIES)
     rate: float | None = None
-    """Requests a second, each for one page; None: 70 % of what the servers can serve."""
+    """The number of single-page requests per second. None means 70 % of the servers' capacity."""
     skew: str = "uniform"
     requests: int | None = None
-    """None: a million, or two minutes of them if that is less."""
+    """The number of requests. None means one million, or two minutes of requests if that is fewer."""
     workers: int = 1
-    """Requests that a server serves at once."""
+    """The number of requests that one server handles concurrently."""
     service_s: float = 1e-3
-    """What one takes, on average."""
+    """The mean service time of a request."""
     service: str = "exponential"
     page_bytes: int = 16 << 10
     batch: int = BATCH_MAX_PAGES
-    """Pages of an upload."""
+    """The number of pages per upload."""
     copy_rate_bytes: float = 100e6
-    """What an idle server sends or takes of copies, in bytes a second."""
+    """The rate at which an idle server sends or receives repair traffic, in bytes per second."""
     seed: int = 1
 
     def __post_init__(self) -> None:
@@ -117,7 +114,7 @@ class Study(Struct, frozen=True, kw_only=True):
 
     @property
     def lost(self) -> int:
-        """Servers that are lost in the end."""
+        """The number of servers that fail at the end of the study."""
         return max(1, round(self.servers * _LOST_SHARE))
 
     def _check_rate(self, rate: float, what: str) -> None:
@@ -130,7 +127,7 @@ class Study(Struct, frozen=True, kw_only=True):
 
     @property
     def capacity(self) -> float:
-        """Requests a second that all servers together can serve."""
+        """The number of requests per second that all servers together can handle."""
         return self.servers * self.workers / self.service_s
 
     @property
@@ -148,21 +145,21 @@ class Study(Struct, frozen=True, kw_only=True):
         return Config(copies=self.copies)
 
     def check_demand(self, demand: Demand) -> None:
-        """ConfigError if a recording's requests cannot be served."""
+        """Raise ConfigError if the request rate of the schedule reaches or exceeds the servers' capacity."""
         self._check_rate(demand.rate, "the recording's rate of")
 
 
 class Outcome(Struct):
-    """One policy. Shares are of a server's time: above 1 if it was given more than it can do."""
+    """The results for one policy. Utilization values above 1 mean that a server is overloaded."""
 
     policy: str
     max_over_mean: float
-    """Of the work that servers were given."""
+    """The utilization of the busiest server divided by the mean utilization."""
     jain: float
-    """1: all servers the same; 1/servers: one has all."""
+    """Jain's fairness index: 1 if all servers have equal load, 1/servers if one server has all the load."""
     busiest: float
     overloaded: int
-    """Servers that were given more than they can do: their queues grow for as long as the load lasts."""
+    """The number of overloaded servers. Their queues keep growing for as long as the load lasts."""
     wait_p50_s: float
     wait_p99_s: float
     wait_p999_s: float
@@ -176,16 +173,17 @@ class Findings(Struct):
     rate: float
     duration_s: float
     load: float
-    """The share of all servers' time that the demand takes."""
+    """The request rate as a fraction of the total capacity of all servers."""
     most_wanted: float
-    """The share of all requests that are for the most wanted page."""
+    """The fraction of all requests that go to the most popular page."""
     holders_needed: int
-    """So many copies of that page could serve all who want it."""
+    """The number of replicas needed to serve all requests for the most popular page."""
     outcomes: list[Outcome]
 
 
 def run(study: Study, progress: Progress, recorded: Demand | None = None) -> Findings:
-    """Every policy over the same demand. progress: called with what is done and its share now and then."""
+    """Run every policy on the same requests. `progress` periodically gets a stage name and the fraction done.
+    """
     demand = recorded or _demand(study, progress)
     study.check_demand(demand)
     if demand.page_count != study.pages:
@@ -255,7 +253,7 @@ def _outcome(study: Study, policy: str, demand: Demand, placed: list[Placed], pr
 
 
 def _measured_from(demand: Demand) -> float:
-    """When the warm-up is over, in virtual seconds."""
+    """Return the virtual time at which the warm-up ends."""
     return demand.times[int(len(demand) * _WARM_UP)]
 
 
@@ -270,7 +268,7 @@ def _read(
     name: str,
     progress: Progress,
 ) -> "tuple[array[float], list[float]]":
-    """Send every request as Balancer.locate would: (waits, each server's work in s) of what is measured."""
+    """Route every request as Balancer.locate would. Return the measured waits and each server's busy time."""
     batch = study.batch
     download, assign = loads.download, loads.assign
     clock, serve = farm.clock, farm.serve
@@ -297,7 +295,7 @@ def _read(
 
 
 def _services(study: Study, count: int) -> Iterator[float]:
-    """Service times in the order of the requests: every policy meets the same."""
+    """Return the service time of each request, in order. The sequence is the same for every policy."""
     if study.service == "constant":
         return repeat(study.service_s)
     draw = Random(f"{study.seed}/service").expovariate

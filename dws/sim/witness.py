@@ -1,8 +1,4 @@
-"""What clients saw of a simulated cluster, as a history for dws/sim/history.py.
-
-What lives here: a call of the workload as an operation. What must not: the
-judging of it.
-"""
+"""Converts the simulator's client calls into operations for the linearizability checker."""
 
 from collections.abc import Mapping
 from typing import Literal
@@ -21,17 +17,20 @@ def seen(
     moments: list[dict[str, int]],
     contents: Mapping[tuple[str, int], bytes],
 ) -> Operation | None:
-    """The call as its client saw it; None: it saw nothing, and nothing came of it.
+    """Return a call as a history operation, or None if it neither observed nor changed anything.
 
-    decision, before: of a put or removal what became of it, even where its client has no answer: else
-        what others saw of it would have no origin; and what was visible until then.
-    moments: what was visible during the call; contents: the bytes of each version.
+    Args:
+        decision: The committed result of a put or removal. It is needed even if the client got no response,
+            because other clients may have read the written version.
+        before: The catalog state just before that decision.
+        moments: The catalog states that were visible during the call.
+        contents: The bytes of each page version.
     """
     if call.kind == ASK:
         return None
     if call.kind in (GET, STREAM):
         reads = _versions_read(call, moments, contents)
-        # Its moment may lie before its question, if its client allows that.
+        # A read that allows staleness may be linearized before its request was sent.
         since_s = call.began - call.max_stale_s
         return Operation("get", call.client, since_s, call.ended, "ok", reads) if reads else None
     kind: Literal["put", "remove"] = "put" if call.kind == PUT else "remove"
@@ -51,7 +50,7 @@ def seen(
 def _versions_read(
     call: Call, moments: list[dict[str, int]], contents: Mapping[tuple[str, int], bytes]
 ) -> dict[str, int]:
-    """Where bytes tell which version they are: several puts may have had the same."""
+    """Return the page versions that a read saw, omitting pages whose content matches several versions."""
     if call.outcome == MISSING and len(call.names) == 1:
         return {call.names[0]: 0}
     if call.outcome != DONE:

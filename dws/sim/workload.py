@@ -1,8 +1,4 @@
-"""Virtual clients: they put, remove, get and stream pages, and record what they were told.
-
-What lives here: which calls are made, and the record of each. What must not:
-whether what they were told is right (oracle.py).
-"""
+"""The simulated clients' workload: random puts, removals, gets and streams, with a record of each outcome."""
 
 from collections.abc import Callable
 from functools import partial
@@ -44,30 +40,30 @@ from dws.stores.interface import Decision
 
 _KINDS: Final = (PUT, REMOVE, GET, STREAM, ASK)
 _WEIGHTS: Final = (8, 2, 5, 2, 1)
-#: Bytes of the pages of one put, and how often: below and above what has a file of its own, too.
+#: Page sizes for one put, and their weights. They cover both inline pages and pages stored as separate files.
 _SIZES: Final = ((0, 5), (5, 100), (100 * KIB, 300 * KIB))
 _SIZE_WEIGHTS: Final = (4, 8, 1)
-#: Of a large page: at the edge of what moves in one chunk, and beyond.
+#: The sizes of large pages: at the limit of a single chunk, and above it.
 _LARGE_SIZES: Final = (MIB, MIB + 1, 3 * MIB - 1)
 _STAT_NAMES: Final = 100
 _ASK_S: Final = 5.0
-#: The longest time between two visitors of a holder.
+#: The maximum time between two reads at a lease holder.
 _VISIT_S: Final = 0.15
 _VISITOR_WAITS_S: Final = 0.9
-#: Few contents, so that pages are put again with the bytes that they have.
+#: There are few distinct contents, so that pages are often put again unchanged.
 _CONTENTS: Final = 3
-#: Of the calls that share a client: how many are puts, and how many are cancelled, after about how long.
+#: For callers that share a client: the fraction of puts, the fraction cancelled, and the cancellation delays.
 _PUTS_SHARE: Final = 0.4
 _LEAVING_SHARE: Final = 0.15
 _LEAVES_S: Final = (0.003, 0.05, 1.0)
 
 
-#: What a client does after a call.
+#: A callback that runs after a client's call has finished.
 _Then = Callable[[ClientNode], None]
 
 
 class Bytes:
-    """A put's source (client/outbox.py's Source)."""
+    """An in-memory data source for a put."""
 
     def __init__(self, data: bytes, rereadable: bool = True) -> None:
         self.data = data
@@ -90,7 +86,7 @@ class Workload:
         self._call_of: dict[Caller, Call] = {}
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
         self.calls: dict[bytes, Call] = {}
-        """Batch id → the put or removal that used it."""
+        """Batch id → the put or removal that used the id."""
         self.open: dict[Call, ClientNode] = {}
         self.ended = 0
         self.large_sizes: tuple[int, ...] = _LARGE_SIZES
@@ -105,14 +101,14 @@ class Workload:
             self.employ(client)
 
     def employ(self, client: ClientNode) -> None:
-        """At the beginning of its life."""
+        """Start the workload of a client that has just started."""
         self.go_on(client)
         if client is self._world.program:
             for _ in range(self._world.options.callers):
                 self._think(client)
 
     def parts(self, decision: Decision) -> list[tuple[Decision, Call]]:
-        """The calls that a decision is of, each with its own part of it."""
+        """Return the calls that a decision covers, each paired with its own part of the decision."""
         if decision.batch in self.calls:
             return [(decision, self.calls[decision.batch])]
         calls = [self._call_of[caller] for caller in self._world.program.batches.get(decision.batch, ())]
@@ -122,7 +118,7 @@ class Workload:
         ]
 
     def stop(self) -> None:
-        """No new calls; those that run go on."""
+        """Stop starting new calls. Running calls continue."""
         self._working = False
 
     def go_on(self, client: ClientNode) -> None:
@@ -135,11 +131,9 @@ class Workload:
             client.host.after(wait_s, self._begin, client)
 
     def crashed(self, client: ClientNode) -> None:
-        """Nobody will be told what became of its calls."""
+        """Mark all running calls of a crashed client as crashed."""
         for call in [call for call, caller in self.open.items() if caller is client]:
             self._end(call, CRASHED, "the client crashed")
-
-    # -- calls -----------------------------------------------------------------------------
 
     def _begin(self, client: ClientNode) -> None:
         if self._working:
@@ -149,7 +143,8 @@ class Workload:
             self._run(client, call, operation, self.go_on)
 
     def _visit(self, holder: HolderNode) -> None:
-        """Visitors do not wait for each other: a holder that is cut off goes on answering from memory."""
+        """Start a read at a lease holder. Reads overlap, and a partitioned holder keeps serving from memory.
+        """
         rng, world = self._rng_visits, self._world
         call = Call(holder.name, GET, rng.sample(self.names, rng.randint(1, 2)), world.now, world.revealed)
         self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _rest)
@@ -224,7 +219,7 @@ class Workload:
         return self.put(client, call, known=not alone, rereadable=not alone or rng.random() < 0.5)
 
     def put(self, client: ClientNode, call: Call, known: bool = True, rereadable: bool = True) -> Operation:
-        """The operation of a call that says its pages."""
+        """Return the put operation for a call whose `pages` are already set."""
         rng = self._rng
         items = []
         for name, data in call.pages.items():
@@ -243,7 +238,8 @@ class Workload:
         )
 
     def _make_of_spans(self, item: PutItem, call: Call) -> None:
-        """Of pages that are visible now, and may not be when the put needs them."""
+        """Make a put item consist of byte ranges of visible pages, which may be gone when the put reads them.
+        """
         rng, contents = self._rng_spans, self._world.contents
         visible = [key for key in self._world.truth.items() if key in contents]
         if not visible:
@@ -282,16 +278,15 @@ class Workload:
         return Request(client.directory, self._world.clock.now + _ASK_S, message)
 
     def resume_drained(self, server: str, number: int) -> None:
-        """Take a drain back: at rest no server is being emptied."""
+        """Cancel a server's drain, because no server may be draining in a converged cluster."""
         client = self._world.clients[0]
         call = self._new(client, ASK, [])
         deadline = self._world.clock.now + _ASK_S
         self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _rest)
 
-    # -- callers that share a client -------------------------------------------------------
-
     def _think(self, client: ClientNode) -> None:
-        """Most come back on a common beat, and so together; others at any time, into what is under way."""
+        """Schedule a caller's next call. Most start on a common tick and get batched; others start at random.
+        """
         rng, beat_s = self._rng_callers, 2 * self._world.options.think_s
         wait_s = rng.random() * beat_s if rng.random() < 0.4 else beat_s - self._world.now % beat_s
         client.host.after(wait_s, self._share)
@@ -321,16 +316,14 @@ class Workload:
         program.arm()
 
     def _leave(self, caller: Caller, call: Call) -> None:
-        """It is judged as one whose client died."""
+        """Cancel a caller's call. The oracle treats it like a call whose client died."""
         if call in self.open:
             self._world.program.leave(caller)
             self._end(call, CRASHED, "the caller left")
             self._think(self._world.program)
 
-    # -- at the end ------------------------------------------------------------------------
-
     def read_all(self, names: list[str]) -> list[Call]:
-        """Have the first client read every page, all small ones at once and each by itself."""
+        """Make the first client read every page: all small pages in one get, and each page as a stream."""
         client = self._world.clients[0]
         now = self._world.clock.now
         calls = []
@@ -346,4 +339,4 @@ class Workload:
 
 
 def _rest(client: ClientNode) -> None:
-    """What follows the last call: nothing."""
+    """Do nothing. Used as the callback for calls that have no follow-up."""

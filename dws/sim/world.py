@@ -1,8 +1,4 @@
-"""A simulated cluster with the work that it is given and the faults that it meets: all that a seed decides.
-
-What lives here: what work and faults change in the lives of nodes. What must not: the parts themselves
-(cluster.py, workload.py, faults.py), what must hold (oracle.py), the order of a run (fuzz.py).
-"""
+"""A complete simulation: a cluster together with its workload and faults, all determined by one seed."""
 
 from dws.sim.client_node import ClientNode
 from dws.sim.cluster import ENDED_S, Cluster
@@ -22,7 +18,8 @@ class World(Cluster):
         self.observer.attach(self)
 
     def decided(self, decisions: list[Decision]) -> None:
-        """The call that put a version knows its bytes."""
+        """Record durable decisions, and remember the content of each new version from the call that put it.
+        """
         for decision in decisions:
             super().decided([decision])
             for part, call in self.workload.parts(decision):
@@ -31,19 +28,19 @@ class World(Cluster):
                         self.contents[record.name, record.version] = call.pages[record.name]
 
     def opened(self) -> None:
-        """An old copy of the catalog says nothing of what is durable."""
+        """Record that the balancer has loaded its catalog, unless that catalog is an outdated backup."""
         if not self.faults.is_catalog_old:
             super().opened()
 
     def kill(self, node: Node, away_s: float) -> None:
-        """A client's calls end with it."""
+        """Kill a node and restart it after `away_s`. A client's running calls are marked as crashed."""
         if node.up and isinstance(node, ClientNode):
             node.crash()
             self.workload.crashed(node)
         super().kill(node, away_s)
 
     def revive(self, node: Node) -> None:
-        """A client waits until the right catalog is back, and then works on."""
+        """Restart a node. A client waits until the current catalog is restored, then resumes its workload."""
         if node.up or not isinstance(node, ClientNode):
             super().revive(node)
         elif self.faults.is_catalog_old:
