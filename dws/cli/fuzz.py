@@ -36,11 +36,11 @@ _SHOWN_MAX: Final = 10
 _FAULT_LINES = "\n".join(f"  {name:<12}  {text}" for name, text in FAULTS.items())
 _EXITS = """\b
 Exit codes:
-    0  every seed was played and nothing was found
-    2  wrong usage
-   10  an invariant was broken
-   11  the cluster did not come to rest after the faults ended
-   12  a machine raised an exception"""
+    0  all seeds ran without a failure
+    2  invalid usage
+   10  an invariant was violated
+   11  the cluster did not converge after the faults ended
+   12  a state machine raised an exception"""
 
 
 def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, ...] | None:
@@ -49,46 +49,46 @@ def _faults(_: Any, parameter: click.Parameter, text: str | None) -> tuple[str, 
     names = () if text == "none" else tuple(FAULTS) if text == "all" else tuple(text.split(","))
     for name in names:
         if name not in FAULTS:
-            message = f"{name!r} is no fault; there are {', '.join(FAULTS)}, none and all"
+            message = f"unknown fault {name!r}; choose from {', '.join(FAULTS)}, none or all"
             raise click.BadParameter(message, param=parameter)
     return names
 
 
 #: Flags that override the values derived from a seed. Their names match dws.sim.options.Options.
 _FLAGS: Final = (
-    click.option("--servers", type=int, metavar="N", help="Web servers."),
-    click.option("--balancers", type=int, metavar="N", help="One, or several that share a log."),
-    click.option("--clients", type=int, metavar="N", help="Virtual clients."),
-    click.option("--callers", type=int, metavar="N", help="More callers, which share the first client."),
-    click.option("--copies", type=int, metavar="N", help="Of each page."),
-    click.option("--pages", type=int, metavar="N", help="Names that clients use."),
-    click.option("--policy", metavar="NAME", help="How a holder is chosen."),
-    click.option("--seconds", type=float, metavar="S", help="Virtual seconds of work and faults."),
+    click.option("--servers", type=int, metavar="N", help="Number of web servers."),
+    click.option("--balancers", type=int, metavar="N", help="Number of balancers; several share a log."),
+    click.option("--clients", type=int, metavar="N", help="Number of simulated clients."),
+    click.option("--callers", type=int, metavar="N", help="Extra callers that share the first client."),
+    click.option("--copies", type=int, metavar="N", help="Number of replicas of each page."),
+    click.option("--pages", type=int, metavar="N", help="Number of distinct page names that clients use."),
+    click.option("--policy", metavar="NAME", help="Load-balancing policy for choosing a replica."),
+    click.option("--seconds", type=float, metavar="S", help="Virtual seconds of client work and faults."),
     click.option(
-        "--calm", "calm_s", type=float, metavar="S", help="The cluster must be at rest within them."
+        "--calm", "calm_s", type=float, metavar="S", help="Time allowed to converge after the faults end."
     ),
-    click.option("--think", "think_s", type=float, metavar="S", help="A client's mean pause."),
-    click.option("--faults", metavar="NAME,…", callback=_faults, help="Which may happen; also none, all."),
-    click.option("--fault-every", "fault_s", type=float, metavar="S", help="Mean time between two."),
-    click.option("--delay", "delay_s", type=float, metavar="S", help="The longest that a message takes."),
-    click.option("--late", "late_s", type=float, metavar="S", help="And one in ten as much longer."),
-    click.option("--far", "far_s", type=float, metavar="S", help="And more for hosts that are far, at most."),
+    click.option("--think", "think_s", type=float, metavar="S", help="Mean pause between a client's calls."),
+    click.option("--faults", metavar="NAME,…", callback=_faults, help="Faults to inject, or none, or all."),
+    click.option("--fault-every", "fault_s", type=float, metavar="S", help="Mean time between faults."),
+    click.option("--delay", "delay_s", type=float, metavar="S", help="Maximum network delay of a message."),
+    click.option("--late", "late_s", type=float, metavar="S", help="Maximum extra delay of 1 in 10 messages."),
+    click.option("--far", "far_s", type=float, metavar="S", help="Maximum extra latency of remote hosts."),
     click.option(
-        "--line", "line_bytes_s", type=float, metavar="BYTES", help="A second, on the slowest line of a host."
+        "--line", "line_bytes_s", type=float, metavar="BYTES", help="Slowest network link, in bytes/s."
     ),
-    click.option("--fsync", "fsync_s", type=float, metavar="S", help="The longest that an fsync takes."),
-    click.option("--hwm", type=int, metavar="N", help="High-water mark of sockets."),
-    click.option("--log", "log_max", type=int, metavar="N", help="Changes a server can report singly."),
-    click.option("--large", type=float, metavar="SHARE", help="Share of puts over 1 MiB."),
-    click.option("--rebalance", type=bool, metavar="yes|no", help="Whether clients have pages spread."),
+    click.option("--fsync", "fsync_s", type=float, metavar="S", help="Maximum duration of an fsync."),
+    click.option("--hwm", type=int, metavar="N", help="High-water mark (queue limit) of sockets."),
+    click.option("--log", "log_max", type=int, metavar="N", help="Entries in each web server's change log."),
+    click.option("--large", type=float, metavar="SHARE", help="Fraction of puts of 1 MiB or more."),
+    click.option("--rebalance", type=bool, metavar="yes|no", help="Let clients request a rebalance."),
     click.option(
-        "--max-stale", "max_stale_s", type=float, metavar="S", help="How old pages may be for one client."
+        "--max-stale", "max_stale_s", type=float, metavar="S", help="Maximum staleness of one client's reads."
     ),
-    click.option("--places", metavar="|".join(PLACES), help="Where servers are; hosts: two on each."),
-    click.option("--regions", type=int, metavar="N", help="How many there are."),
-    click.option("--places-change", type=bool, metavar="yes|no", help="Whether a restart may bring another."),
-    click.option("--hot", type=bool, metavar="yes|no", help="Whether a few visits make a page hot."),
-    click.option("--spans", type=bool, metavar="yes|no", help="Whether puts also name stored bytes."),
+    click.option("--places", metavar="|".join(PLACES), help="Server topology; hosts means two per host."),
+    click.option("--regions", type=int, metavar="N", help="Number of regions."),
+    click.option("--places-change", type=bool, metavar="yes|no", help="Let servers restart in a new region."),
+    click.option("--hot", type=bool, metavar="yes|no", help="Mark a page as hot after only a few reads."),
+    click.option("--spans", type=bool, metavar="yes|no", help="Let puts reuse byte ranges of stored pages."),
 )
 
 
@@ -98,22 +98,22 @@ def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def _drawn(seed: int, said: dict[str, Any]) -> "Options":
+def _options_for(seed: int, overrides: dict[str, Any]) -> "Options":
     try:
-        return drawn(seed, **said)
+        return drawn(seed, **overrides)
     except ConfigError as error:
         raise click.UsageError(f"--{error}") from None
 
 
-def _as_flags(said: dict[str, Any]) -> list[str]:
+def _as_flags(overrides: dict[str, Any]) -> list[str]:
     """Convert option overrides back into command-line flags, for a worker process or for the user to copy."""
     flags = {parameter.name: parameter.opts[0] for parameter in fuzz.params if parameter.name}
-    words = []
-    for name, value in said.items():
+    argv = []
+    for name, value in overrides.items():
         if value is not None:
             text = (",".join(value) or "none") if isinstance(value, tuple) else str(value)
-            words += [flags[name], text]
-    return words
+            argv += [flags[name], text]
+    return argv
 
 
 @click.command(
@@ -129,57 +129,61 @@ Faults:
 
 {_EXITS}
 
-A seed decides everything that is not said by an option; docs/simulation.md shows the way from a failing
-seed to a line of code."""
+The seed determines every setting that is not given as an option. docs/simulation.md explains how to debug
+a failing seed."""
 )
-@click.option("--seeds", type=click.IntRange(1, _SEEDS_MAX), default=100, show_default=True, help="How many.")
-@click.option("--start", type=click.IntRange(0), help="The first of them.  [default: random, and printed]")
-@click.option("--jobs", type=click.IntRange(1, _JOBS_MAX), default=1, show_default=True, help="Processes.")
-@click.option("--all", "play_all", is_flag=True, help="Play on after a failure.")
-@click.option("--lines", is_flag=True, hidden=True, help="One line of JSON for each seed.")
+@click.option(
+    "--seeds", type=click.IntRange(1, _SEEDS_MAX), default=100, show_default=True, help="Number of seeds."
+)
+@click.option("--start", type=click.IntRange(0), help="First seed to run.  [default: random, and printed]")
+@click.option(
+    "--jobs", type=click.IntRange(1, _JOBS_MAX), default=1, show_default=True, help="Parallel processes."
+)
+@click.option("--all", "play_all", is_flag=True, help="Continue after a failure.")
+@click.option("--lines", is_flag=True, hidden=True, help="Print one line of JSON for each seed.")
 @run_options
-def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, **said: Any) -> int:
+def fuzz(seeds: int, start: int | None, jobs: int, play_all: bool, lines: bool, **overrides: Any) -> int:
     """Run many simulations with random workloads and faults, and check the cluster's invariants."""
     if start is None:
         start = random.randrange(_START_MAX)
-    _drawn(start, said)
+    _options_for(start, overrides)
     gc.freeze()
     gc.set_threshold(_COLLECT_EVERY)
     if lines:
-        return _play_for_parent(range(start, start + seeds), said, play_all)
+        return _play_for_parent(range(start, start + seeds), overrides, play_all)
     where = "this process" if jobs == 1 else f"{jobs} processes"
-    output.data(f"seeds {start} to {start + seeds - 1} in {where}; again with --start {start}")
+    output.data(f"seeds {start} to {start + seeds - 1} in {where}; reproduce with --start {start}")
     began_s, cpu_s = time.monotonic(), _cpu_s()
     counts: Counter[str] = Counter()
     simulated_s, worst = 0.0, exits.OK
     try:
-        for found in _played(start, seeds, jobs, said, play_all):
+        for found in _run_seeds(start, seeds, jobs, overrides, play_all):
             counts[found["kind"]] += 1
             simulated_s += found["at_s"]
             if found["exit"] != exits.OK:
                 worst = worst or found["exit"]
                 if sum(counts.values()) - counts["ok"] <= _SHOWN_MAX:
-                    _show_failure(found, said)
+                    _show_failure(found, overrides)
             _progress(sum(counts.values()), seeds)
     finally:
         # Print the summary after Ctrl-C too, because the run may have taken hours.
         _progress(0, 0)
         spent_s = max(1e-9, _cpu_s() - cpu_s)
-        told = ", ".join(f"{count:,} {kind}" for kind, count in counts.items()) or "none played"
+        summary = ", ".join(f"{count:,} {kind}" for kind, count in counts.items()) or "no seeds were run"
         output.data(
-            f"{told}; {simulated_s:,.0f} simulated seconds in {time.monotonic() - began_s:,.1f} s, "
-            f"{simulated_s / spent_s:,.0f} for each second of CPU time"
+            f"{summary}; {simulated_s:,.0f} simulated seconds in {time.monotonic() - began_s:,.1f} s, "
+            f"{simulated_s / spent_s:,.0f} per second of CPU time"
         )
     return worst
 
 
-def _played(
-    start: int, seeds: int, jobs: int, said: dict[str, Any], play_all: bool
+def _run_seeds(
+    start: int, seeds: int, jobs: int, overrides: dict[str, Any], play_all: bool
 ) -> Iterator[dict[str, Any]]:
     """Yield the result of each seed, in any order. Stop soon after a failure unless `play_all` is set."""
     if jobs == 1:
         for seed in range(start, start + seeds):
-            found = _play(seed, said)
+            found = _play(seed, overrides)
             yield found
             if found["exit"] != exits.OK and not play_all:
                 return
@@ -191,12 +195,12 @@ def _played(
         if failed and not play_all:
             return []
         count = min(chunk, start + seeds - first)
-        words = [sys.executable, "-m", "dws", "sim", "fuzz", "--lines", "--seeds", str(count)]
-        words += ["--start", str(first), *(["--all"] if play_all else []), *_as_flags(said)]
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        argv = [sys.executable, "-m", "dws", "sim", "fuzz", "--lines", "--seeds", str(count)]
+        argv += ["--start", str(first), *(["--all"] if play_all else []), *_as_flags(overrides)]
+        done = subprocess.run(argv, capture_output=True, text=True, check=False)
         if done.returncode and not done.stdout:
             raise RuntimeError(
-                f"{' '.join(words)} ended with {done.returncode}: {done.stderr.strip()[-500:]}"
+                f"{' '.join(argv)} exited with status {done.returncode}: {done.stderr.strip()[-500:]}"
             )
         return [json.loads(line) for line in done.stdout.splitlines()]
 
@@ -206,31 +210,31 @@ def _played(
             yield from some
 
 
-def _play(seed: int, said: dict[str, Any]) -> dict[str, Any]:
+def _play(seed: int, overrides: dict[str, Any]) -> dict[str, Any]:
     from dws.sim.fuzz import EXIT_CODES, run
 
-    found = run(seed, _drawn(seed, said))
+    found = run(seed, _options_for(seed, overrides))
     return {
         "seed": seed, "kind": found.kind, "text": found.text, "at_s": found.at_s, "event": found.event,
         "digest": found.digest, "exit": EXIT_CODES[found.kind],
     }  # fmt: skip
 
 
-def _play_for_parent(seeds: range, said: dict[str, Any], play_all: bool) -> int:
+def _play_for_parent(seeds: range, overrides: dict[str, Any], play_all: bool) -> int:
     for seed in seeds:
-        found = _play(seed, said)
+        found = _play(seed, overrides)
         output.data(json.dumps(found))
         if found["exit"] != exits.OK and not play_all:
             break
     return exits.OK
 
 
-def _show_failure(found: dict[str, Any], said: dict[str, Any]) -> None:
+def _show_failure(found: dict[str, Any], overrides: dict[str, Any]) -> None:
     seed = found["seed"]
     output.data(f"seed {seed}: {found['kind'].upper()}: {found['text']}")
     output.data(f"  at {found['at_s']:.3f} s, event {found['event']}, digest {found['digest']}")
-    output.data(f"  {_drawn(seed, said).text()}")
-    output.data(f"  dws sim replay {' '.join([str(seed), *_as_flags(said)])} --trace")
+    output.data(f"  {_options_for(seed, overrides).text()}")
+    output.data(f"  dws sim replay {' '.join([str(seed), *_as_flags(overrides)])} --trace")
 
 
 def _progress(played: int, seeds: int) -> None:
@@ -246,16 +250,16 @@ def _cpu_s() -> float:
 
 
 
-def replay_seed(seed: int, trace: bool, said: dict[str, Any]) -> int:
+def replay_seed(seed: int, trace: bool, overrides: dict[str, Any]) -> int:
     """Run one seed again, print the result, and return the exit code."""
     from dws.sim.fuzz import EXIT_CODES, OK, run
     from dws.sim.narrator import narrate
 
-    options = _drawn(seed, said)
+    options = _options_for(seed, overrides)
     output.data(f"seed {seed}: {options.text()}")
     found = run(seed, options, prepare=lambda world: narrate(world, output.data) if trace else None)
     if found.kind != OK and not trace:
-        output.data("the last that happened:")
+        output.data("last log lines:")
         for line in found.log[-_SHOWN_MAX:]:
             output.data(f"  {line}")
     _show_verdict(found)

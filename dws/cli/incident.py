@@ -34,14 +34,14 @@ def replay_file(path: Path, events: tuple[int, int] | None) -> int:
             raise ConfigError(f"{path}: {error}") from None
         output.data(_start_text(player.start))
         if player.start.code != source_digest():
-            output.warn("other code than this made it; where the two differ, so will what they do")
-        for step in _watched(player):
+            output.warn("this recording was made by a different version of the code; the replay may differ")
+        for step in _with_progress(player):
             if events is not None and events[0] <= step.number <= events[1]:
                 output.data(step_text(step, player))
     output.data(_verdict_text(player.verdict))
     if player.verdict.fault:
         if player.last is not None and player.last.number == player.verdict.number:
-            output.data(f"what happens now:\n{step_text(player.last, player)}")
+            output.data(f"result in this replay:\n{step_text(player.last, player)}")
         output.say(f"dws: error: event {player.verdict.number}: {player.verdict.fault}")
         return DIFFERS
     return CRASHED if player.verdict.crash else exits.OK
@@ -51,11 +51,11 @@ def events_of(text: str) -> tuple[int, int]:
     """Parse an event range such as `120` or `120-130`. Raise click.UsageError if it is invalid."""
     first, _, last = text.partition("-")
     if not (first.isdecimal() and (last or first).isdecimal()) or int(first) > int(last or first):
-        raise click.UsageError(f"--events {text!r}: wanted is a number, or two as in 120-130")
+        raise click.UsageError(f"--events {text!r}: expected a number or a range such as 120-130")
     return int(first), int(last or first)
 
 
-def _watched(player: "Player") -> "Iterator[Step]":
+def _with_progress(player: "Player") -> "Iterator[Step]":
     is_shown = sys.stderr.isatty()
     for step in player:
         if is_shown and step.number % _EVERY == 0:
@@ -77,12 +77,11 @@ def _start_text(start: "BalancerStart | WebServerStart") -> str:
 def _verdict_text(verdict: "Verdict") -> str:
     played = f"{verdict.events:,} events over {output.duration_text(verdict.seconds)}"
     if verdict.fault:
-        return f"differs   at event {verdict.number:,}, after {played} that were as recorded"
+        return f"differs   at event {verdict.number:,}, after {played} that matched the recording"
     same = f"as recorded: {played}, {verdict.effects:,} effects"
     if verdict.crash:
-        return (
-            f"failed    {same}; then and now the machine fails at the last: {output.printable(verdict.crash)}"
-        )
+        crash = output.printable(verdict.crash)
+        return f"failed    {same}; the last event raises the same exception as in the recording: {crash}"
     return f"{same}; the recording ends: {output.printable(verdict.end)}"
 
 

@@ -14,41 +14,39 @@ from dws.cli.incident import events_of, replay_file
 Examples:
   dws sim replay 4711
   dws sim replay 4711 --trace
-  dws sim replay 4711 --faults crash        the same seed, with other faults
-  dws sim replay records/web-2-7.rec        what a node started with --record has written
+  dws sim replay 4711 --faults crash        the same seed with different faults
+  dws sim replay records/web-2-7.rec        a recording from a node started with --record
   dws sim replay records/balancer-3.rec --events 120-130
 
 \b
-The options of a seed are printed first; those that are given replace them.
-The digest is over the whole trace: two runs with one digest did the same.
-A recording is to be played by the version of dws that made it; docs/simulation.md
-says what is in one.
+A seed's options are printed first; command-line options override them.
+The digest covers the whole trace: runs with the same digest are identical.
+Replay a recording with the dws version that made it. docs/simulation.md
+describes what a recording contains.
 
 \b
 Exit codes:
-    0  nothing was found; a recording: every effect is the one that is recorded
-    2  wrong usage, or no recording
-   10  an invariant was broken
-   11  the cluster did not come to rest after the faults ended
-   12  a machine raised an exception; a recording: it did so then, too
-   13  the machine did not do what is recorded, or the recording is damaged"""
+    0  no failure was found; for a recording, every effect matches
+    2  invalid usage, or the file is not a recording
+   10  an invariant was violated
+   11  the cluster did not converge after the faults ended
+   12  a state machine raised an exception; for a recording, as in the original run
+   13  the replay differs from the recording, or the recording is damaged"""
 )
 @click.argument("what", metavar="SEED|FILE")
-@click.option("--trace", is_flag=True, help="Tell every message and everything that happens.")
-@click.option("--events", metavar="N[-N]", help="Of a recording: show these events and their effects.")
+@click.option("--trace", is_flag=True, help="Print every message and event of a seed's run.")
+@click.option("--events", metavar="N[-N]", help="Print these events of a recording, with their effects.")
 @run_options
-def replay(what: str, trace: bool, events: str | None, **said: Any) -> int:
+def replay(what: str, trace: bool, events: str | None, **overrides: Any) -> int:
     """Replay a simulation seed or a node's recording, reproducing exactly the same events."""
     if what.isascii() and what.isdecimal():
         if events is not None:
-            raise click.UsageError("--events is for recordings; a seed is told by --trace")
-        return replay_seed(int(what), trace, said)
+            raise click.UsageError("--events is for recordings; use --trace to see the events of a seed")
+        return replay_seed(int(what), trace, overrides)
     path = Path(what)
     if not path.is_file():
         raise click.UsageError(f"{what!r} is neither a seed nor a file")
-    seeds_alone = ["trace"] * trace + [name for name, value in said.items() if value is not None]
-    if seeds_alone:
-        raise click.UsageError(
-            f"options of a seed: {', '.join(seeds_alone)}; a recording says all that itself"
-        )
+    seed_only = ["trace"] * trace + [name for name, value in overrides.items() if value is not None]
+    if seed_only:
+        raise click.UsageError(f"these options apply only to seeds, not recordings: {', '.join(seed_only)}")
     return replay_file(path, events_of(events) if events is not None else None)

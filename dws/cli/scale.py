@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from dws.sim.scale import Stage
 
 # getrusage reports kilobytes, except on macOS, where it reports bytes.
-_MAXRSS_IN_A_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
+_MAXRSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
 
 
 @click.command(
@@ -25,17 +25,17 @@ Examples:
   dws sim scale --servers 200 --pages 1000000 --seconds 10
 
 \b
-The cluster holds its pages already when it starts, with the settings that production has by default. It ends
-with 0, or as `dws sim fuzz` does if it does not come in sync (11) or something is broken (10)."""
+The cluster starts with its pages preloaded and uses the default production settings. The exit code is 0 on
+success, 10 if an invariant was violated, and 11 if the cluster did not converge."""
 )
-@click.option("--servers", type=int, default=1000, show_default=True, help="Web servers.")
-@click.option("--pages", type=int, default=100_000, show_default=True, help="Pages in all.")
-@click.option("--copies", type=int, default=2, show_default=True, help="Of each.")
-@click.option("--clients", type=int, default=10, show_default=True, help="Virtual clients.")
-@click.option("--seconds", type=float, default=3.0, show_default=True, help="Virtual seconds of work.")
-@click.option("--regions", type=int, default=1, show_default=True, help="Which share the servers.")
-@click.option("--kill", type=int, help="Servers that die for good then.  [default: 1, or a whole region]")
-@click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Decides everything else.")
+@click.option("--servers", type=int, default=1000, show_default=True, help="Number of web servers.")
+@click.option("--pages", type=int, default=100_000, show_default=True, help="Total number of pages.")
+@click.option("--copies", type=int, default=2, show_default=True, help="Number of replicas of each page.")
+@click.option("--clients", type=int, default=10, show_default=True, help="Number of simulated clients.")
+@click.option("--seconds", type=float, default=3.0, show_default=True, help="Virtual seconds of client work.")
+@click.option("--regions", type=int, default=1, show_default=True, help="Regions to spread the servers over.")
+@click.option("--kill", type=int, help="Number of servers to kill.  [default: 1, or a whole region]")
+@click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Random seed.")
 def scale(
     servers: int, pages: int, copies: int, clients: int, seconds: float, regions: int, kill: int | None,
     seed: int,
@@ -48,12 +48,12 @@ def scale(
 
     began_s = time.process_time()
 
-    def told(stage: "Stage") -> None:
+    def print_stage(stage: "Stage") -> None:
         spent_s = time.process_time() - began_s
-        memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // _MAXRSS_IN_A_MB
+        memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // _MAXRSS_PER_MB
         output.data(
             f"{stage.name:<7} {stage.text}: {stage.virtual_s:.1f} virtual s, {stage.events:,} events; "
-            f"{spent_s:.1f} s of CPU time so far, {memory:,} MB at most"
+            f"{spent_s:.1f} s of CPU time so far, peak memory {memory:,} MB"
         )
 
     try:
@@ -61,7 +61,7 @@ def scale(
         options = Options(
             servers=servers, copies=copies, clients=clients, seconds=seconds, places=places, regions=regions
         )
-        run(options, pages, kill, told, seed)
+        run(options, pages, kill, print_stage, seed)
     except ConfigError as error:
         raise click.UsageError(f"--{error}") from None
     except (NoConvergence, BrokenInvariant) as error:

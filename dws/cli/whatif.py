@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 _TIME: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(s|ms|us|µs)?")
 _TIME_UNITS: Final = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, None: 1.0}
 #: Options that conflict with --trace, because the trace determines their values.
-_OF_THE_TRACE: Final = ("rate", "skew", "pages", "requests")
+_SET_BY_TRACE: Final = ("rate", "skew", "pages", "requests")
 
 
 def _seconds(_: Any, parameter: click.Parameter, text: str | None) -> float | None:
     match = _TIME.fullmatch(text) if text is not None else None
     if text is not None and not match:
-        raise click.BadParameter(f"{text!r} is no time, such as 0.001, 1ms or 50us", param=parameter)
+        raise click.BadParameter(f"{text!r} is not a duration such as 0.001, 1ms or 50us", param=parameter)
     return float(match[1]) * _TIME_UNITS[match[2]] if match else None
 
 
@@ -46,47 +46,47 @@ Examples:
   dws sim whatif --servers 12 --trace monday.trace --policy least-load,random --json
 
 \b
-Every policy meets the same requests, pages and service times, drawn from --seed.
-Servers are queues; loads, policies and placement are the code that runs in
-production, and what the balancer hears is a heartbeat old. docs/simulation.md says
-what the model leaves out.
+Every policy gets the same requests, pages and service times, generated from --seed.
+Servers are modelled as queues. Load tracking, policies and placement use the
+production code, and the balancer's load data is up to one heartbeat old.
+docs/simulation.md lists what the model leaves out.
 """
 )
-@click.option("--servers", type=int, metavar="N", help="Web servers.  [default: 5]")
-@click.option("--pages", type=int, metavar="N", help="Pages on them.  [default: 10,000]")
-@click.option("--copies", type=int, metavar="N", help="Of each page.  [default: 2]")
+@click.option("--servers", type=int, metavar="N", help="Number of web servers.  [default: 5]")
+@click.option("--pages", type=int, metavar="N", help="Total number of pages.  [default: 10,000]")
+@click.option("--copies", type=int, metavar="N", help="Number of replicas of each page.  [default: 2]")
 @click.option(
     "--policy",
     metavar="NAME,…",
     help="Policies to compare.  [default: least-load,round-robin,random,two-choices]",
 )
 @click.option(
-    "--rate", type=float, metavar="N", help="Requests a second, in all.  [default: 70 % of capacity]"
+    "--rate", type=float, metavar="N", help="Total requests per second.  [default: 70 % of capacity]"
 )
-@click.option("--skew", metavar="uniform|zipf:S", help="How pages are wanted.  [default: uniform]")
+@click.option("--skew", metavar="uniform|zipf:S", help="Distribution of page popularity.  [default: uniform]")
 @click.option(
-    "--requests", type=int, metavar="N", help="How many.  [default: a million, or two minutes of them]"
+    "--requests", type=int, metavar="N", help="Number of requests.  [default: 2 minutes' worth, at most 1M]"
 )
-@click.option("--workers", type=int, metavar="N", help="Requests that a server serves at once.  [default: 1]")
+@click.option("--workers", type=int, metavar="N", help="Concurrent requests per server.  [default: 1]")
 @click.option(
     "--service-time", "service_s", metavar="TIME", callback=_seconds,
-    help="What one takes: 1ms, 50us.  [default: 1ms]",
+    help="Mean time to serve one request, such as 1ms or 50us.  [default: 1ms]",
 )  # fmt: skip
 @click.option(
-    "--service", metavar="exponential|constant", help="How service times vary.  [default: exponential]"
+    "--service", metavar="exponential|constant", help="Distribution of service times.  [default: exponential]"
 )
 @click.option("--page-size", "page_bytes", metavar="SIZE", callback=_bytes, help="[default: 16KiB]")
 @click.option(
-    "--batch", type=int, metavar="N", help="Pages of an upload, which lie together.  [default: 1,000]"
+    "--batch", type=int, metavar="N", help="Pages per upload, stored on the same servers.  [default: 1,000]"
 )
 @click.option(
     "--copy-rate", "copy_rate_bytes", metavar="SIZE", callback=_bytes,
-    help="What an idle server copies in a second.  [default: 100MB]",
+    help="Bytes per second that an idle server copies during repair.  [default: 100MB]",
 )  # fmt: skip
-@click.option("--seed", type=int, metavar="N", help="[default: 1]")
+@click.option("--seed", type=int, metavar="N", help="Random seed.  [default: 1]")
 @click.option(
     "--trace", metavar="FILE", type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Take requests from a recording of loadgen (--record-trace).",
+    help="Read the requests from a trace recorded by loadgen with --record-trace.",
 )  # fmt: skip
 @json_option
 @pass_session
@@ -97,9 +97,9 @@ def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags:
 
     given = {name: value for name, value in flags.items() if value is not None}
     if trace is not None:
-        clashing = [f"--{name}" for name in _OF_THE_TRACE if name in given]
+        clashing = [f"--{name}" for name in _SET_BY_TRACE if name in given]
         if clashing:
-            raise click.UsageError(f"{', '.join(clashing)} and --trace: the recording says that itself")
+            raise click.UsageError(f"cannot combine {', '.join(clashing)} and --trace: the trace sets these")
     if policy is not None:
         given["policies"] = tuple(dict.fromkeys(name.strip() for name in policy.split(",")))
     study = Study(**given)
@@ -142,19 +142,19 @@ def report(findings: "Findings") -> str:
     study = findings.study
     repair = findings.outcomes[0].repair
     lines = [
-        f"servers   {study.servers:,}, each {study.workers} at once, {study.service} service of"
-        f" {output.duration_text(study.service_s)}: {study.capacity:,.0f} requests a second",
+        f"servers   {study.servers:,} with {study.workers} workers each, {study.service} service time of"
+        f" {output.duration_text(study.service_s)}: capacity {study.capacity:,.0f} requests/s",
         f"pages     {study.pages:,}, {study.copies} copies, uploaded {study.batch:,} at a time;"
-        f" the most wanted takes {findings.most_wanted:.3%} of all requests",
-        f"requests  {findings.requests:,} at {findings.rate:,.0f} a second: {findings.load:.1%} of capacity,"
-        f" {findings.duration_s:,.2f} s of virtual time, the last nine tenths measured",
-        *_doubts(findings),
+        f" the most popular page gets {findings.most_wanted:.3%} of all requests",
+        f"requests  {findings.requests:,} at {findings.rate:,.0f} per second: {findings.load:.1%} of capacity,"
+        f" {findings.duration_s:,.2f} s of virtual time, of which the first 10% is warm-up",
+        *_warnings(findings),
         "",
         output.table(_HEADINGS, [_row(each) for each in findings.outcomes]),
         "",
-        f"lost      {output.counted(repair.servers, 'server')} in the end, found dead after"
-        f" {repair.detected_s:g} s: {repair.pages_short:,} pages short of a copy, {repair.pages_gone:,} gone,"
-        f" {output.bytes_text(repair.bytes_copied)} copied",
+        f"lost      {output.counted(repair.servers, 'server')} at the end, detected after"
+        f" {repair.detected_s:g} s: {repair.pages_short:,} pages under-replicated,"
+        f" {repair.pages_gone:,} pages lost, {output.bytes_text(repair.bytes_copied)} copied",
     ]
     return "\n".join(lines)
 
@@ -178,23 +178,23 @@ def _row(outcome: "Outcome") -> tuple[str, ...]:
     )
 
 
-def _doubts(findings: "Findings") -> list[str]:
+def _warnings(findings: "Findings") -> list[str]:
     """Return warnings about conditions that make the study's results misleading."""
     study = findings.study
-    doubts = []
+    warnings = []
     if findings.holders_needed > study.copies:
-        doubts.append(
-            f"warning   the most wanted page needs {findings.holders_needed:,} servers and has"
-            f" {study.copies}: waits for it grow for as long as the load lasts"
+        warnings.append(
+            f"warning   the most popular page needs {findings.holders_needed:,} replicas but has"
+            f" {study.copies}: its wait times keep growing while the load lasts"
         )
     elif any(outcome.overloaded for outcome in findings.outcomes):
-        doubts.append("warning   where servers are overloaded, waits grow for as long as the load lasts")
+        warnings.append("warning   some servers are overloaded: their wait times grow while the load lasts")
     beats = findings.duration_s / study.config.beat_s
     if beats < _BEATS_MIN:
-        doubts.append(
-            f"warning   it lasts {beats:.1f} heartbeats only: more --requests show what loads that are old do"
+        warnings.append(
+            f"warning   the run lasts only {beats:.1f} heartbeats; raise --requests to model stale load data"
         )
-    return doubts
+    return warnings
 
 
 #: The results are only reliable if the run lasts at least this many heartbeat intervals.

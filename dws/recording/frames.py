@@ -120,7 +120,7 @@ class Chain:
 
 
 
-class Shape(Struct):
+class EventSchema(Struct):
     """An event class and the decoders for its fields.
 
     `needed` counts the fields without a default. The other fields may be missing from older recordings.
@@ -156,21 +156,21 @@ def _decoder(name: str, kind: Any) -> Callable[[bytes], Any]:
     return msgspec.msgpack.Decoder(kind).decode
 
 
-def _shapes(union: Any) -> dict[str, Shape]:
-    shapes = {}
+def _schemas(union: Any) -> dict[str, EventSchema]:
+    schemas = {}
     for kind in get_args(union):
         hints = get_type_hints(kind)
         names = kind.__struct_fields__
         needed = len(names) - len(kind.__struct_defaults__)
         decoders = tuple(_decoder(name, hints[name]) for name in names)
-        shapes[kind.__name__] = Shape(kind, needed, names, decoders)
-    return shapes
+        schemas[kind.__name__] = EventSchema(kind, needed, names, decoders)
+    return schemas
 
 
 #: The recorded kind for a lookup that reports failing servers. It is not an event, but it triggers probes.
 COMPLAINT: Final = "Complaint"
-BALANCER_EVENTS: Final = _shapes(balancer_events.Event)
-WEBSERVER_EVENTS: Final = _shapes(webserver_events.Event)
+BALANCER_EVENTS: Final = _schemas(balancer_events.Event)
+WEBSERVER_EVENTS: Final = _schemas(webserver_events.Event)
 
 
 
@@ -185,9 +185,9 @@ def _reads(store: Any, names: Iterable[str]) -> dict[str, Callable[[bytes], Any]
 
 
 #: Store methods that are not recorded: those that read nothing, and data-plane reads, which no event causes.
-_NO_READS: Final = ("commit", "close", "get_each")
+_UNRECORDED_METHODS: Final = ("commit", "close", "get_each")
 PAGE_STORE_NAMES: Final = tuple(
-    name for name in vars(PageStore) if not name.startswith("_") and name not in _NO_READS
+    name for name in vars(PageStore) if not name.startswith("_") and name not in _UNRECORDED_METHODS
 )
 READS: Final = _reads(PageStore, PAGE_STORE_NAMES) | _reads(CatalogStore, ("outcome", "knows_start"))
 #: Store properties that are read at almost every event and rarely change.

@@ -32,7 +32,7 @@ from dws.recording.frames import (
 from dws.stores.interface import PageStore
 from dws.webserver.webserver import WebServer
 
-_RECORDS_A_FRAME: Final = 1_000
+_RECORDS_PER_FRAME: Final = 1_000
 _TEXT_MAX: Final = 2_000
 
 
@@ -76,7 +76,7 @@ class Recorder:
         group: list[Record] = []
         for record in records:
             group.append(record)
-            if len(group) == _RECORDS_A_FRAME:
+            if len(group) == _RECORDS_PER_FRAME:
                 self._write(Records(group))
                 group = []
             yield record
@@ -110,7 +110,7 @@ class Recorder:
         self._handle = machine.handle
         self._inside = False
         self._changes = LoadChanges(machine) if isinstance(machine, Balancer) else BookChanges(machine)
-        self._note("", self._start.now, [], NOTHING, [])
+        self._record_event("", self._start.now, [], NOTHING, [])
         self._sink.flush()
 
     def handle(self, event: Any, now: float) -> Effects:
@@ -125,17 +125,17 @@ class Recorder:
         try:
             effects = self._handle(event, now)
         except BaseException as error:
-            self._note(kind, now, fields, changed, [], f"{type(error).__name__}: {error}"[:_TEXT_MAX])
+            self._record_event(kind, now, fields, changed, [], f"{type(error).__name__}: {error}"[:_TEXT_MAX])
             self._sink.flush()
             raise
         finally:
             self._inside = False
         self._changes.settle()
-        self._note(kind, now, fields, changed, effects)
+        self._record_event(kind, now, fields, changed, effects)
         for effect in effects:
             tag = getattr(effect, "tag", None)
             if tag is not None:
-                self._give(tag)
+                self._register_tag(tag)
         if kind == "Tick":
             self._sink.flush()
         return effects
@@ -145,7 +145,7 @@ class Recorder:
         if request.avoid and self._recording:
             assert self._changes is not None
             changed = self._changes.take()
-            self._note(COMPLAINT, now, [Raw(encode(request.avoid))], changed, [])
+            self._record_event(COMPLAINT, now, [Raw(encode(request.avoid))], changed, [])
         located: Located = self._machine.locate(request, now)
         return located
 
@@ -161,11 +161,11 @@ class Recorder:
         """Encode an event's fields. Call this before handling the event, as the state machine may modify
         them."""
         return [
-            Raw(encode(self._take_back(value) if name == "tag" else value))
+            Raw(encode(self._resolve_tag(value) if name == "tag" else value))
             for name, value in zip(event.__struct_fields__, msgspec.structs.astuple(event), strict=True)
         ]
 
-    def _note(
+    def _record_event(
         self, kind: str, now: float, fields: list[Raw], changed: Raw, effects: Effects, raised: str = ""
     ) -> None:
         reads, self._reads = self._reads, []
@@ -176,24 +176,24 @@ class Recorder:
             return
         body = encode(frame)
         if len(body) > FRAME_MAX_BYTES:
-            self.end(f"an event of {len(body):,} bytes, over the bound of {FRAME_MAX_BYTES:,}")
+            self.end(f"an event of {len(body):,} bytes exceeds the limit of {FRAME_MAX_BYTES:,} bytes")
             return
         before = self._chain.last
         if not self._sink.write(PREFIX.pack(len(body), self._chain.next(body)) + body):
             self._chain.last = before
-            self.end("the recording is as long as it may be")
+            self.end("the recording reached its size limit")
 
-    def _give(self, tag: tuple[Any, ...]) -> None:
+    def _register_tag(self, tag: tuple[Any, ...]) -> None:
         self._tags_given += 1
         # Several effects may share one tag tuple. It does not matter which of them a reply belongs to.
         given = self._tags.setdefault(id(tag), _Tag(tag, 0, 0))
         given.number = self._tags_given
         given.open += 1
 
-    def _take_back(self, tag: tuple[Any, ...]) -> int:
+    def _resolve_tag(self, tag: tuple[Any, ...]) -> int:
         given = self._tags.get(id(tag))
         if given is None:
-            self.end("an answer came to nothing that the machine had asked")
+            self.end("a reply arrived for a request that the state machine never sent")
             return 0
         given.open -= 1
         if not given.open:

@@ -60,10 +60,10 @@ _SHOWN: Final = 5
 #: as long again, and the client may be paused in between.
 _CALL_MAX_S: Final = 60.0
 #: Above this many pages, the check of every page runs only at the end.
-_WALKED_PAGES: Final = 5_000
+_FULL_CHECK_PAGES_MAX: Final = 5_000
 _HISTORY_CALLS: Final = 5_000
 #: The number of requests remembered for detecting duplicates. Past it, the oldest is forgotten.
-_ASKED_MAX: Final = 10_000
+_REQUESTS_MAX: Final = 10_000
 
 
 class Oracle(Observer):
@@ -73,7 +73,7 @@ class Oracle(Observer):
         self._decision_of: dict[Call, Decision] = {}
         self._truth_of: dict[Call, dict[str, int]] = {}
         self._durable: set[int] = set()
-        self._handed = 0
+        self._submitted = 0
         self._last_on: dict[str, int] = {}
         """Page name → the sequence number, in submission order, of the last decision about that page."""
         self._died: dict[Call, int] = {}
@@ -87,7 +87,7 @@ class Oracle(Observer):
         self._index_of: dict[Call, int] = {}
         """Put or removal → the index of the catalog state that it produced in `world.truths`."""
         self._open: dict[Call, None] = {}
-        self._asked: set[int] = set()
+        self._requests: set[int] = set()
         self._replied: set[tuple[str, str, int, int]] = set()
         self._passed: dict[ServerNode, tuple[tuple[int, int], int]] = {}
         """Server → ((balancer epoch, server incarnation), number of the last job accepted for that pair)."""
@@ -98,10 +98,10 @@ class Oracle(Observer):
     def attach(self, world: World) -> None:
         self._world = world
         self._belief = Belief(world)
-        self._repeats = Repeats(world) if world.options.line_bytes_s < inf else None
+        self._duplicates = DuplicateReadChecker(world) if world.options.line_bytes_s < inf else None
 
     @property
-    def _is_old(self) -> bool:
+    def _is_catalog_old(self) -> bool:
         """True while the balancer runs on an outdated catalog backup, so its replies are not authoritative.
         """
         return self._world.faults.is_catalog_old
@@ -109,10 +109,10 @@ class Oracle(Observer):
     def started(self, node: Any) -> None:
         world = self._world
         if node is world.balancer:
-            if not self._is_old and isinstance(node.machine, Balancer):
+            if not self._is_catalog_old and isinstance(node.machine, Balancer):
                 catalog = world.catalog
                 before = self._epochs.get(catalog.cluster, 0)
-                text = f"epoch {catalog.epoch} begins after epoch {before}"
+                text = f"the balancer started epoch {catalog.epoch} after epoch {before}"
                 require(catalog.epoch > before, "epoch-reused", text)
                 self._epochs[catalog.cluster] = catalog.epoch
 
@@ -122,7 +122,7 @@ class Oracle(Observer):
 
     def handed(self, decision: Decision) -> None:
         """Check that a batch is stored on enough disks before its decision is submitted to the writer."""
-        self._handed += 1
+        self._submitted += 1
         parts = self._world.workload.parts(decision)
         if not parts:
             self._check_abandoned(decision, None)
@@ -133,7 +133,7 @@ class Oracle(Observer):
     def _check_copies(self, decision: Decision, call: Call) -> None:
         for record in decision.puts:
             disks = sum(self._has(disk, record) for disk in self._world.disks)
-            text = f"{record.name} is decided on the word of {disks} disks, {call.copies} are promised"
+            text = f"{record.name} was committed with {disks} replicas on disk, expected {call.copies}"
             require(disks >= call.copies, "copies", text)
 
     def _check_abandoned(self, decision: Decision, call: Call | None) -> None:
@@ -141,11 +141,11 @@ class Oracle(Observer):
         changed = [*(record.name for record in decision.puts), *decision.removes]
         if call in self._died:
             for name in changed:
-                text = f"{call.client} was gone when {name} was decided, and after that its {call.kind} is"
+                text = f"a {call.kind} by dead client {call.client} took effect after a later write to {name}"
                 require(self._last_on.get(name, 0) <= self._died[call], "abandoned", text)
         # An unchanged page also counts as written, because its client is assured that the content is stored.
         for name in call.names if call is not None else changed:
-            self._last_on[name] = self._handed
+            self._last_on[name] = self._submitted
 
     def _has(self, disk: Any, record: Record) -> bool:
         # A quarantined replica still counts: the server acknowledged it, and the balancer may not know yet.
@@ -155,8 +155,8 @@ class Oracle(Observer):
 
     def decided(self, decisions: list[Decision]) -> None:
         for decision in decisions:
-            if self._is_old:
-                text = f"a balancer on an old copy of the catalog decides {decision.number}"
+            if self._is_catalog_old:
+                text = f"a balancer with an outdated catalog committed decision {decision.number}"
                 require(not decision.puts and not decision.removes, "wrong-catalog", text)
                 continue
             for part, call in self._world.workload.parts(decision):
@@ -166,37 +166,37 @@ class Oracle(Observer):
     def _check_decision(self, decision: Decision, call: Call) -> None:
         world, truth = self._world, self._world.truth
         changes = decision.puts or decision.removes
-        text = f"{call.names} of {call.client} is decided again"
+        text = f"the write of {call.names} by {call.client} was committed twice"
         require(call not in self._decision_of, "decided-once", text)
-        text = f"{call.names} is decided, and {call.client} was told: {call.error}"
+        text = f"the write of {call.names} was committed, but {call.client} got an error: {call.error}"
         require(not changes or call.outcome not in (CONFLICT, FAILED, MISSING), "told-failed", text)
-        self._own(decision.version, decision.batch)
+        self._claim_version(decision.version, decision.batch)
         epoch = epoch_of(decision.version)
-        text = f"a batch of epoch {epoch} is decided in epoch {world.catalog.epoch}"
+        text = f"a batch from epoch {epoch} was committed in epoch {world.catalog.epoch}"
         require(epoch == world.catalog.epoch, "earlier-epoch", text)
         for name, wanted in call.conditions.items():
-            text = f"{name}: {truth.get(name, 0)} is visible at the decision, the condition is {wanted}"
+            text = f"{name} was at version {truth.get(name, 0)} at commit, but the put required {wanted}"
             require(truth.get(name, 0) == wanted, "condition", text)
         for record in decision.puts:
             key = record.name, decision.version
             same = blake3(call.pages[record.name]).digest() == record.digest
-            require(same, "bytes", f"{record.name} is decided with other bytes than were put")
-            require(key not in world.contents, "version-reused", f"{key} is decided again")
-            require(key not in self._dropped, "drop-open", f"{key} is decided, and was ordered to be dropped")
+            require(same, "bytes", f"{record.name} was committed with content that differs from the put")
+            require(key not in world.contents, "version-reused", f"{key} was committed twice")
+            require(key not in self._dropped, "drop-open", f"{key} was committed after a job to delete it")
         for name in call.pages.keys() - {record.name for record in decision.puts}:
             same = world.contents.get((name, truth.get(name, 0))) == call.pages[name]
-            require(same, "skipped", f"{name} was left alone, and has other bytes by now")
+            require(same, "skipped", f"{name} was skipped as unchanged, but its content is now different")
         if call.kind != PUT:
-            text = f"{decision.removes} is removed, {call.names} was wanted"
+            text = f"{decision.removes} was removed, but the client requested removal of {call.names}"
             require(sorted(decision.removes) == sorted(call.names), "acknowledged", text)
         self._decision_of[call] = decision
         self._truth_of[call] = truth
         self._index_of[call] = len(world.truths)
         self._durable.add(decision.version)
 
-    def _own(self, version: int, batch: bytes) -> None:
+    def _claim_version(self, version: int, batch: bytes) -> None:
         owner = self._batch_of.setdefault(version, batch)
-        text = f"version {version} names batch {batch.hex()[:8]} and before that {owner.hex()[:8]}"
+        text = f"version {version} was assigned to batch {owner.hex()[:8]} and again to {batch.hex()[:8]}"
         require(owner == batch, "version-reused", text)
 
     def heard(self, message: Any) -> None:
@@ -204,7 +204,7 @@ class Oracle(Observer):
             self._hello = message
 
     def told(self, node: str, message: Any) -> None:
-        if self._is_old:
+        if self._is_catalog_old:
             if isinstance(message, Welcome):
                 self._check_welcome(self._hello)
             return
@@ -212,11 +212,11 @@ class Oracle(Observer):
             case Located():
                 self._belief.check_located(message)
             case Outcome(state="visible"):
-                text = f"version {message.version} is told to be visible before that is durable"
+                text = f"version {message.version} was reported as visible before it was durable"
                 require(message.version in self._durable, "acknowledged", text)
             case Reserved(primary=primary) if primary is not None:
                 epoch = epoch_of(message.version)
-                text = f"version {message.version} is given out in epoch {self._world.catalog.epoch}"
+                text = f"version {message.version} of another epoch was issued in {self._world.catalog.epoch}"
                 require(epoch == self._world.catalog.epoch, "version-reused", text)
             case Applied() | Welcome():
                 self._belief.check_following()
@@ -228,13 +228,14 @@ class Oracle(Observer):
         """
         catalog = self._world.catalog
         knows = catalog.knows_start(hello.start_epoch, hello.start_nonce) or not hello.cluster
-        text = f"a balancer on an old copy of the catalog welcomes {hello.name}, which says to know more"
+        text = f"a balancer with an outdated catalog accepted {hello.name}, which reported newer state"
         require(knows and hello.decision <= catalog.decision, "wrong-catalog", text)
 
     def ordered(self, balancer: BalancerNode, server: ServerNode, job: Drop | Copy) -> None:
         if isinstance(job, Copy):
             return
-        require(not self._is_old, "wrong-catalog", f"a drop is ordered of {server.server_name}")
+        text = f"a balancer with an outdated catalog sent a delete job to {server.server_name}"
+        require(not self._is_catalog_old, "wrong-catalog", text)
         if job.start_nonce != server.disk.identity.start_nonce:
             # The server will reject this job. The sender may be a deposed leader that does not know it yet,
             # and the new leader counts replicas on its own. Any actual deletion is checked when it happens.
@@ -248,7 +249,7 @@ class Oracle(Observer):
         world = self._world
         machine = world.balancer.machine if world.balancer.up else None
         if isinstance(machine, Balancer):
-            text = f"{name} {version} of an open batch is dropped from {server.server_name}"
+            text = f"{name} {version} is deleted from {server.server_name} while its batch is still open"
             # A deposed leader may not know yet that its open batches will never commit.
             may_be_decided = epoch_of(version) == world.catalog.epoch
             require(not (may_be_decided and machine.batches.is_open(version)), "drop-open", text)
@@ -258,11 +259,11 @@ class Oracle(Observer):
                 for each in world.servers
                 if each is not server
             )
-            where = f"dropped from {server.server_name}"
-            text = f"{name} {version} is visible and {where}; {copies} are elsewhere"
-            require(copies >= self._promised(), "last-copy", text)
+            where = f"deleted from {server.server_name}"
+            text = f"visible page {name} {version} is {where}, leaving only {copies} other replicas"
+            require(copies >= self._required_copies(), "last-copy", text)
 
-    def _promised(self) -> int:
+    def _required_copies(self) -> int:
         """Return the minimum number of uncorrupted replicas that every visible page must have at all times.
         """
         faults = self._world.faults
@@ -281,45 +282,45 @@ class Oracle(Observer):
 
     def _check_stored(self, server: ServerNode, record: Record) -> None:
         key = record.name, record.version
-        self._own(record.version, record.batch)
+        self._claim_version(record.version, record.batch)
         held = server.disk.held.get(key)
         if held is not None and key not in server.disk.rotten:
             same = blake3(held.data).digest() == held.record.digest
-            require(same, "bytes", f"{server.server_name} stored {key} with other bytes than its digest says")
+            require(same, "bytes", f"{server.server_name} stored {key} with a content digest mismatch")
 
     def let_through(self, server: ServerNode, frame: bytes) -> None:
         _, _, _, realm, epoch, incarnation, number = HEADER.unpack_from(frame)
         identity = server.disk.identity
-        text = f"{server.server_name} takes job {number}, which is for another life of it, or of its balancer"
+        text = f"{server.server_name} accepted job {number}, which is for another incarnation or epoch"
         # A new epoch reaches the disk just before the server learns of it. Until then the job's nonce
         # decides.
         epochs = identity.start_epoch, server.machine.epoch
         meant = (realm, incarnation) == (identity.cluster, identity.incarnation) and epoch in epochs
         require(meant, "stale-job", text)
-        life, passed = self._passed.get(server, ((0, 0), 0))
-        text = f"{server.server_name} takes job {number} after job {passed}"
-        require(life != (epoch, incarnation) or number > passed, "stale-job", text)
+        previous, passed = self._passed.get(server, ((0, 0), 0))
+        text = f"{server.server_name} accepted job {number} out of order, after job {passed}"
+        require(previous != (epoch, incarnation) or number > passed, "stale-job", text)
         self._passed[server] = ((epoch, incarnation), number)
         job = decode_job(frame[HEADER_BYTES:])
         own = isinstance(job, Copy) and job.source.incarnation == identity.incarnation
-        require(not own, "twice", f"{server.server_name} is to copy from itself")
+        require(not own, "twice", f"{server.server_name} received a job to copy a page from itself")
 
     def request(
         self, node: str, endpoint: str, request_id: int, body: bytes = b"", asker: object = None
     ) -> None:
-        self._asked.add(request_id)
-        if self._repeats is not None:
-            self._repeats.request(node, endpoint, request_id, body, asker)
+        self._requests.add(request_id)
+        if self._duplicates is not None:
+            self._duplicates.request(node, endpoint, request_id, body, asker)
         self._transfers[node] = None
 
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
-        text = f"{node} answers request {request_id}, which nobody sent"
-        require(request_id in self._asked, "one-reply", text)
+        text = f"{node} replied to request {request_id}, which was never sent"
+        require(request_id in self._requests, "one-reply", text)
         key = (node, endpoint, peer, request_id)
-        require(key not in self._replied, "one-reply", f"{node} answers request {request_id} again")
+        require(key not in self._replied, "one-reply", f"{node} replied to request {request_id} twice")
         self._replied.add(key)
-        if self._repeats is not None:
-            self._repeats.reply(endpoint, peer, request_id)
+        if self._duplicates is not None:
+            self._duplicates.reply(endpoint, peer, request_id)
 
     def called(self, call: Call) -> None:
         self._open[call] = None
@@ -328,33 +329,33 @@ class Oracle(Observer):
         self._open.pop(call, None)
         self._until[call] = len(self._world.truths)
         if call.outcome == CRASHED:
-            self._died[call] = self._handed
+            self._died[call] = self._submitted
         if call.kind in (GET, STREAM):
             self._check_read(call)
         elif call.kind != ASK:
-            self._check_told(call)
+            self._check_write_outcome(call)
 
-    def _check_told(self, call: Call) -> None:
+    def _check_write_outcome(self, call: Call) -> None:
         decision = self._decision_of.get(call)
         if call.outcome == DONE:
-            text = f"{call.client} was told that {call.names} took effect, and nothing is decided"
+            text = f"the write of {call.names} was acknowledged to {call.client} but never committed"
             require(decision is not None, "acknowledged", text)
             if call.max_stale_s:
                 self._newest |= {(call.client, name): self._index_of[call] for name in call.names}
         elif call.outcome not in (UNKNOWN, CRASHED):
             changes = decision is not None and (decision.puts or decision.removes)
-            text = f"{call.names} is decided, and {call.client} was told: {call.error}"
+            text = f"the write of {call.names} was committed, but {call.client} got an error: {call.error}"
             require(not changes, "told-failed", text)
         if call.outcome == CONFLICT:
             failed = any(
-                moment.get(name, 0) != wanted
-                for moment in self._moments(call)
+                state.get(name, 0) != wanted
+                for state in self._states_during(call)
                 for name, wanted in call.conditions.items()
             )
-            text = f"{call.client} was told of a conflict, and {call.conditions} held all the time"
+            text = f"{call.client} got a conflict, although its conditions {call.conditions} always held"
             require(failed, "conflict", text)
 
-    def _moments(self, call: Call) -> list[dict[str, int]]:
+    def _states_during(self, call: Call) -> list[dict[str, int]]:
         """Return the catalog states that a call may have observed between its start and now.
 
         A write is invisible until durable, and the old version may be served until the balancer learns that.
@@ -363,26 +364,26 @@ class Oracle(Observer):
         return world.truths[call.since :] if world.remembers else world.truths
 
     def _check_read(self, call: Call) -> None:
-        moments = self._moments(call)
+        states = self._states_during(call)
         if call.outcome == MISSING:
-            text = f"{call.client} was told that one of {call.names} is missing, and none was"
-            was_missing = any(name not in moment for moment in moments for name in call.names)
+            text = f"{call.client} got NotFound for {call.names}, although all of these pages existed"
+            was_missing = any(name not in state for state in states for name in call.names)
             require(was_missing, "linearizable", text)
         if call.outcome != DONE or not self._world.remembers:
             return
         for name in call.names:
-            if not any(self._fits(call, name, moment) for moment in moments):
+            if not any(self._fits(call, name, state) for state in states):
                 put = any(
                     call.got.get(name, data) == data
                     for (other, _), data in self._world.contents.items()
                     if other == name
                 )
-                require(put, "bytes", f"{call.client} read bytes of {name} that nobody put")
-                text = f"{call.client} read {name} as it was at no moment between question and answer"
+                require(put, "bytes", f"{call.client} read content of {name} that was never written")
+                text = f"{call.client} read a version of {name} that was not visible during the call"
                 require(call.max_stale_s, "linearizable", text)
-                require(False, "stale", f"{text}, or {call.max_stale_s:g} s before")
-        text = f"{call.client} read {call.names} as they were together at no moment"
-        whole = any(all(self._fits(call, name, moment) for name in call.names) for moment in moments)
+                require(False, "stale", f"{text} or in the {call.max_stale_s:g} s before it")
+        text = f"{call.client} read versions of {call.names} that were never visible at the same time"
+        whole = any(all(self._fits(call, name, state) for name in call.names) for state in states)
         require(whole, "batch-whole", text)
         if call.max_stale_s:
             self._check_order(call)
@@ -397,7 +398,7 @@ class Oracle(Observer):
             for index in range(max(call.since, newest), len(truths))
             if all(self._fits(call, name, truths[index]) for name in call.names)
         ]
-        text = f"{call.client} read {call.names} older than it had seen or written one of them"
+        text = f"{call.client} read a version of {call.names} older than one it had already read or written"
         require(fitting, "stale", text)
         for name, key in zip(call.names, keys, strict=True):
             index = fitting[0]
@@ -405,8 +406,8 @@ class Oracle(Observer):
                 index -= 1
             self._newest[key] = max(index, self._newest.get(key, 0))
 
-    def _fits(self, call: Call, name: str, moment: dict[str, int]) -> bool:
-        version = moment.get(name, 0)
+    def _fits(self, call: Call, name: str, state: dict[str, int]) -> bool:
+        version = state.get(name, 0)
         if name in call.versions and call.versions[name] != version:
             return False
         return name not in call.got or self._world.contents.get((name, version)) == call.got[name]
@@ -434,43 +435,43 @@ class Oracle(Observer):
             took_s = world.now - call.began
             # A read may continue for as long as data keeps arriving.
             in_time = took_s < _CALL_MAX_S or took_s < _CALL_MAX_S + 2 * world.slowest_read_s()
-            text = f"{call.kind} {call.names} of {call.client} has not ended after {took_s:.0f} s"
+            text = f"{call.kind} {call.names} by {call.client} has not finished after {took_s:.0f} s"
             require(in_time, "deadline", text)
-        if len(world.truth) <= _WALKED_PAGES:
-            self._walk()
+        if len(world.truth) <= _FULL_CHECK_PAGES_MAX:
+            self._check_all_pages()
 
-    def _walk(self) -> None:
+    def _check_all_pages(self) -> None:
         world = self._world
-        if self._is_old:
+        if self._is_catalog_old:
             return
-        promised = self._promised()
+        required = self._required_copies()
         for key in world.truth.items():
             copies = sum(key in each.disk.held and key not in each.disk.rotten for each in world.servers)
-            text = f"{key} is visible and has {copies} unspoilt copies, {promised} are promised"
-            require(copies >= promised, "lost", text)
+            text = f"visible page {key} has {copies} uncorrupted replicas, expected at least {required}"
+            require(copies >= required, "lost", text)
         self._belief.check_catalog()
 
     def check_end(self) -> None:
-        self._walk()
+        self._check_all_pages()
         if self._world.remembers and len(self._until) <= _HISTORY_CALLS:
             verdict = check_history(self._history())
             violations = verdict.violations
             require(not violations, "history", "\n".join(map(str, violations[:_SHOWN])))
             if verdict.undecided:
-                self._world.note("run", "", f"history: {len(verdict.undecided)} groups of pages undecided")
+                self._world.note("run", "", f"history: {len(verdict.undecided)} page groups too big to check")
 
     def _history(self) -> list[Operation]:
         operations = []
         for call, until in self._until.items():
-            moments = self._world.truths[call.since : until]
+            states = self._world.truths[call.since : until]
             decision, before = self._decision_of.get(call), self._truth_of.get(call, {})
-            operation = seen(call, decision, before, moments, self._world.contents)
+            operation = seen(call, decision, before, states, self._world.contents)
             if operation is not None:
                 operations.append(operation)
         return operations
 
 
-class Repeats:
+class DuplicateReadChecker:
     """Detects repeated requests for data that is already in flight, which waste bandwidth on a slow link.
 
     If a server has been sending data continuously since a request, the reply is queued behind that data, and
@@ -481,9 +482,9 @@ class Repeats:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._asked: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
+        self._requests: dict[tuple[str, object, str, bytes], tuple[int, float]] = {}
         """(Node, operation, endpoint, request body) → the id and time of the last such request."""
-        self._answers: dict[int, tuple[Way, int]] = {}
+        self._replies: dict[int, tuple[Way, int]] = {}
         """Request id → the connection that carries the reply, and the reply's sequence number on it."""
 
     def request(self, node: str, endpoint: str, request_id: int, body: bytes, asker: object) -> None:
@@ -491,23 +492,23 @@ class Repeats:
         if not isinstance(_decoded(body), Read | Fetch):
             return
         key = node, asker, endpoint, body
-        before, asked_at = self._asked.get(key, (0, 0.0))
-        if before in self._answers:
-            way, number = self._answers[before]
+        before, asked_at = self._requests.get(key, (0, 0.0))
+        if before in self._replies:
+            way, number = self._replies[before]
             is_late = way.delivered < number and way.is_steady(asked_at)
             later_s = self._world.now - asked_at
-            text = f"{node} asks {endpoint} again, {later_s:.3f} s later, for what is on its way"
+            text = f"{node} repeated a request to {endpoint} after {later_s:.3f} s, with the reply in flight"
             require(not is_late, "asked-again", text)
-        self._asked[key] = request_id, self._world.now
-        if len(self._asked) > _ASKED_MAX:
-            oldest, _ = self._asked.pop(next(iter(self._asked)))
-            self._answers.pop(oldest, None)
+        self._requests[key] = request_id, self._world.now
+        if len(self._requests) > _REQUESTS_MAX:
+            oldest, _ = self._requests.pop(next(iter(self._requests)))
+            self._replies.pop(oldest, None)
 
     def reply(self, endpoint: str, peer: int, request_id: int) -> None:
         """Record the connection and queue position of a reply that is about to be sent."""
         way = self._world.network.bound[endpoint].way_to(peer)
         if way is not None and not way.is_full:
-            self._answers[request_id] = way, way.delivered + way.unread + 1
+            self._replies[request_id] = way, way.delivered + way.unread + 1
 
 
 def _decoded(body: bytes) -> object:

@@ -21,7 +21,7 @@ from patterns.request_reply import NO_REALM
 
 #: These limits are so low that the shared log is trimmed, and balancers fall behind it, within a few seconds.
 PACE: Final = Pace(kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after_s=0.1)
-_AGAIN_S: Final = 0.3
+_RESTART_S: Final = 0.3
 
 
 class PeerNode(BalancerNode):
@@ -79,7 +79,7 @@ class PeerNode(BalancerNode):
         self.world.checked(self.succession.check)
 
     def _do_transact(self, effect: Transact) -> None:
-        def told(answer: Transacted | None, is_refused: bool) -> None:
+        def on_reply(answer: Transacted | None, is_refused: bool) -> None:
             if answer is None:
                 text = "no room" if is_refused else "no answer"
                 effects = self.succession.unanswered(effect.tag, text, is_refused, self.now)
@@ -89,13 +89,13 @@ class PeerNode(BalancerNode):
             self.arm()
 
         assert self.world.shared is not None
-        self.world.shared.ask(self.host, effect, told)
+        self.world.shared.ask(self.host, effect, on_reply)
 
     def persist(self, decision: Decision) -> None:
         self.perform_log(self.succession.append(decision, self.now))
 
     def _do_take_in(self, effect: TakeIn) -> None:
-        assert self.entries.submit("steps", effect.steps, 1), "entries are not bounded like that"
+        assert self.entries.submit("steps", effect.steps, 1), "the log entry queue must never be full"
         if self.succession.state == LEADING:
             self.disk.coming(effect.steps)
             for step in effect.steps:
@@ -130,7 +130,7 @@ class PeerNode(BalancerNode):
         self.machine = Balancer(disk.head, warm, disk.outcome, disk.knows_start, world.config, rng, self.now)
         self.front.take(self.machine)
         self.front.forget_balancer = lambda name: self.succession.forget(name, self.now)
-        world.note(self.name, "", f"leads, epoch {self.epoch}")
+        world.note(self.name, "", f"becomes the leader in epoch {self.epoch}")
         if self.leads:
             world.opened()
             world.observer.started(self)
@@ -140,18 +140,18 @@ class PeerNode(BalancerNode):
     def _do_leave(self, effect: Leave) -> None:
         world = self.world
         assert not effect.error, effect.text
-        world.note(self.name, "", f"begins anew: {effect.text}")
+        world.note(self.name, "", f"restarts: {effect.text}")
         if effect.copy:
             self.host.after(0.0, self._begin_on_copy)
         else:
-            self.host.after(0.0, world.kill, self, _AGAIN_S)
+            self.host.after(0.0, world.kill, self, _RESTART_S)
 
     def _begin_on_copy(self) -> None:
         """Copy the leader's durable catalog and restart. If no leader is available, restart to try again."""
         world, leader = self.world, self.world.balancer
         if leader is not self and isinstance(leader, PeerNode) and leader.up and not leader.host.paused:
             self.disk.take(leader.disk)
-        world.kill(self, _AGAIN_S)
+        world.kill(self, _RESTART_S)
 
     @property
     def has_all(self) -> bool:

@@ -34,7 +34,7 @@ class ProgramNode(ClientNode):
 
     def leave(self, caller: Caller) -> None:
         if operation := self.gathering.leave(caller):
-            operation.fail(DwsError("given up"))
+            operation.fail(DwsError("cancelled by the caller"))
             self._send(operation, operation.abort() if isinstance(operation, SharedPut) else [])
         self.arm()
 

@@ -31,7 +31,7 @@ from dws.stores.interface import KnownServer
 PAGES_MAX: Final = 10_000_000
 _PAGE_BYTES: Final = 64
 _STEP_S: Final = 0.5
-_PATIENCE_S: Final = 600.0
+_TIMEOUT_S: Final = 600.0
 
 
 class Stage(Struct):
@@ -43,7 +43,9 @@ class Stage(Struct):
     text: str
 
 
-def run(options: Options, pages: int, kill: int | None, told: Callable[[Stage], None], seed: int = 1) -> None:
+def run(
+    options: Options, pages: int, kill: int | None, report: Callable[[Stage], None], seed: int = 1
+) -> None:
     """Run the scale simulation, and call `report` with the result of each stage.
 
     `kill` servers die, region by region. None kills one whole region, or one server if there are no regions.
@@ -52,17 +54,17 @@ def run(options: Options, pages: int, kill: int | None, told: Callable[[Stage], 
     if kill is None:
         kill = ceil(options.servers / options.regions) if options.places == REGIONS else 1
     if not 1 <= pages <= PAGES_MAX:
-        raise ConfigError(f"pages: {pages} is not within 1 and {PAGES_MAX}")
+        raise ConfigError(f"pages: must be 1 to {PAGES_MAX}, got {pages}")
     if not 0 <= kill <= options.servers - options.copies:
         left = options.servers - kill
-        raise ConfigError(f"kill: {options.copies} copies need as many servers, {max(0, left)} would be left")
+        raise ConfigError(f"kill: must leave {options.copies} servers (one per copy), leaves {max(0, left)}")
     world = World(seed, options, Observer())
     world.config = replace(Config(), policy=options.policy, copies=options.copies)
     world.remembers = False
     settle_in(world, pages, Random(f"scale {seed}"))
     world.start()
-    _until(world, "start", told, _in_sync, f"{options.servers:,} servers with {pages:,} pages are in sync")
-    _work(world, told)
+    _until(world, "start", report, _in_sync, f"{options.servers:,} servers with {pages:,} pages are in sync")
+    _work(world, report)
     if kill:
         world.servers.sort(key=lambda server: server.place)
         for server in world.servers[:kill]:
@@ -72,9 +74,9 @@ def run(options: Options, pages: int, kill: int | None, told: Callable[[Stage], 
         require(not lost, "lost", f"{lost:,} pages had all their copies on the servers that were killed")
         killed = "1 server was" if kill == 1 else f"{kill:,} servers were"
         text = f"all pages have {options.copies} live copies, after {killed} killed"
-        _until(world, "repair", told, _has_copies, text)
+        _until(world, "repair", report, _has_copies, text)
     if options.places == REGIONS:
-        _until(world, "apart", told, _is_spaced, "each page is in as many regions as it can be")
+        _until(world, "apart", report, _is_spread, "each page is in as many regions as possible")
 
 
 def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
@@ -94,7 +96,7 @@ def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYT
         record = Record(name, version, bytes(16), len(data), digest, b"", "", 0.0, RECORD_FORMAT)
         world.catalog.pages[name] = record
         world.truth[name] = version
-        for holder in _drawn_holders(regions, copies, rng):
+        for holder in _choose_holders(regions, copies, rng):
             held[holder].append(Held(record, data, b""))
     for number, (server, load) in enumerate(zip(world.servers, held, strict=True), 1):
         server.disk.load(load)
@@ -107,33 +109,33 @@ def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYT
     world.workload.names = list(world.truth)
 
 
-def _drawn_holders(regions: list[list[int]], copies: int, rng: Random) -> list[int]:
+def _choose_holders(regions: list[list[int]], copies: int, rng: Random) -> list[int]:
     """Choose one random server in each of `copies` regions, or any servers if there are too few regions."""
     if len(regions) >= max(2, copies):
         return [rng.choice(region) for region in rng.sample(regions, copies)]
     return rng.sample(range(sum(map(len, regions))), copies)
 
 
-def _work(world: World, told: Callable[[Stage], None]) -> None:
+def _work(world: World, report: Callable[[Stage], None]) -> None:
     events, began = world.clock.executed, world.now
     world.workload.begin()
     world.run(world.options.seconds)
     world.workload.stop()
-    world.run(_PATIENCE_S, until=lambda: not world.workload.open)
-    text = f"{world.workload.ended:,} calls of {world.options.clients} clients"
-    told(Stage("work", world.now - began, world.clock.executed - events, text))
+    world.run(_TIMEOUT_S, until=lambda: not world.workload.open)
+    text = f"{world.workload.ended:,} calls by {world.options.clients} clients"
+    report(Stage("work", world.now - began, world.clock.executed - events, text))
 
 
 def _until(
-    world: World, name: str, told: Callable[[Stage], None], is_done: Callable[[World], bool], text: str
+    world: World, name: str, report: Callable[[Stage], None], is_done: Callable[[World], bool], text: str
 ) -> None:
     events, began = world.clock.executed, world.now
     while not is_done(world):
-        if world.now - began > _PATIENCE_S:
-            raise NoConvergence(f"{_PATIENCE_S:g} s after its beginning, not yet: {text}")
+        if world.now - began > _TIMEOUT_S:
+            raise NoConvergence(f"timed out after {_TIMEOUT_S:g} s waiting until {text}")
         world.run(_STEP_S)
     world.check_all()
-    told(Stage(name, world.now - began, world.clock.executed - events, text))
+    report(Stage(name, world.now - began, world.clock.executed - events, text))
 
 
 def _balancer(world: World) -> Balancer:
@@ -145,7 +147,7 @@ def _in_sync(world: World) -> bool:
     return all(server.live for server in balancer.members.by_number.values()) and _has_copies(world)
 
 
-def _is_spaced(world: World) -> bool:
+def _is_spread(world: World) -> bool:
     """Return True if the replicas on disk are spread over as many failure domains as possible.
 
     Surplus replicas are ignored: nearly each is its own placement group here, and takes seconds to delete.
@@ -166,5 +168,5 @@ def _has_copies(world: World) -> bool:
     for server in world.servers:
         known = balancer.members.by_id[server.disk.identity.server]
         if known.live and balancer.catalog.pictures[known.number].sums != server.disk.summary()[1]:
-            raise BrokenInvariant("picture", f"the balancer's picture of {server.name} is not its disk's")
+            raise BrokenInvariant("picture", f"the replica map of {server.name} differs from its disk")
     return True

@@ -46,7 +46,7 @@ _JOBS_PORT, _PAGES_PORT = 30_000, 10_000
 _FIGURES = Figures()
 
 
-def _asker(tag: object) -> object:
+def _transfer_key(tag: object) -> object:
     """Return a key for the transfer that sent a request. Several transfers may request the same bytes."""
     if isinstance(tag, SpanQuestion):
         return tag.key, tag.attempt
@@ -65,7 +65,7 @@ class ServerNode(Node):
         self.host_name = world.topology.host(number)
         self.place = world.topology.first_place(number)
         self._number = number
-        self._lives = 0
+        self._starts = 0
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             Answer: self._do_answer,
             AnswerData: self._do_answer_data,
@@ -83,11 +83,11 @@ class ServerNode(Node):
 
     def begin(self) -> None:
         world = self.world
-        self._lives += 1
-        if self._lives > 1:
+        self._starts += 1
+        if self._starts > 1:
             self.disk.restart()
             self._move_to(world.topology.next_place(self.place))
-        port = world.topology.port_offset(self._number, self._lives)
+        port = world.topology.port_offset(self._number, self._starts)
         pages, jobs = (f"tcp://{self.host_name}:{first + port}" for first in (_PAGES_PORT, _JOBS_PORT))
         self.endpoints = Endpoints(pages, jobs, place=self.place)
         hosts = [balancer.name for balancer in world.balancers]
@@ -120,7 +120,7 @@ class ServerNode(Node):
 
     def _move_to(self, place: str) -> None:
         if place != self.place:
-            self.world.note(self.name, "", f"is in {place} from now on")
+            self.world.note(self.name, "", f"moves to {place}")
             self.place = place
 
     def ended(self) -> None:
@@ -185,7 +185,7 @@ class ServerNode(Node):
 
     def _do_ask_peer(self, effect: AskPeer) -> None:
         deadline = self.now + effect.timeout_s
-        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=_asker(effect.tag))
+        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=_transfer_key(effect.tag))
 
     def _do_write(self, effect: Write) -> None:
         if not self.writer.submit(effect.kind, effect, max(1, effect.cost_bytes)):

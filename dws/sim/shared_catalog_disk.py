@@ -36,7 +36,7 @@ class SharedCatalogDisk(CatalogDisk):
     def write_steps(self, steps: Sequence[Step]) -> None:
         """Begin applying log entries. Raise Full, without changing anything, if the disk is full."""
         if self.full:
-            raise Full("no room for the catalog's entries")
+            raise Full("cannot write to the catalog: the disk is full")
         self._steps = list(steps)
 
     def sync(self) -> None:

@@ -36,13 +36,13 @@ _LATE: Final = 0.04
 _LATE_S: Final = 6.0
 #: Choices for etcd's constant latency (busy disks or distance) and its bandwidth (entries are hundreds of
 #: bytes).
-_ANSWERS_S: Final = (0.0, 0.0, 0.0, 0.25, 1.0)
+_LATENCIES_S: Final = (0.0, 0.0, 0.0, 0.25, 1.0)
 _BYTES_S: Final = (inf, inf, 10_000.0)
 #: The maximum time by which an etcd member can lag behind.
 _LAG_S: Final = 0.5
 
 #: A callback that receives a transaction's reply, or None, and whether the transaction was refused.
-Told = Callable[[Transacted | None, bool], None]
+OnReply = Callable[[Transacted | None, bool], None]
 
 
 class Items:
@@ -133,7 +133,7 @@ class SharedStoreInMemory:
         self.items = Items(written)
         self.is_away = False
         """True while etcd has no quorum."""
-        self.answers_s = rng.choice(_ANSWERS_S)
+        self.answers_s = rng.choice(_LATENCIES_S)
         self.bytes_s = rng.choice(_BYTES_S)
         self.is_unreliable = False
         """True while some requests are delayed and some replies are lost."""
@@ -145,29 +145,29 @@ class SharedStoreInMemory:
         """The time at which each revision took effect."""
         self._connections: dict[tuple[str, int], _Connections] = {}
 
-    def ask(self, node: Host, question: Transact, told: Told) -> None:
+    def ask(self, node: Host, request: Transact, on_reply: OnReply) -> None:
         """Send a transaction. Unless the node crashes first, call `on_reply` once, on reply or on timeout."""
-        key = node.name, question.lane
+        key = node.name, request.lane
         connections = self._connections.get(key)
         if connections is None or connections.life != node.life:
             connections = self._connections[key] = _Connections(node.life)
 
-        def tell(answer: Transacted | None, is_refused: bool) -> None:
+        def finish(answer: Transacted | None, is_refused: bool) -> None:
             connections.used -= 1
             if connections.waiting:
                 connections.waiting.popleft()()
-            told(answer, is_refused)
+            on_reply(answer, is_refused)
 
         def send() -> None:
             connections.used += 1
-            self._send(node, question, tell)
+            self._send(node, request, finish)
 
-        if connections.used < LANES[question.lane]:
+        if connections.used < LANES[request.lane]:
             send()
         else:
             connections.waiting.append(send)
 
-    def _send(self, node: Host, question: Transact, told: Told) -> None:
+    def _send(self, node: Host, request: Transact, on_reply: OnReply) -> None:
         rng = self._rng
         begun: list[bool] = []
 
@@ -175,43 +175,43 @@ class SharedStoreInMemory:
             if not begun:
                 begun.append(True)
                 size = sum(len(item.value) for items in answer.found for item in items) if answer else 0
-                node.after(size / self.bytes_s, told, answer, is_refused)
+                node.after(size / self.bytes_s, on_reply, answer, is_refused)
 
         def give_up() -> None:
             if not begun:
                 begun.append(True)
-                told(None, False)
+                on_reply(None, False)
 
-        transaction = question.transaction
+        transaction = request.transaction
         size = sum(len(step.value) for step in transaction.then if isinstance(step, Put))
         sent_s = size / self.bytes_s
-        node.after(sent_s + question.timeout_s, give_up)
-        if self._cannot(node, "there"):
+        node.after(sent_s + request.timeout_s, give_up)
+        if self._is_cut(node, "there"):
             return
         delay_s = sent_s + self._network.draw_delay_s()
         if self.is_unreliable and rng.random() < _LATE:
             delay_s += rng.random() * _LATE_S
         self._clock.after(delay_s, self._arrive, node, transaction, node.life, answered)
 
-    def _arrive(self, node: Host, transaction: Transaction, life: int, answered: Told) -> None:
+    def _arrive(self, node: Host, transaction: Transaction, life: int, answered: OnReply) -> None:
         may_lag = transaction.may_lag and not any(not isinstance(each, Read) for each in transaction.then)
         if self.is_away and not may_lag:
             return
-        answer = self.items.transact(transaction, self._lagging() if may_lag else None)
+        answer = self.items.transact(transaction, self._lagging_revision() if may_lag else None)
         if self.items.revision > len(self._times):
             self._times.append(self._clock.now)
-        if self._cannot(node, "back") or (self.is_unreliable and self._rng.random() < _LOST):
+        if self._is_cut(node, "back") or (self.is_unreliable and self._rng.random() < _LOST):
             return
         if node.life == life:
             commit_s = 0.0 if may_lag else self._rng.uniform(0.1, 1) * self._fsync_longest_s()
             delay_s = self._network.draw_delay_s() + commit_s + self.answers_s
             node.after(delay_s, answered, answer, answer is None)
 
-    def _cannot(self, node: Host, way: str) -> bool:
+    def _is_cut(self, node: Host, direction: str) -> bool:
         network = self._network
-        ends = (node, self.host) if way == "there" else (self.host, node)
+        ends = (node, self.host) if direction == "there" else (self.host, node)
         return network.is_cut(*ends)
 
-    def _lagging(self) -> int:
+    def _lagging_revision(self) -> int:
         """Return the revision that a randomly lagging etcd member has reached."""
         return bisect_right(self._times, self._clock.now - self._rng.random() ** 4 * _LAG_S)

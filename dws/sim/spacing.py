@@ -24,7 +24,7 @@ def check_spacing(world: World) -> None:
     """Raise BrokenInvariant if a page has too many replicas or is in too few failure domains."""
     wanted = world.options.copies
     for name, holders in holders_of(world).items():
-        require(len(holders) <= wanted, "surplus", f"{name} has {len(holders)} copies, {wanted} are wanted")
+        require(len(holders) <= wanted, "surplus", f"{name} has {len(holders)} copies, expected {wanted}")
     text = too_near(world)
     require(not text, "apart", text)
 
@@ -38,7 +38,7 @@ def too_near(world: World) -> str:
         for level, count in possible.items():
             if _places(holders, level) < count:
                 where = ", ".join("/".join(_path(holder)) for holder in holders)
-                return f"{name} is on {where}; it could be in {count} places of level {level}"
+                return f"{name} is on {where}, but could be in {count} failure domains at level {level}"
     return ""
 
 
@@ -47,5 +47,5 @@ def _places(servers: Iterable[ServerNode], level: int) -> int:
 
 
 def _path(server: ServerNode) -> tuple[str, ...]:
-    said = server.place.split("/") if server.place else []
-    return (*said, server.host_name)
+    labels = server.place.split("/") if server.place else []
+    return (*labels, server.host_name)

@@ -9,13 +9,13 @@ from typing import Final
 
 from dws.sim.options import HOSTS, REGIONS, ROOMS, Options
 
-_SERVERS_A_HOST: Final = 2
+_SERVERS_PER_HOST: Final = 2
 _ROOMS: Final = 2
 #: With `places_change`, the fraction of nodes that start without a place, and of restarts that pick a new
 #: one.
 _MOVING_SHARE: Final = 0.5
 #: A server's port numbers wrap around after this many restarts.
-_LIVES_MAX: Final = 5_000
+_STARTS_MAX: Final = 5_000
 
 
 class Topology:
@@ -28,14 +28,14 @@ class Topology:
     def host(self, server: int) -> str:
         """Return the host name used in a server's endpoints."""
         if self._options.places == HOSTS:
-            return f"host-{(server - 1) // _SERVERS_A_HOST + 1}"
+            return f"host-{(server - 1) // _SERVERS_PER_HOST + 1}"
         return f"web-{server}"
 
-    def port_offset(self, server: int, life: int) -> int:
+    def port_offset(self, server: int, start_count: int) -> int:
         """Return a port offset for this server that no other server on its host uses."""
-        offset = life % _LIVES_MAX if self._options.ports_change else 1
+        offset = start_count % _STARTS_MAX if self._options.ports_change else 1
         if self._options.places == HOSTS:
-            return offset * _SERVERS_A_HOST + server % _SERVERS_A_HOST
+            return offset * _SERVERS_PER_HOST + server % _SERVERS_PER_HOST
         return offset
 
     def first_place(self, number: int) -> str:

@@ -23,7 +23,7 @@ from dws.sim.demand import (
     REQUESTS_MAX,
     Demand,
     Progress,
-    drawn,
+    generate,
     most_wanted_share,
     zipf_exponent,
 )
@@ -68,46 +68,46 @@ class Study(Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         unknown = [policy for policy in self.policies if policy not in POLICIES]
-        for possible, text in (
+        for is_valid, text in (
             (
                 1 <= self.servers <= SERVERS_MAX,
-                f"--servers {self.servers}: 1 to {SERVERS_MAX:,} are possible",
+                f"--servers {self.servers}: must be 1 to {SERVERS_MAX:,}",
             ),
-            (1 <= self.pages <= PAGES_MAX, f"--pages {self.pages}: 1 to {PAGES_MAX:,} are possible"),
-            (1 <= self.copies <= COPIES_MAX, f"--copies {self.copies}: 1 to {COPIES_MAX} are possible"),
+            (1 <= self.pages <= PAGES_MAX, f"--pages {self.pages}: must be 1 to {PAGES_MAX:,}"),
+            (1 <= self.copies <= COPIES_MAX, f"--copies {self.copies}: must be 1 to {COPIES_MAX}"),
             (
                 self.copies <= self.servers,
-                f"--copies {self.copies} of each page need as many servers, --servers says {self.servers}",
+                f"--copies {self.copies} must not exceed --servers {self.servers}",
             ),
             (
                 bool(self.policies) and not unknown,
-                f"--policy {', '.join(map(repr, unknown)) or 'none'}: there are {', '.join(POLICIES)}",
+                f"--policy {', '.join(map(repr, unknown)) or 'none'}: choose from {', '.join(POLICIES)}",
             ),
             (
                 self.rate is None or 0 < self.rate <= 1e9,
-                f"--rate {self.rate}: more than 0 is needed, 1e9 at most",
+                f"--rate {self.rate}: must be greater than 0 and at most 1e9",
             ),
             (
                 self.requests is None or 1 <= self.requests <= REQUESTS_MAX,
-                f"--requests {self.requests}: 1 to {REQUESTS_MAX:,} are possible",
+                f"--requests {self.requests}: must be 1 to {REQUESTS_MAX:,}",
             ),
-            (1 <= self.workers <= 4096, f"--workers {self.workers}: 1 to 4,096 are possible"),
-            (1e-6 <= self.service_s <= 60, f"--service-time {self.service_s} s: 1 µs to 60 s are possible"),
-            (self.service in SERVICES, f"--service {self.service!r} is none of {', '.join(SERVICES)}"),
+            (1 <= self.workers <= 4096, f"--workers {self.workers}: must be 1 to 4,096"),
+            (1e-6 <= self.service_s <= 60, f"--service-time {self.service_s} s: must be 1 µs to 60 s"),
+            (self.service in SERVICES, f"--service {self.service!r}: choose from {', '.join(SERVICES)}"),
             (
                 1 <= self.page_bytes <= BATCH_MAX_BYTES,
-                f"--page-size {self.page_bytes}: 1 to {BATCH_MAX_BYTES:,} bytes are possible",
+                f"--page-size {self.page_bytes}: must be 1 to {BATCH_MAX_BYTES:,} bytes",
             ),
             (
                 1 <= self.batch <= BATCH_MAX_PAGES,
-                f"--batch {self.batch}: 1 to {BATCH_MAX_PAGES:,} are possible",
+                f"--batch {self.batch}: must be 1 to {BATCH_MAX_PAGES:,}",
             ),
             (
                 1e3 <= self.copy_rate_bytes <= 1e12,
-                f"--copy-rate {self.copy_rate_bytes:g}: 1 kB/s to 1 TB/s are possible",
+                f"--copy-rate {self.copy_rate_bytes:g}: must be 1 kB/s to 1 TB/s",
             ),
         ):
-            if not possible:
+            if not is_valid:
                 raise ConfigError(text)
         zipf_exponent(self.skew)
         self._check_rate(self.wanted_rate, "--rate")
@@ -121,8 +121,8 @@ class Study(Struct, frozen=True, kw_only=True):
         if rate >= self.capacity:
             raise ConfigError(
                 f"{what} {rate:,.0f} is over capacity: {self.servers:,} servers × {self.workers} workers /"
-                f" {self.service_s * 1e3:g} ms = {self.capacity:,.0f} requests a second. Ask for less, or"
-                " take more --servers, more --workers, a shorter --service-time"
+                f" {self.service_s * 1e3:g} ms = {self.capacity:,.0f} requests per second. Lower the rate,"
+                " increase --servers or --workers, or reduce --service-time"
             )
 
     @property
@@ -208,7 +208,7 @@ def run(study: Study, progress: Progress, recorded: Demand | None = None) -> Fin
 
 def _demand(study: Study, progress: Progress) -> Demand:
     rng = Random(f"{study.seed}/demand")
-    return drawn(study.wanted_rate, study.wanted_requests, study.pages, study.skew, rng, progress)
+    return generate(study.wanted_rate, study.wanted_requests, study.pages, study.skew, rng, progress)
 
 
 def _most_wanted(study: Study, demand: Demand, recorded: Demand | None) -> float:
@@ -234,21 +234,21 @@ def _outcome(study: Study, policy: str, demand: Demand, placed: list[Placed], pr
     mean = sum(busy) / len(busy)
     squares = sum(share * share for share in busy)
     lost = set(Random(f"{study.seed}/lost").sample(range(study.servers), study.lost))
-    mended = layout.mend(
+    repair_result = layout.mend(
         placed, lost, loads, busy, study.page_bytes, study.copy_rate_bytes, study.config, rng
     )
-    rising = array("d", sorted(waits))
+    sorted_waits = array("d", sorted(waits))
     return Outcome(
         policy=policy,
         max_over_mean=max(busy) / mean if mean else 1.0,
         jain=sum(busy) ** 2 / (len(busy) * squares) if squares else 1.0,
         busiest=max(busy),
         overloaded=sum(share >= 1 for share in busy),
-        wait_p50_s=percentile(rising, 0.5),
-        wait_p99_s=percentile(rising, 0.99),
-        wait_p999_s=percentile(rising, 0.999),
-        wait_mean_s=sum(rising) / len(rising) if rising else 0.0,
-        repair=mended,
+        wait_p50_s=percentile(sorted_waits, 0.5),
+        wait_p99_s=percentile(sorted_waits, 0.99),
+        wait_p999_s=percentile(sorted_waits, 0.999),
+        wait_mean_s=sum(sorted_waits) / len(sorted_waits) if sorted_waits else 0.0,
+        repair=repair_result,
     )
 
 
@@ -275,7 +275,7 @@ def _read(
     waits = array("d")
     work = [0.0] * study.servers
     warm = int(len(demand) * _WARM_UP)
-    service = _services(study, len(demand))
+    service = _service_times(study, len(demand))
     due = clock.next_at()
     for index, (at, page) in enumerate(zip(demand.times, demand.pages, strict=True)):
         if at >= due:
@@ -294,7 +294,7 @@ def _read(
     return waits, work
 
 
-def _services(study: Study, count: int) -> Iterator[float]:
+def _service_times(study: Study, count: int) -> Iterator[float]:
     """Return the service time of each request, in order. The sequence is the same for every policy."""
     if study.service == "constant":
         return repeat(study.service_s)

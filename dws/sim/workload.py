@@ -54,15 +54,15 @@ _VISITOR_WAITS_S: Final = 0.9
 _CONTENTS: Final = 3
 #: For callers that share a client: the fraction of puts, the fraction cancelled, and the cancellation delays.
 _PUTS_SHARE: Final = 0.4
-_LEAVING_SHARE: Final = 0.15
-_LEAVES_S: Final = (0.003, 0.05, 1.0)
+_CANCEL_SHARE: Final = 0.15
+_CANCEL_DELAYS_S: Final = (0.003, 0.05, 1.0)
 
 
 #: A callback that runs after a client's call has finished.
 _Then = Callable[[ClientNode], None]
 
 
-class Bytes:
+class BytesSource:
     """An in-memory data source for a put."""
 
     def __init__(self, data: bytes, rereadable: bool = True) -> None:
@@ -71,7 +71,7 @@ class Bytes:
         self.read_to = 0
 
     def read(self, offset: int, length: int) -> bytes:
-        assert self.rereadable or offset >= self.read_to, "it cannot be read again"
+        assert self.rereadable or offset >= self.read_to, "this source cannot be read twice"
         self.read_to = offset + 1
         return self.data[offset : offset + length]
 
@@ -102,7 +102,7 @@ class Workload:
 
     def employ(self, client: ClientNode) -> None:
         """Start the workload of a client that has just started."""
-        self.go_on(client)
+        self.schedule_next(client)
         if client is self._world.program:
             for _ in range(self._world.options.callers):
                 self._think(client)
@@ -121,7 +121,7 @@ class Workload:
         """Stop starting new calls. Running calls continue."""
         self._working = False
 
-    def go_on(self, client: ClientNode) -> None:
+    def schedule_next(self, client: ClientNode) -> None:
         if not self._working or not client.up:
             return
         if isinstance(client, HolderNode):
@@ -140,26 +140,26 @@ class Workload:
             kind = self._rng.choices(_KINDS, _WEIGHTS)[0]
             call = self._new(client, kind, [])
             operation = self._make[kind](client, call)
-            self._run(client, call, operation, self.go_on)
+            self._run(client, call, operation, self.schedule_next)
 
     def _visit(self, holder: HolderNode) -> None:
         """Start a read at a lease holder. Reads overlap, and a partitioned holder keeps serving from memory.
         """
         rng, world = self._rng_visits, self._world
         call = Call(holder.name, GET, rng.sample(self.names, rng.randint(1, 2)), world.now, world.revealed)
-        self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _rest)
-        self.go_on(holder)
+        self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _do_nothing)
+        self.schedule_next(holder)
 
     def _run(self, client: ClientNode, call: Call, operation: Operation, then: _Then) -> None:
         self.open[call] = client
         self._world.observer.called(call)
-        client.run(operation, lambda _: self._told(client, call, operation, then))
+        client.run(operation, lambda _: self._finish(client, call, operation, then))
 
     def _new(self, client: ClientNode, kind: str, names: list[str]) -> Call:
         now, stale_s = self._world.clock.now, client.max_stale_s
         return Call(client.name, kind, names, now, self._world.known_at(now - stale_s), max_stale_s=stale_s)
 
-    def _told(self, client: ClientNode, call: Call, operation: Operation | Caller, then: _Then) -> None:
+    def _finish(self, client: ClientNode, call: Call, operation: Operation | Caller, then: _Then) -> None:
         error = operation.error
         if error is None:
             self._note_result(call, operation)
@@ -224,7 +224,7 @@ class Workload:
         items = []
         for name, data in call.pages.items():
             size, digest = (len(data), blake3(data).digest()) if known else (-1, b"")
-            items.append(PutItem(name, Bytes(data, rereadable), size, digest, self._condition(name)))
+            items.append(PutItem(name, BytesSource(data, rereadable), size, digest, self._condition(name)))
         for item in items:
             if self._world.options.spans and rereadable and self._rng_spans.random() < 0.5:
                 self._make_of_spans(item, call)
@@ -282,7 +282,7 @@ class Workload:
         client = self._world.clients[0]
         call = self._new(client, ASK, [])
         deadline = self._world.clock.now + _ASK_S
-        self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _rest)
+        self._run(client, call, Request(client.directory, deadline, Resume(server, number)), _do_nothing)
 
     def _think(self, client: ClientNode) -> None:
         """Schedule a caller's next call. Most start on a common tick and get batched; others start at random.
@@ -297,22 +297,22 @@ class Workload:
         rng, program, now = self._rng_callers, self._world.program, self._world.now
         kind = PUT if rng.random() < _PUTS_SHARE else GET
         call = self._new(program, kind, rng.sample(self.names, rng.choice([1, 1, 2])))
-        told = partial(self._told, program, call, then=self._think)
+        on_done = partial(self._finish, program, call, then=self._think)
         timeout_s = rng.choice([rng.uniform(0, 2), rng.uniform(1, 10)])
         if kind == GET:
-            caller = program.gathering.get(call.names, timeout_s, now, told)
+            caller = program.gathering.get(call.names, timeout_s, now, on_done)
         else:
             call.copies = self._world.options.copies
             items = []
             for name in call.names:
                 data = call.pages[name] = bytes([rng.randint(1, _CONTENTS)]) * rng.choice([5, 100, 9 * KIB])
-                items.append(PutItem(name, Bytes(data), len(data), blake3(data).digest()))
-            caller = program.gathering.put(items, call.copies, 0.0, now + timeout_s, timeout_s, now, told)
+                items.append(PutItem(name, BytesSource(data), len(data), blake3(data).digest()))
+            caller = program.gathering.put(items, call.copies, 0.0, now + timeout_s, timeout_s, now, on_done)
             self._call_of[caller] = call
         self.open[call] = program
         self._world.observer.called(call)
-        if rng.random() < _LEAVING_SHARE:
-            program.host.after(rng.random() * rng.choice(_LEAVES_S), self._leave, caller, call)
+        if rng.random() < _CANCEL_SHARE:
+            program.host.after(rng.random() * rng.choice(_CANCEL_DELAYS_S), self._leave, caller, call)
         program.arm()
 
     def _leave(self, caller: Caller, call: Call) -> None:
@@ -330,13 +330,13 @@ class Workload:
         if names:
             call = self._new(client, GET, list(names))
             calls.append(call)
-            self._run(client, call, ReadPages(client.directory, now + 5, call.names), _rest)
+            self._run(client, call, ReadPages(client.directory, now + 5, call.names), _do_nothing)
         for name in names:
             call = self._new(client, STREAM, [name])
             calls.append(call)
-            self._run(client, call, StreamPage(client.directory, now, 5, name), _rest)
+            self._run(client, call, StreamPage(client.directory, now, 5, name), _do_nothing)
         return calls
 
 
-def _rest(client: ClientNode) -> None:
+def _do_nothing(client: ClientNode) -> None:
     """Do nothing. Used as the callback for calls that have no follow-up."""
