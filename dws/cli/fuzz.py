@@ -19,7 +19,7 @@ from dws.errors import ConfigError
 from dws.sim.options import FAULTS, PLACES, drawn
 
 if TYPE_CHECKING:
-    from dws.sim.fuzz import Verdict
+    from dws.sim.fuzz import RunResult
     from dws.sim.options import Options
 
 #: A random first seed is below this limit, so that seeds are short enough to type.
@@ -71,7 +71,7 @@ _FLAGS: Final = (
     click.option("--faults", metavar="NAME,…", callback=_faults, help="Faults to inject, or none, or all."),
     click.option("--fault-every", "fault_s", type=float, metavar="S", help="Mean time between faults."),
     click.option("--delay", "delay_s", type=float, metavar="S", help="Maximum network delay of a message."),
-    click.option("--late", "late_s", type=float, metavar="S", help="Maximum extra delay of 1 in 10 messages."),
+    click.option("--late", "late_s", type=float, metavar="S", help="Maximum added delay of 10% of messages."),
     click.option("--far", "far_s", type=float, metavar="S", help="Maximum extra latency of remote hosts."),
     click.option(
         "--line", "line_bytes_s", type=float, metavar="BYTES", help="Slowest network link, in bytes/s."
@@ -266,7 +266,7 @@ def replay_seed(seed: int, trace: bool, overrides: dict[str, Any]) -> int:
     return EXIT_CODES[found.kind]
 
 
-def _show_verdict(found: "Verdict") -> None:
+def _show_verdict(found: "RunResult") -> None:
     what = f"{found.kind}: {found.text}" if found.text else found.kind
     output.data(
         f"{what}\n{found.calls} calls, {found.faults} faults, {found.at_s:.3f} s, {found.event} events"

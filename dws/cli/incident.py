@@ -14,7 +14,7 @@ from dws.nodes.source_digest import source_digest
 
 if TYPE_CHECKING:
     from dws.recording.frames import BalancerStart, WebServerStart
-    from dws.sim.incident import Player, Step, Verdict
+    from dws.sim.incident import Player, ReplayResult, ReplayStep
 
 CRASHED: Final = 12
 DIFFERS: Final = 13
@@ -55,7 +55,7 @@ def events_of(text: str) -> tuple[int, int]:
     return int(first), int(last or first)
 
 
-def _with_progress(player: "Player") -> "Iterator[Step]":
+def _with_progress(player: "Player") -> "Iterator[ReplayStep]":
     is_shown = sys.stderr.isatty()
     for step in player:
         if is_shown and step.number % _EVERY == 0:
@@ -74,7 +74,7 @@ def _start_text(start: "BalancerStart | WebServerStart") -> str:
     return f"{what}: cluster {head.cluster.hex()[:8]}, epoch {head.epoch}" if head is not None else what
 
 
-def _verdict_text(verdict: "Verdict") -> str:
+def _verdict_text(verdict: "ReplayResult") -> str:
     played = f"{verdict.events:,} events over {output.duration_text(verdict.seconds)}"
     if verdict.fault:
         return f"differs   at event {verdict.number:,}, after {played} that matched the recording"
@@ -87,7 +87,7 @@ def _verdict_text(verdict: "Verdict") -> str:
 
 
 
-def step_text(step: "Step", player: "Player") -> str:
+def step_text(step: "ReplayStep", player: "Player") -> str:
     lines = [f"event {step.number} at {step.now - player.start.now:.6f} s: {_text(step.event)}"]
     lines += [f"    {_text(effect)}" for effect in step.effects]
     if step.raised:

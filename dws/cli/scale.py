@@ -11,7 +11,7 @@ from dws.cli import exits, output
 from dws.errors import ConfigError
 
 if TYPE_CHECKING:
-    from dws.sim.scale import Stage
+    from dws.sim.scale import ScaleStage
 
 # getrusage reports kilobytes, except on macOS, where it reports bytes.
 _MAXRSS_PER_MB = 1 << 20 if sys.platform == "darwin" else 1 << 10
@@ -41,14 +41,14 @@ def scale(
     seed: int,
 ) -> int:  # fmt: skip
     """Simulate a large cluster: run a workload, kill servers, and wait until all replicas are restored."""
-    from dws.sim.fuzz import BROKEN, EXIT_CODES, RESTLESS, NoConvergence
+    from dws.sim.fuzz import BROKEN, EXIT_CODES, NO_CONVERGENCE, NoConvergence
     from dws.sim.observer import BrokenInvariant
     from dws.sim.options import NONE, REGIONS, Options
     from dws.sim.scale import run
 
     began_s = time.process_time()
 
-    def print_stage(stage: "Stage") -> None:
+    def print_stage(stage: "ScaleStage") -> None:
         spent_s = time.process_time() - began_s
         memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // _MAXRSS_PER_MB
         output.data(
@@ -66,5 +66,5 @@ def scale(
         raise click.UsageError(f"--{error}") from None
     except (NoConvergence, BrokenInvariant) as error:
         output.data(str(error))
-        return EXIT_CODES[BROKEN if isinstance(error, BrokenInvariant) else RESTLESS]
+        return EXIT_CODES[BROKEN if isinstance(error, BrokenInvariant) else NO_CONVERGENCE]
     return exits.OK

@@ -15,8 +15,8 @@ from dws.cli.session import Session, json_option, pass_session
 from dws.units import parse_size
 
 if TYPE_CHECKING:
-    from dws.sim.demand import Demand, Progress
-    from dws.sim.whatif import Findings, Outcome
+    from dws.sim.demand import Progress, RequestSchedule
+    from dws.sim.whatif import PolicyResult, StudyResult
 
 _TIME: Final = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(s|ms|us|µs)?")
 _TIME_UNITS: Final = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, None: 1.0}
@@ -112,7 +112,7 @@ def whatif(session: Session, /, trace: Path | None, policy: str | None, **flags:
     return exits.OK
 
 
-def _recorded(trace: Path) -> "Demand":
+def _recorded(trace: Path) -> "RequestSchedule":
     from dws.sim.demand import recorded
 
     with trace.open("rb") as file:
@@ -138,7 +138,7 @@ def _progress() -> "Iterator[Progress]":
 
 
 
-def report(findings: "Findings") -> str:
+def report(findings: "StudyResult") -> str:
     study = findings.study
     repair = findings.outcomes[0].repair
     lines = [
@@ -146,7 +146,7 @@ def report(findings: "Findings") -> str:
         f" {output.duration_text(study.service_s)}: capacity {study.capacity:,.0f} requests/s",
         f"pages     {study.pages:,}, {study.copies} copies, uploaded {study.batch:,} at a time;"
         f" the most popular page gets {findings.most_wanted:.3%} of all requests",
-        f"requests  {findings.requests:,} at {findings.rate:,.0f} per second: {findings.load:.1%} of capacity,"
+        f"requests  {findings.requests:,} at {findings.rate:,.0f}/s: {findings.load:.1%} of capacity,"
         f" {findings.duration_s:,.2f} s of virtual time, of which the first 10% is warm-up",
         *_warnings(findings),
         "",
@@ -165,7 +165,7 @@ _HEADINGS: Final = (
 )  # fmt: skip
 
 
-def _row(outcome: "Outcome") -> tuple[str, ...]:
+def _row(outcome: "PolicyResult") -> tuple[str, ...]:
     waits = (outcome.wait_mean_s, outcome.wait_p50_s, outcome.wait_p99_s, outcome.wait_p999_s)
     return (
         outcome.policy,
@@ -178,7 +178,7 @@ def _row(outcome: "Outcome") -> tuple[str, ...]:
     )
 
 
-def _warnings(findings: "Findings") -> list[str]:
+def _warnings(findings: "StudyResult") -> list[str]:
     """Return warnings about conditions that make the study's results misleading."""
     study = findings.study
     warnings = []

@@ -76,7 +76,7 @@ class Records(_Frame, tag="records"):
     records: list[Record]
 
 
-class Happened(_Frame, tag="event"):
+class EventFrame(_Frame, tag="event"):
     """One recorded event.
 
     Attributes:
@@ -96,17 +96,17 @@ class Happened(_Frame, tag="event"):
     raised: str = ""
 
 
-class Ended(_Frame, tag="end"):
+class EndFrame(_Frame, tag="end"):
     reason: str
 
 
-Frame = BalancerStart | WebServerStart | Records | Happened | Ended
+Frame = BalancerStart | WebServerStart | Records | EventFrame | EndFrame
 decode_frame = msgspec.msgpack.Decoder(Frame).decode
 encode: Final = msgspec.msgpack.Encoder().encode
 NOTHING: Final = Raw(encode(None))
 
 
-class Chain:
+class ChecksumChain:
     """Chained checksums. Each covers its frame and all earlier ones, which detects changed or moved frames.
     """
 
@@ -168,7 +168,7 @@ def _schemas(union: Any) -> dict[str, EventSchema]:
 
 
 #: The recorded kind for a lookup that reports failing servers. It is not an event, but it triggers probes.
-COMPLAINT: Final = "Complaint"
+FAILURE_REPORT: Final = "Complaint"
 BALANCER_EVENTS: Final = _schemas(balancer_events.Event)
 WEBSERVER_EVENTS: Final = _schemas(webserver_events.Event)
 
@@ -191,7 +191,7 @@ PAGE_STORE_NAMES: Final = tuple(
 )
 READS: Final = _reads(PageStore, PAGE_STORE_NAMES) | _reads(CatalogStore, ("outcome", "knows_start"))
 #: Store properties that are read at almost every event and rarely change.
-STEADY: Final = ("identity", "number")
+STABLE_PROPERTIES: Final = ("identity", "number")
 
 
 
@@ -221,7 +221,7 @@ def _without_counts(effect: Effect) -> Effect:
 
 
 
-class Changes(Protocol):
+class DataPlaneChanges(Protocol):
     """Tracks the state that data-plane calls (lookups and page reads) change between two events."""
 
     def take(self) -> Raw:

@@ -10,19 +10,19 @@ from dws.balancer.balancer import Balancer
 from dws.effects import Effects
 from dws.messages import Locate, Located, Record
 from dws.recording.frames import (
-    COMPLAINT,
+    FAILURE_REPORT,
     FRAME_MAX_BYTES,
     NOTHING,
     PAGE_STORE_NAMES,
     PREFIX,
-    STEADY,
+    STABLE_PROPERTIES,
     BalancerStart,
     BookChanges,
-    Chain,
-    Changes,
-    Ended,
+    ChecksumChain,
+    DataPlaneChanges,
+    EndFrame,
+    EventFrame,
     Frame,
-    Happened,
     LoadChanges,
     Records,
     WebServerStart,
@@ -58,7 +58,7 @@ class Recorder:
 
     def __init__(self, sink: Sink, start: BalancerStart | WebServerStart) -> None:
         self._sink = sink
-        self._chain = Chain()
+        self._chain = ChecksumChain()
         self._recording = True
         self._machine: Any = None
         self._handle: Callable[[Any, float], Effects]
@@ -67,7 +67,7 @@ class Recorder:
         self._steady: dict[str, Any] = {}
         self._tags: dict[int, _Tag] = {}
         self._tags_given = 0
-        self._changes: Changes | None = None
+        self._changes: DataPlaneChanges | None = None
         self._start = start
         self._write(start)
 
@@ -145,7 +145,7 @@ class Recorder:
         if request.avoid and self._recording:
             assert self._changes is not None
             changed = self._changes.take()
-            self._record_event(COMPLAINT, now, [Raw(encode(request.avoid))], changed, [])
+            self._record_event(FAILURE_REPORT, now, [Raw(encode(request.avoid))], changed, [])
         located: Located = self._machine.locate(request, now)
         return located
 
@@ -154,7 +154,7 @@ class Recorder:
         if self._recording:
             self._recording = False
             self._tags.clear()
-            body = encode(Ended(reason))
+            body = encode(EndFrame(reason))
             self._sink.finish(PREFIX.pack(len(body), self._chain.next(body)) + body, reason)
 
     def _fields(self, event: Any) -> list[Raw]:
@@ -169,7 +169,7 @@ class Recorder:
         self, kind: str, now: float, fields: list[Raw], changed: Raw, effects: Effects, raised: str = ""
     ) -> None:
         reads, self._reads = self._reads, []
-        self._write(Happened(kind, now, fields, changed, reads, len(effects), digest_of(effects), raised))
+        self._write(EventFrame(kind, now, fields, changed, reads, len(effects), digest_of(effects), raised))
 
     def _write(self, frame: Frame) -> None:
         if not self._recording:
@@ -214,7 +214,7 @@ class _ReadStore:
         self._recorder = recorder
         self._store = store
         for name in PAGE_STORE_NAMES:
-            if name not in STEADY:
+            if name not in STABLE_PROPERTIES:
                 setattr(self, name, recorder.noting(name, getattr(store, name)))
 
     @property

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from dws.balancer.apps import AppRegistry
 from dws.messages import AppBeat, AppHello, Apps, AppWelcome, decode_server_reply, encode
-from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, Surroundings
+from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, Node, NodeEnvironment
 from patterns.heartbeat import Beater
 from patterns.request_reply import NO_REALM
 from patterns.sim.network import PUB, Socket
@@ -17,10 +17,10 @@ _PORT: Final = 6000
 _IDLE: Final = encode(AppBeat(0, 0, 0, 0, 0.0, [], 0.0))
 
 
-class AppNode(Node):
+class SimAppNode(Node):
     """A simulated app process. Processes alternate between two apps that claim the same URL prefix."""
 
-    def __init__(self, world: Surroundings, number: int) -> None:
+    def __init__(self, world: NodeEnvironment, number: int) -> None:
         super().__init__(world, f"app-{number}")
         self.app_name = "blue" if number % 2 else "green"
 
@@ -52,11 +52,11 @@ class AppNode(Node):
         self.hello.draining = welcome.draining
 
 
-def is_up_to_date(registry: AppRegistry, apps: list[AppNode], now: float) -> bool:
+def is_up_to_date(registry: AppRegistry, apps: list[SimAppNode], now: float) -> bool:
     """Return True if the registry lists exactly the running app processes, and routes the URL prefix to the
     oldest app that is not draining."""
     hellos = sorted((app.hello for app in apps if app.up), key=lambda each: (each.since, each.peer))
     owner = next((each.app for each in hellos if not each.draining), None)
-    registered = registry.registered(Apps(), now).apps or []
+    registered = registry.told(Apps(), now).apps or []
     is_draining = {each.endpoint: each.draining for each in registered}
     return is_draining == {each.endpoint: each.app != owner for each in hellos}

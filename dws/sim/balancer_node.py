@@ -30,8 +30,8 @@ from dws.sim.nodes import (
     Calls,
     DiskWriter,
     Node,
-    Service,
-    Surroundings,
+    NodeEnvironment,
+    SimService,
 )
 from dws.stores.interface import Decision
 from patterns.jobs import HEADER_BYTES
@@ -52,10 +52,10 @@ class _Link:
         self.jobs_endpoint = jobs_endpoint
 
 
-class BalancerNode(Node):
+class SimBalancerNode(Node):
     machine: Machine
 
-    def __init__(self, world: Surroundings, name: str = BALANCER_HOST) -> None:
+    def __init__(self, world: NodeEnvironment, name: str = BALANCER_HOST) -> None:
         super().__init__(world, name)
         ports = CLIENTS_PORT, SERVERS_PORT, BEATS_PORT
         self.clients_endpoint, self.servers_endpoint, self._beats_endpoint = (
@@ -114,8 +114,8 @@ class BalancerNode(Node):
         self._cluster = cluster
         self._links: dict[int, _Link] = {}
         self.services = (
-            Service(self, self.clients_endpoint, self._client_asked, cluster),
-            Service(self, self.servers_endpoint, self._server_asked, cluster),
+            SimService(self, self.clients_endpoint, self._client_asked, cluster),
+            SimService(self, self.servers_endpoint, self._server_asked, cluster),
         )
         table = Random(f"{self.name} {self.host.life}").getrandbits(62) + 1
         self.front = Front(self.machine, [service.replier for service in self.services], table, self.now)
@@ -229,7 +229,7 @@ class BalancerNode(Node):
         decision = effect.decision
         if self.leads:
             self.world.observer.handed(decision)
-        self.world.note_decision(decision, "is handed to the writer")
+        self.world.note_decision(decision, "is submitted to the disk writer")
         self.persist(decision)
 
     def persist(self, decision: Decision) -> None:

@@ -125,7 +125,7 @@ class Belief:
         machine = self._world.balancer.machine
         if isinstance(machine, Balancer):
             registered = [server.name for server in machine.members.by_number.values() if server.incarnation]
-            text = f"servers registered with a balancer that runs on an outdated catalog: {', '.join(registered)}"
+            text = f"servers registered with a balancer with an outdated catalog: {', '.join(registered)}"
             require(not registered, "wrong-catalog", text)
 
     def check_catalog(self) -> None:
@@ -143,7 +143,8 @@ class Belief:
         disks = {disk.identity.server: disk for disk in self._world.disks}
         members = machine.members.by_number
         for name, entry in machine.catalog.pages.items():
-            require(len(set(entry.holders)) == len(entry.holders), "twice", f"{name} is on {entry.holders}")
+            is_distinct = len(set(entry.holders)) == len(entry.holders)
+            require(is_distinct, "twice", f"the replica list of {name} repeats a server: {entry.holders}")
             for number in entry.holders:
                 if self._world.shared is not None and machine.sync.applied(number) < 0:
                     continue  # data from the balancer's time as a standby does not count yet

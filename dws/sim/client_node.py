@@ -8,7 +8,7 @@ from dws import messages
 from dws.client.balancers import AGAIN_S, PING_S, SILENT_S, Balancers
 from dws.client.operation import Directory, Operation, Send
 from dws.messages import Error, Ping, Relay, encode
-from dws.sim.nodes import CLIENTS_PORT, Calls, Node, Surroundings
+from dws.sim.nodes import CLIENTS_PORT, Calls, Node, NodeEnvironment
 
 Finished = Callable[[Any], None]
 
@@ -16,7 +16,7 @@ Finished = Callable[[Any], None]
 class ClientNode(Node):
     """A simulated client that runs any number of operations concurrently."""
 
-    def __init__(self, world: Surroundings, name: str, max_stale_s: float = 0.0, place: str = "") -> None:
+    def __init__(self, world: NodeEnvironment, name: str, max_stale_s: float = 0.0, place: str = "") -> None:
         super().__init__(world, name)
         self.max_stale_s = max_stale_s
         self.place = place

@@ -15,11 +15,11 @@ from dws.balancer.effects import Rebuilt
 from dws.balancer.log import CLUSTER, LOG, decode_entry, decode_founding, next_step
 from dws.balancer.rebuild import Rebuild
 from dws.names import format_version
-from dws.sim.app_node import AppNode
-from dws.sim.balancer_node import BalancerNode
+from dws.sim.app_node import SimAppNode
+from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.client_node import ClientNode
 from dws.sim.disks import BIG_BYTES, CatalogDisk, PageDisk
-from dws.sim.holder_node import HolderNode
+from dws.sim.holder_node import LeaseHolderNode
 from dws.sim.nodes import Node
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import Options
@@ -88,8 +88,8 @@ class Cluster:
         can be ahead of the lease holders, and withholds its newer state for a while."""
         self._number_of_first = 0
         self.shared: SharedStoreInMemory | None = None
-        self.balancers: list[BalancerNode] = (
-            [BalancerNode(self)] if options.balancers == 1 else self._create_ha_balancers(options.balancers)
+        self.balancers: list[SimBalancerNode] = (
+            [SimBalancerNode(self)] if options.balancers == 1 else self._ha_balancers(options.balancers)
         )
         self.topology = Topology(seed, options)
         self.servers: list[ServerNode] = []
@@ -107,8 +107,8 @@ class Cluster:
         if options.clients > 1:
             # Only the last client allows stale reads: the first must read current pages at the end.
             self.clients[-1].max_stale_s = options.max_stale_s
-        self.apps = [AppNode(self, number) for number in range(1, options.apps + 1)]
-        self.gateways = [HolderNode(self, f"holder-{number}") for number in range(1, options.holders + 1)]
+        self.apps = [SimAppNode(self, number) for number in range(1, options.apps + 1)]
+        self.gateways = [LeaseHolderNode(self, f"holder-{n}") for n in range(1, options.holders + 1)]
         self._randomize_links()
         self._failing: set[Node] = set()
         self._check_all_at = CHECK_ALL_EVENTS
@@ -116,7 +116,7 @@ class Cluster:
         self._handled = 0
         self._is_small = options.servers <= _CHECKED_SERVERS
 
-    def _create_ha_balancers(self, count: int) -> list[BalancerNode]:
+    def _ha_balancers(self, count: int) -> list[SimBalancerNode]:
         """Create balancers that share a replicated log, each with its own catalog disk."""
         disks = [SharedCatalogDisk(self.rng_disks, lambda: self.clock.now) for _ in range(count + 1)]
         self.catalog = disks.pop()
@@ -133,7 +133,7 @@ class Cluster:
                 node.host.bytes_s = options.line_bytes_s * _LINK_SPEEDUP_MAX ** rng.random()
 
     @property
-    def balancer(self) -> BalancerNode:
+    def balancer(self) -> SimBalancerNode:
         """The leading balancer, or the first balancer if there is no leader."""
         if len(self.balancers) == 1:
             return self.balancers[0]

@@ -29,7 +29,7 @@ _CHUNK: Final = 50_000
 Progress = Callable[[str, float], None]
 
 
-class Demand:
+class RequestSchedule:
     """A schedule of page requests: ascending `times` (seconds from 0) and the page index for each time."""
 
     def __init__(self, times: "array[float]", pages: "array[int]", page_count: int) -> None:
@@ -64,7 +64,7 @@ def zipf_exponent(skew: str) -> float | None:
     return exponent
 
 
-def most_wanted_share(skew: str, page_count: int) -> float:
+def top_page_share(skew: str, page_count: int) -> float:
     """Return the fraction of all requests that go to the most popular page."""
     exponent = zipf_exponent(skew)
     if exponent is None:
@@ -75,7 +75,7 @@ def most_wanted_share(skew: str, page_count: int) -> float:
 
 def generate(
     rate: float, requests: int, page_count: int, skew: str, rng: Random, progress: Progress
-) -> Demand:
+) -> RequestSchedule:
     """Generate a random schedule of `requests` requests, at `rate` per second, for `page_count` pages."""
     exponent = zipf_exponent(skew)
     by_rank = list(range(page_count))
@@ -92,7 +92,7 @@ def generate(
             times.append(now)
         pages.extend(rng.choices(by_rank, cum_weights=weights or None, k=count))
         progress("generating requests", len(times) / requests)
-    return Demand(times, pages, page_count)
+    return RequestSchedule(times, pages, page_count)
 
 
 # Traces recorded by loadgen are JSON lines; see docs/load.md.
@@ -108,7 +108,7 @@ class _TraceRequest(Struct):
     names: list[str]
 
 
-def recorded(lines: Iterable[bytes], where: str) -> Demand:
+def recorded(lines: Iterable[bytes], where: str) -> RequestSchedule:
     """Read the downloads of a loadgen trace as a request schedule, with one request per page name.
 
     Pages are numbered in name order, as in a directory upload. Raise ConfigError if the trace is invalid.
@@ -140,7 +140,7 @@ def recorded(lines: Iterable[bytes], where: str) -> Demand:
     numbers = {name: page for page, name in enumerate(sorted({name for _, name in downloads}))}
     begin = downloads[0][0]
     times = array("d", (at - begin for at, _ in downloads))
-    return Demand(times, array("L", (numbers[name] for _, name in downloads)), len(numbers))
+    return RequestSchedule(times, array("L", (numbers[name] for _, name in downloads)), len(numbers))
 
 
 def _check_header(line: bytes, where: str) -> None:

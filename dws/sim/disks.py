@@ -45,7 +45,7 @@ MASK_64: Final = (1 << 64) - 1
 BIG_BYTES: Final = 1 << 40
 
 
-class Held(Struct):
+class DiskPage(Struct):
     record: Record
     data: bytes
     digests: bytes
@@ -60,9 +60,9 @@ class PageDisk:
         self.quota_bytes = quota_bytes
         self.log_max = log_max
         self.fsync_factor = 1.0
-        self.held: dict[tuple[str, int], Held] = {}
+        self.held: dict[tuple[str, int], DiskPage] = {}
         self.rotten: set[tuple[str, int]] = set()
-        self.aside: dict[tuple[str, int], Held] = {}
+        self.aside: dict[tuple[str, int], DiskPage] = {}
         """Pages that were found corrupt and quarantined. They are no longer served."""
         self._cursor = b""
         self.log: list[Change] = []
@@ -243,7 +243,7 @@ class PageDisk:
             chunks = -(-record.size // CHUNK_BYTES) if record.size > CHUNK_BYTES else 0
             if (listed := len(blob.digest_list)) != 32 * chunks:
                 return OpResult(code="bad-request", text=f"{listed} bytes of digests for {chunks} chunks")
-            found.append(Held(record, bytes(data), blob.digest_list))
+            found.append(DiskPage(record, bytes(data), blob.digest_list))
         for blob in op.blobs:
             self.staged.pop(blob.staged, None)
         return self._change(found, [])
@@ -261,7 +261,7 @@ class PageDisk:
                 gone.append(Dropped(page.name, page.version))
         return self._change([], gone)
 
-    def _change(self, added: list[Held], dropped: list[Dropped]) -> OpResult:
+    def _change(self, added: list[DiskPage], dropped: list[Dropped]) -> OpResult:
         if not added and not dropped:
             return OpResult()
         for held in added:
@@ -273,7 +273,7 @@ class PageDisk:
         del self.log[: -self.log_max]
         return OpResult(self.log[-1])
 
-    def _hold(self, held: Held) -> None:
+    def _hold(self, held: DiskPage) -> None:
         record = held.record
         self.held[record.name, record.version] = held
         self._bytes += record.size
@@ -301,7 +301,7 @@ class PageDisk:
             held.data = held.data[:offset] + flipped + held.data[offset + 1 :]
             self.rotten.add((name, version))
 
-    def load(self, pages: Sequence[Held]) -> None:
+    def load(self, pages: Sequence[DiskPage]) -> None:
         """Preload pages onto the disk before the simulation starts."""
         self._change(list(pages), [])
 

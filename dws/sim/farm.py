@@ -40,7 +40,7 @@ class _Server:
         self.stored_bytes = 0
 
 
-class Farm:
+class ServerQueues:
     """A set of modelled web servers that report to `loads`. `phases` holds their timer offsets, from 0 to 1.
     """
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
-from dws.sim.balancer_node import BalancerNode
+from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
 from dws.sim.disks import CatalogDisk
@@ -301,7 +301,7 @@ class Faults:
     def _fsync(self) -> bool:
         """Make the next fsync of a random node fail, which interrupts its commit."""
         node = self._rng.choice([*self._world.balancers, *self._world.servers])
-        if not node.up or (self.is_catalog_old and isinstance(node, BalancerNode)):
+        if not node.up or (self.is_catalog_old and isinstance(node, SimBalancerNode)):
             return False
         self._note(f"the next fsync of {node.name} fails")
         self._world.fails_to_sync(node)

@@ -19,12 +19,12 @@ from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
 from dws.sim.peer_node import PeerNode
-from dws.sim.spacing import check_spacing, too_near
+from dws.sim.spacing import check_placement, find_misplaced
 from dws.sim.world import World
 
-OK, BROKEN, RESTLESS, CRASH = "ok", "broken invariant", "no convergence", "crash of a machine"
-#: Verdict → exit code of `dws sim`; 2 is usage.
-EXIT_CODES: Final = {OK: 0, BROKEN: 10, RESTLESS: 11, CRASH: 12}
+OK, BROKEN, NO_CONVERGENCE, CRASH = "ok", "broken invariant", "no convergence", "crash of a machine"
+#: Result kind → exit code of `dws sim`. Exit code 2 is for usage errors.
+EXIT_CODES: Final = {OK: 0, BROKEN: 10, NO_CONVERGENCE: 11, CRASH: 12}
 
 #: The time for every web server to register and synchronize before the workload starts.
 _WARM_UP_S: Final = 1.0
@@ -36,7 +36,7 @@ class NoConvergence(Exception):
     """The cluster did not converge in time after the faults ended. The message names the unfinished work."""
 
 
-class Verdict(Struct):
+class RunResult(Struct):
     """The result of one simulation run.
 
     Attributes:
@@ -64,7 +64,7 @@ def run(
     observer: Observer | None = None,
     narrate: Callable[[str], None] | None = None,
     prepare: Callable[[World], None] | None = None,
-) -> Verdict:
+) -> RunResult:
     """Run the simulation for one seed and return its result.
 
     The default observer is an Oracle. Directed scenarios use `prepare` to modify the world before it starts.
@@ -79,7 +79,7 @@ def run(
     except BrokenInvariant as error:
         kind, text, rule = BROKEN, str(error), error.rule
     except NoConvergence as error:
-        kind, text = RESTLESS, str(error)
+        kind, text = NO_CONVERGENCE, str(error)
     except Exception as error:
         frame = traceback.extract_tb(error.__traceback__)[-1]
         where = f"{frame.filename.rpartition('/')[2]}:{frame.lineno} in {frame.name}"
@@ -87,8 +87,8 @@ def run(
     return verdict(world, kind, text, rule)
 
 
-def verdict(world: World, kind: str, text: str, rule: str = "") -> Verdict:
-    return Verdict(
+def verdict(world: World, kind: str, text: str, rule: str = "") -> RunResult:
+    return RunResult(
         world.seed, kind, text, world.elapsed_s, world.clock.executed, world.trace.hexdigest(), rule,
         world.workload.ended, sum(world.faults.counts.values()), list(world.log),
     )  # fmt: skip
@@ -125,7 +125,7 @@ def settle(world: World) -> None:
     world.note("run", "", f"converged after {world.now - began:.1f} s")
     world.check_all()
     check_final_state(world)
-    check_spacing(world)
+    check_placement(world)
     _read_all(world)
     world.observer.check_end()
 
@@ -182,7 +182,8 @@ def _pending_replication(world: World) -> str:
     """Return why replicas still need to be copied or deleted according to the balancer, or "" if none do."""
     status = world.balancer.balancer.report.status(world.now)
     if status.repair.missing or status.repair.moving:
-        return f"{status.repair.missing} pages have too few copies: {status.repair.text or 'repair is running'}"
+        reason = status.repair.text or "repair is running"
+        return f"{status.repair.missing} pages have too few copies: {reason}"
     if status.repair.surplus:
         return f"{status.repair.surplus} pages have too many copies"
     if status.rebalance.running:
@@ -191,7 +192,7 @@ def _pending_replication(world: World) -> str:
         return f"{status.hot[0].name} is still marked as a hot page"
     # The status keeps counting the failure domain of a server that is permanently lost.
     all_are_here = len(world.servers) == len(world.disks)
-    if status.separation.too_near and (all_are_here or too_near(world)):
+    if status.separation.too_near and (all_are_here or find_misplaced(world)):
         reason = status.separation.text or "they are being copied"
         return f"{status.separation.too_near} pages are in too few failure domains: {reason}"
     return ""

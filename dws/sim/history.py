@@ -19,8 +19,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.sim.linearization import Search, TooManyStatesError, Writes, due
-from dws.sim.operations import FAILED, OK, Operation, examine
+from dws.sim.linearization import Search, TooManyStatesError, WriteIndex, latest_times
+from dws.sim.operations import FAILED, OK, Operation, validate
 
 #: Rules that a history can break.
 LINEARIZABLE: Final = "linearizable"
@@ -46,7 +46,7 @@ class Violation(Struct):
         return "\n".join([f"{self.rule}: {self.text}", *shown])
 
 
-class Verdict(Struct):
+class HistoryResult(Struct):
     """The result of checking a history.
 
     `undecided` lists the page groups that exceeded the search limit. The pages of such a group were checked
@@ -59,7 +59,7 @@ class Verdict(Struct):
 
 def check(
     operations: Iterable[Operation], initial: Mapping[str, int] | None = None, states_max: int = 5_000
-) -> Verdict:
+) -> HistoryResult:
     """Check a history of operations for linearizability and return the violations.
 
     Args:
@@ -68,7 +68,7 @@ def check(
     """
     found = list(operations)
     for operation in found:
-        examine(operation, "invalid history")
+        validate(operation, "invalid history")
     start = dict(initial or {})
     violations, kept = _check_origins(found, start)
     violations += _check_abandoned(kept)
@@ -86,7 +86,7 @@ def check(
                 broken, unsure = _by_page(names, group, start, states_max)
                 undecided += unsure
         violations += broken
-    return Verdict(violations, undecided)
+    return HistoryResult(violations, undecided)
 
 
 def _search(
@@ -135,7 +135,9 @@ def _restrict_to_page(operation: Operation, name: str) -> Operation:
     return replace(operation, reads=only(operation.reads), writes=only(operation.writes), unlike=unlike)
 
 
-def _check_origins(operations: list[Operation], start: dict[str, int]) -> tuple[list[Violation], list[Operation]]:
+def _check_origins(
+    operations: list[Operation], start: dict[str, int]
+) -> tuple[list[Violation], list[Operation]]:
     """Find duplicate versions, and reads of versions that were never successfully written.
 
     Return these violations, and the operations that had an effect or observed state, without the bad reads.
@@ -189,7 +191,7 @@ def _check_abandoned(operations: list[Operation]) -> list[Violation]:
     }
     if not died:
         return []
-    writes = Writes(operations, due(operations))
+    writes = WriteIndex(operations, latest_times(operations))
     violations = []
     for operation in operations:
         for name, version in operation.reads.items() if operation.outcome == OK else ():

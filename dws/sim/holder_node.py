@@ -9,7 +9,7 @@ from dws.messages import Hold, Locate, Located
 from dws.sim.client_node import ClientNode
 
 
-class HolderNode(ClientNode):
+class LeaseHolderNode(ClientNode):
     def begin(self) -> None:
         super().begin()
         self.lease = self.directory.lease = Lease(Random(f"{self.name} {self.host.life}").randbytes(16))
@@ -42,7 +42,7 @@ class Visit(Call):
     """A page lookup that is served from memory if the lease allows. Its result has the form of Located.pages.
     """
 
-    def __init__(self, holder: HolderNode, deadline: float, names: list[str]) -> None:
+    def __init__(self, holder: LeaseHolderNode, deadline: float, names: list[str]) -> None:
         super().__init__(holder.directory, deadline, Locate(names, holder.directory.table))
         self._holder = holder
         self._names = names

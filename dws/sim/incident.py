@@ -21,20 +21,20 @@ from dws.errors import ConfigError
 from dws.messages import Locate, Record
 from dws.recording.frames import (
     BALANCER_EVENTS,
-    COMPLAINT,
+    FAILURE_REPORT,
     FRAME_MAX_BYTES,
     PREFIX,
     READS,
-    STEADY,
+    STABLE_PROPERTIES,
     VERSION,
     WEBSERVER_EVENTS,
     BalancerStart,
     BookChanges,
-    Chain,
-    Changes,
-    Ended,
+    ChecksumChain,
+    DataPlaneChanges,
+    EndFrame,
+    EventFrame,
     Frame,
-    Happened,
     LoadChanges,
     Records,
     WebServerStart,
@@ -51,7 +51,7 @@ class ReplayMismatch(Exception):
     """The state machine behaved differently from the recording, or the recording is corrupt."""
 
 
-class Step(Struct):
+class ReplayStep(Struct):
     """One replayed event and its effects. `number` counts from 1, and `kind` is the event's class name."""
 
     number: int
@@ -62,7 +62,7 @@ class Step(Struct):
     raised: str = ""
 
 
-class Verdict(Struct):
+class ReplayResult(Struct):
     """The result of replaying a recording.
 
     Attributes:
@@ -92,12 +92,12 @@ class _Reads:
 
     def next(self, name: str) -> Any:
         if not self._due:
-            raise ReplayMismatch(f"the replay reads {name} from the store, but the recording has no such read")
+            raise ReplayMismatch(f"the replay reads {name} from the store, but the recording did not")
         recorded, value = self._due.popleft()
         if recorded != name:
             raise ReplayMismatch(f"the replay reads {name} from the store, but the recording read {recorded}")
         decoded = msgspec.msgpack.decode(value)
-        if name in STEADY:
+        if name in STABLE_PROPERTIES:
             if decoded is not None:
                 self._steady[name] = READS[name](bytes(value))
             return self._steady[name]
@@ -105,7 +105,8 @@ class _Reads:
 
     def check(self) -> None:
         if self._due:
-            raise ReplayMismatch(f"the replay does not read {self._due[0][0]} from the store, but the recording did")
+            name, _ = self._due[0]
+            raise ReplayMismatch(f"the replay does not read {name} from the store, but the recording did")
 
 
 class _ReplayStore:
@@ -117,7 +118,7 @@ class _ReplayStore:
     def __getattr__(self, name: str) -> Any:
         if name not in READS:
             raise AttributeError(name)
-        return self._reads.next(name) if name in STEADY else lambda *_: self._reads.next(name)
+        return self._reads.next(name) if name in STABLE_PROPERTIES else lambda *_: self._reads.next(name)
 
 
 class Player:
@@ -125,8 +126,8 @@ class Player:
     """
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
-        self.verdict = Verdict()
-        self.last: Step | None = None
+        self.verdict = ReplayResult()
+        self.last: ReplayStep | None = None
         """The last event that was handled, even if its effects differ from the recording."""
         self._frames = _frames(read)
         self._reads = _Reads()
@@ -141,18 +142,18 @@ class Player:
             raise ConfigError(f"unsupported recording version {first.version}; expected version {VERSION}")
         self.start: BalancerStart | WebServerStart = first
         self.machine: Balancer | WebServer
-        self._changes: Changes
+        self._changes: DataPlaneChanges
         self._shapes = BALANCER_EVENTS if isinstance(first, BalancerStart) else WEBSERVER_EVENTS
 
-    def __iter__(self) -> Iterator[Step]:
+    def __iter__(self) -> Iterator[ReplayStep]:
         verdict = self.verdict
         try:
             self._initialize()
             for frame in self._frames:
-                if isinstance(frame, Ended):
+                if isinstance(frame, EndFrame):
                     verdict.end = frame.reason
                     return
-                if not isinstance(frame, Happened):
+                if not isinstance(frame, EventFrame):
                     raise ReplayMismatch(f"expected an event in the recording, got {type(frame).__name__}")
                 verdict.number += 1
                 yield self._step(frame)
@@ -167,7 +168,7 @@ class Player:
     def _initialize(self) -> None:
         records: list[Record] = []
         for frame in self._frames:
-            if isinstance(frame, Happened) and not frame.kind:
+            if isinstance(frame, EventFrame) and not frame.kind:
                 self._reads.prepare(frame.reads)
                 try:
                     self.machine = self._machine(self.start, records)
@@ -194,11 +195,11 @@ class Player:
         store: Any = _ReplayStore(reads)
         return WebServer(start.name, store, start.endpoints, start.config, start.now, start.balancers)
 
-    def _step(self, frame: Happened) -> Step:
+    def _step(self, frame: EventFrame) -> ReplayStep:
         verdict = self.verdict
         self._reads.prepare(frame.reads)
         event, effects, raised = self._handle(frame)
-        step = self.last = Step(verdict.number, frame.now, frame.kind, event, effects, raised)
+        step = self.last = ReplayStep(verdict.number, frame.now, frame.kind, event, effects, raised)
         if raised != frame.raised:
             replayed, recorded = raised or "no exception", frame.raised or "no exception"
             raise ReplayMismatch(f"the replay raised {replayed}, but the recording has {recorded}")
@@ -212,7 +213,7 @@ class Player:
         self._tags += [tag for tag in tags if tag is not None]
         return step
 
-    def _handle(self, frame: Happened) -> tuple[Any, Effects, str]:
+    def _handle(self, frame: EventFrame) -> tuple[Any, Effects, str]:
         """Decode and handle a recorded event. Return the event, its effects, and the exception text or ""."""
         try:
             event = self._event(frame)
@@ -231,8 +232,8 @@ class Player:
             # Any exception is acceptable here, as long as it matches the recorded one.
             return event, [], f"{type(error).__name__}: {error}"
 
-    def _event(self, frame: Happened) -> Any:
-        if frame.kind == COMPLAINT and isinstance(self.machine, Balancer):
+    def _event(self, frame: EventFrame) -> Any:
+        if frame.kind == FAILURE_REPORT and isinstance(self.machine, Balancer):
             return Locate([], avoid=_decode_list(frame.fields[0]))
         shape = self._shapes.get(frame.kind)
         if shape is None or not shape.needed <= len(frame.fields) <= len(shape.names):
@@ -245,23 +246,24 @@ class Player:
             values[index] = self._tags[values[index] - 1]
         return shape.make(*values)
 
-    def _compare(self, frame: Happened, effects: Effects) -> None:
+    def _compare(self, frame: EventFrame, effects: Effects) -> None:
         self._reads.check()
         if (len(effects), digest_of(effects)) != (frame.effects, frame.digest):
             did = ", ".join(type(effect).__name__ for effect in effects) or "none"
-            raise ReplayMismatch(f"a {frame.kind} had {frame.effects} recorded effects; the replay's differ: {did}")
+            text = f"a {frame.kind} event had {frame.effects} recorded effects"
+            raise ReplayMismatch(f"{text}, but the replay produced different effects: {did}")
 
 
 def _frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
     """Yield the frames of a recording, ignoring a truncated last frame. Raise Differs if one is corrupt."""
-    chain = Chain()
+    chain = ChecksumChain()
     while True:
         prefix = read(PREFIX.size)
         if len(prefix) < PREFIX.size:
             return
         length, checksum = PREFIX.unpack(prefix)
         if length > FRAME_MAX_BYTES:
-            raise ReplayMismatch(f"the recording is damaged: a frame of {length:,} bytes exceeds the size limit")
+            raise ReplayMismatch(f"the recording is damaged: a frame of {length:,} bytes is too large")
         body = read(length)
         if len(body) < length:
             return

@@ -24,14 +24,14 @@ _COPY_SHARE_MIN: Final = 0.1
 _JOB_PAGES: Final = 256
 
 
-class Placed(Struct, gc=False):
+class PlacedBatch(Struct, gc=False):
     """A batch of pages that are stored on the same servers."""
 
     pages: int
     holders: tuple[int, ...]  # in ascending order, as in the catalog
 
 
-class Mended(Struct):
+class RepairResult(Struct):
     """The result of repairing a server loss. `seconds` runs from the loss until the last replica is copied.
     """
 
@@ -45,27 +45,27 @@ class Mended(Struct):
 
 def place(
     servers: int, pages: int, batch: int, page_bytes: int, config: Config, rng: Random, progress: Progress
-) -> list[Placed]:
+) -> list[PlacedBatch]:
     """Place all pages on empty servers, one batch at a time, and return the placement."""
     loads = Loads(config)
     numbers = list(range(servers))
     for number in numbers:
         loads.add(number)
         loads.open(number, True, 0.0)
-    placed: list[Placed] = []
+    placed: list[PlacedBatch] = []
     for first in range(0, pages, batch):
         count = min(batch, pages - first)
         holders = choose_targets(loads.upload(numbers), config.copies, rng)
         for number in holders:
             loads.reserve(number, count * page_bytes)
-        placed.append(Placed(count, tuple(sorted(holders))))
+        placed.append(PlacedBatch(count, tuple(sorted(holders))))
         if len(placed) % 100 == 0:
             progress("placing pages", first / pages)
     return placed
 
 
-def mend(
-    placed: list[Placed],
+def repair(
+    placed: list[PlacedBatch],
     lost: set[int],
     loads: Loads,
     busy: list[float],
@@ -73,7 +73,7 @@ def mend(
     copy_rate_bytes: float,
     config: Config,
     rng: Random,
-) -> Mended:
+) -> RepairResult:
     """Model the repair after the `lost` servers fail. `busy` is each server's share of time spent on reads.
     """
     affected = [each for each in placed if not lost.isdisjoint(each.holders)]
@@ -84,7 +84,7 @@ def mend(
     for each in sorted(short, key=lambda each: len(lost.intersection(each.holders)), reverse=True):
         work.add(each, page_bytes)
     seconds = work.run()
-    return Mended(
+    return RepairResult(
         servers=len(lost),
         pages_short=sum(each.pages for each in short),
         pages_gone=sum(each.pages for each in affected) - sum(each.pages for each in short),
@@ -119,7 +119,7 @@ class _RepairModel:
         self._received_at = [0.0] * len(rates)
         self._running: list[tuple[float, int, int]] = []  # a heap: (done at, source, target)
 
-    def add(self, placed: Placed, page_bytes: int) -> None:
+    def add(self, placed: PlacedBatch, page_bytes: int) -> None:
         """Queue the copy jobs that restore the missing replicas of a batch."""
         holders = [number for number in placed.holders if number not in self._lost]
         wanted = min(self._config.copies, len(self._live)) - len(holders)

@@ -60,7 +60,7 @@ class _Step(Struct):
         return not self.unlike or any(state[slot] != version for slot, version in self.unlike)
 
 
-class Writes:
+class WriteIndex:
     """An index of the time by which each page has certainly been overwritten.
 
     `due_s` holds the latest possible linearization time of each operation.
@@ -98,7 +98,7 @@ class _OptionalDependencies:
     certainly been overwritten.
     """
 
-    def __init__(self, steps: list[_Step], names: list[str], writes: Writes) -> None:
+    def __init__(self, steps: list[_Step], names: list[str], writes: WriteIndex) -> None:
         self._names = names
         self._writes = writes
         self._done: set[int] = set()
@@ -153,8 +153,8 @@ class Search:
         self._names = names
         self._states_max = states_max
         slots = {name: slot for slot, name in enumerate(names)}
-        due_s = due(operations)
-        writes = Writes(operations, due_s)
+        due_s = latest_times(operations)
+        writes = WriteIndex(operations, due_s)
         self._steps = self._build_steps(operations, due_s, writes, slots, start)
         #: (slot, version) → the steps that read this version and have not returned yet.
         self._readers: dict[tuple[int, int], set[int]] = defaultdict(set)
@@ -170,7 +170,7 @@ class Search:
         self,
         operations: list[Operation],
         due_s: list[float],
-        all_writes: Writes,
+        all_writes: WriteIndex,
         slots: dict[str, int],
         start: Mapping[str, int],
     ) -> list[_Step]:
@@ -344,7 +344,7 @@ class Search:
         return Counterexample(step.operation, step.returns_s, names, possible, near)
 
 
-def due(operations: list[Operation]) -> list[float]:
+def latest_times(operations: list[Operation]) -> list[float]:
     """Return the latest possible linearization time of each operation.
 
     That is its response time or, without a response, the earliest response that depends on the operation. The

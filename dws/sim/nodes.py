@@ -31,7 +31,7 @@ Job = TypeVar("Job")
 Result = TypeVar("Result")
 
 
-class Surroundings(Protocol):
+class NodeEnvironment(Protocol):
     """The part of the simulated cluster that a node may use. `Cluster` documents each member."""
 
     clock: Clock
@@ -78,7 +78,7 @@ class Node:
     """A simulated process that `start` creates and `crash` kills. `name` is its host name and never changes.
     """
 
-    def __init__(self, world: Surroundings, name: str) -> None:
+    def __init__(self, world: NodeEnvironment, name: str) -> None:
         self.world = world
         self.name = name
         self.host: Host = world.network.host(name)
@@ -198,7 +198,7 @@ class Calls:
             self._node.arm()
 
 
-class Service:
+class SimService:
     """A node's RPC server: a ROUTER socket that calls `answer(peer, frame, body, data)` for each request."""
 
     def __init__(

@@ -31,7 +31,7 @@ DONE, CONFLICT, MISSING = "done", "conflict", "missing"
 FAILED, UNKNOWN, CRASHED = "failed", "unknown", "crashed"
 
 
-class Call(Struct, eq=False):
+class ClientCall(Struct, eq=False):
     """The record of one call by a simulated client, from its start to its outcome.
 
     `began` and `ended` are in virtual seconds. `since` is the last decision that the balancer knew to be
@@ -134,10 +134,10 @@ class Observer:
     def reply(self, node: str, endpoint: str, peer: int, request_id: int) -> None:
         """Called when a node replies to a request that it received at `endpoint` over connection `peer`."""
 
-    def called(self, call: Call) -> None:
+    def called(self, call: ClientCall) -> None:
         """Called when a client call starts."""
 
-    def returned(self, call: Call) -> None:
+    def returned(self, call: ClientCall) -> None:
         """Called when a client call ends, even by a client crash. `call.outcome` holds the result."""
 
     def check(self) -> None:

@@ -55,7 +55,7 @@ class Operation(Struct, array_like=True, frozen=True):
         return "; ".join(parts)
 
 
-def examine(operation: Operation, where: str) -> None:
+def validate(operation: Operation, where: str) -> None:
     """Raise BadHistory if the operation's fields are inconsistent."""
     if operation.outcome != UNKNOWN and operation.returned_s is None:
         raise BadHistory(f"{where}: an operation with a known outcome needs a return time: {operation}")

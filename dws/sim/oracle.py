@@ -28,7 +28,7 @@ from dws.messages import (
     decode_page_request,
 )
 from dws.names import epoch_of
-from dws.sim.balancer_node import BalancerNode
+from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.belief import Belief
 from dws.sim.history import check as check_history
 from dws.sim.observer import (
@@ -43,13 +43,13 @@ from dws.sim.observer import (
     STREAM,
     UNKNOWN,
     BrokenInvariant,
-    Call,
+    ClientCall,
     Observer,
 )
 from dws.sim.operations import Operation
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
-from dws.sim.witness import seen
+from dws.sim.witness import to_operation
 from dws.sim.world import World
 from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, StoreBatch
 from patterns.jobs import HEADER, HEADER_BYTES
@@ -70,23 +70,23 @@ class Oracle(Observer):
     def __init__(self) -> None:
         self._epochs: dict[bytes, int] = {}
         self._batch_of: dict[int, bytes] = {}
-        self._decision_of: dict[Call, Decision] = {}
-        self._truth_of: dict[Call, dict[str, int]] = {}
+        self._decision_of: dict[ClientCall, Decision] = {}
+        self._truth_of: dict[ClientCall, dict[str, int]] = {}
         self._durable: set[int] = set()
         self._submitted = 0
         self._last_on: dict[str, int] = {}
         """Page name → the sequence number, in submission order, of the last decision about that page."""
-        self._died: dict[Call, int] = {}
+        self._died: dict[ClientCall, int] = {}
         """Call whose client died → the sequence number of the last decision submitted before the death."""
         self._dropped: set[tuple[str, int]] = set()
-        self._until: dict[Call, int] = {}
+        self._until: dict[ClientCall, int] = {}
         """Finished call → the length of `world.truths` when the call ended."""
         self._newest: dict[tuple[str, str], int] = {}
         """(Client that allows stale reads, page) → the index in `world.truths` at which the newest version
         that this client has read or written first appeared."""
-        self._index_of: dict[Call, int] = {}
+        self._index_of: dict[ClientCall, int] = {}
         """Put or removal → the index of the catalog state that it produced in `world.truths`."""
-        self._open: dict[Call, None] = {}
+        self._open: dict[ClientCall, None] = {}
         self._requests: set[int] = set()
         self._replied: set[tuple[str, str, int, int]] = set()
         self._passed: dict[ServerNode, tuple[tuple[int, int], int]] = {}
@@ -130,13 +130,13 @@ class Oracle(Observer):
             self._check_abandoned(part, call)
             self._check_copies(part, call)
 
-    def _check_copies(self, decision: Decision, call: Call) -> None:
+    def _check_copies(self, decision: Decision, call: ClientCall) -> None:
         for record in decision.puts:
             disks = sum(self._has(disk, record) for disk in self._world.disks)
             text = f"{record.name} was committed with {disks} replicas on disk, expected {call.copies}"
             require(disks >= call.copies, "copies", text)
 
-    def _check_abandoned(self, decision: Decision, call: Call | None) -> None:
+    def _check_abandoned(self, decision: Decision, call: ClientCall | None) -> None:
         """Check that a dead client's write does not take effect after a later write to the same page."""
         changed = [*(record.name for record in decision.puts), *decision.removes]
         if call in self._died:
@@ -163,7 +163,7 @@ class Oracle(Observer):
                 self._check_decision(part, call)
             self._belief.decided(decision)
 
-    def _check_decision(self, decision: Decision, call: Call) -> None:
+    def _check_decision(self, decision: Decision, call: ClientCall) -> None:
         world, truth = self._world, self._world.truth
         changes = decision.puts or decision.removes
         text = f"the write of {call.names} by {call.client} was committed twice"
@@ -175,7 +175,7 @@ class Oracle(Observer):
         text = f"a batch from epoch {epoch} was committed in epoch {world.catalog.epoch}"
         require(epoch == world.catalog.epoch, "earlier-epoch", text)
         for name, wanted in call.conditions.items():
-            text = f"{name} was at version {truth.get(name, 0)} at commit, but the put required {wanted}"
+            text = f"{name} was at version {truth.get(name, 0)} at commit, but the write required {wanted}"
             require(truth.get(name, 0) == wanted, "condition", text)
         for record in decision.puts:
             key = record.name, decision.version
@@ -216,7 +216,7 @@ class Oracle(Observer):
                 require(message.version in self._durable, "acknowledged", text)
             case Reserved(primary=primary) if primary is not None:
                 epoch = epoch_of(message.version)
-                text = f"version {message.version} of another epoch was issued in {self._world.catalog.epoch}"
+                text = f"version {message.version} is not from the current epoch {self._world.catalog.epoch}"
                 require(epoch == self._world.catalog.epoch, "version-reused", text)
             case Applied() | Welcome():
                 self._belief.check_following()
@@ -231,7 +231,7 @@ class Oracle(Observer):
         text = f"a balancer with an outdated catalog accepted {hello.name}, which reported newer state"
         require(knows and hello.decision <= catalog.decision, "wrong-catalog", text)
 
-    def ordered(self, balancer: BalancerNode, server: ServerNode, job: Drop | Copy) -> None:
+    def ordered(self, balancer: SimBalancerNode, server: ServerNode, job: Drop | Copy) -> None:
         if isinstance(job, Copy):
             return
         text = f"a balancer with an outdated catalog sent a delete job to {server.server_name}"
@@ -322,10 +322,10 @@ class Oracle(Observer):
         if self._duplicates is not None:
             self._duplicates.reply(endpoint, peer, request_id)
 
-    def called(self, call: Call) -> None:
+    def called(self, call: ClientCall) -> None:
         self._open[call] = None
 
-    def returned(self, call: Call) -> None:
+    def returned(self, call: ClientCall) -> None:
         self._open.pop(call, None)
         self._until[call] = len(self._world.truths)
         if call.outcome == CRASHED:
@@ -335,7 +335,7 @@ class Oracle(Observer):
         elif call.kind != ASK:
             self._check_write_outcome(call)
 
-    def _check_write_outcome(self, call: Call) -> None:
+    def _check_write_outcome(self, call: ClientCall) -> None:
         decision = self._decision_of.get(call)
         if call.outcome == DONE:
             text = f"the write of {call.names} was acknowledged to {call.client} but never committed"
@@ -355,7 +355,7 @@ class Oracle(Observer):
             text = f"{call.client} got a conflict, although its conditions {call.conditions} always held"
             require(failed, "conflict", text)
 
-    def _states_during(self, call: Call) -> list[dict[str, int]]:
+    def _states_during(self, call: ClientCall) -> list[dict[str, int]]:
         """Return the catalog states that a call may have observed between its start and now.
 
         A write is invisible until durable, and the old version may be served until the balancer learns that.
@@ -363,7 +363,7 @@ class Oracle(Observer):
         world = self._world
         return world.truths[call.since :] if world.remembers else world.truths
 
-    def _check_read(self, call: Call) -> None:
+    def _check_read(self, call: ClientCall) -> None:
         states = self._states_during(call)
         if call.outcome == MISSING:
             text = f"{call.client} got NotFound for {call.names}, although all of these pages existed"
@@ -388,7 +388,7 @@ class Oracle(Observer):
         if call.max_stale_s:
             self._check_order(call)
 
-    def _check_order(self, call: Call) -> None:
+    def _check_order(self, call: ClientCall) -> None:
         """Check that a client that allows stale reads never reads a version older than one it has seen."""
         truths = self._world.truths
         keys = [(call.client, name) for name in call.names]
@@ -406,7 +406,7 @@ class Oracle(Observer):
                 index -= 1
             self._newest[key] = max(index, self._newest.get(key, 0))
 
-    def _fits(self, call: Call, name: str, state: dict[str, int]) -> bool:
+    def _fits(self, call: ClientCall, name: str, state: dict[str, int]) -> bool:
         version = state.get(name, 0)
         if name in call.versions and call.versions[name] != version:
             return False
@@ -458,14 +458,14 @@ class Oracle(Observer):
             violations = verdict.violations
             require(not violations, "history", "\n".join(map(str, violations[:_SHOWN])))
             if verdict.undecided:
-                self._world.note("run", "", f"history: {len(verdict.undecided)} page groups too big to check")
+                self._world.note("run", "", f"history: {len(verdict.undecided)} page groups are undecided")
 
     def _history(self) -> list[Operation]:
         operations = []
         for call, until in self._until.items():
             states = self._world.truths[call.since : until]
             decision, before = self._decision_of.get(call), self._truth_of.get(call, {})
-            operation = seen(call, decision, before, states, self._world.contents)
+            operation = to_operation(call, decision, before, states, self._world.contents)
             if operation is not None:
                 operations.append(operation)
         return operations

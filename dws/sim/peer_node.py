@@ -12,8 +12,8 @@ from dws.balancer.standby import Standby
 from dws.balancer.succession import FOLLOWING, LEADING, Pace, Succession
 from dws.effects import Effects, Log
 from dws.errors import Full
-from dws.sim.balancer_node import BalancerNode
-from dws.sim.nodes import DiskWriter, Surroundings
+from dws.sim.balancer_node import SimBalancerNode
+from dws.sim.nodes import DiskWriter, NodeEnvironment
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
 from dws.stores.interface import Decision, Step
 from dws.stores.shared_log import Transacted
@@ -24,8 +24,8 @@ PACE: Final = Pace(kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after
 _RESTART_S: Final = 0.3
 
 
-class PeerNode(BalancerNode):
-    def __init__(self, world: Surroundings, name: str, disk: SharedCatalogDisk) -> None:
+class PeerNode(SimBalancerNode):
+    def __init__(self, world: NodeEnvironment, name: str, disk: SharedCatalogDisk) -> None:
         super().__init__(world, name)
         self.disk = disk
         self._perform_log: dict[type[Any], Callable[[Any], None]] = {

@@ -11,11 +11,11 @@ from dws.client.shared_put import SharedPut
 from dws.errors import DwsError
 from dws.messages import Reserve
 from dws.sim.client_node import ClientNode
-from dws.sim.nodes import Surroundings
+from dws.sim.nodes import NodeEnvironment
 
 
 class ProgramNode(ClientNode):
-    def __init__(self, world: Surroundings, name: str, place: str = "") -> None:
+    def __init__(self, world: NodeEnvironment, name: str, place: str = "") -> None:
         super().__init__(world, name, place=place)
         self.batches: dict[bytes, Sequence[Caller]] = {}
         """Batch id → the callers whose pages are in that batch. Kept across restarts."""

@@ -19,12 +19,12 @@ from dws.errors import ConfigError
 from dws.limits import RECORD_FORMAT
 from dws.messages import Record
 from dws.names import make_version
-from dws.sim.disks import Held
+from dws.sim.disks import DiskPage
 from dws.sim.fuzz import NoConvergence, resume_drained
 from dws.sim.observer import BrokenInvariant, Observer
 from dws.sim.options import REGIONS, Options
 from dws.sim.rules import require
-from dws.sim.spacing import holders_of, too_near
+from dws.sim.spacing import find_misplaced, holders_of
 from dws.sim.world import World
 from dws.stores.interface import KnownServer
 
@@ -34,7 +34,7 @@ _STEP_S: Final = 0.5
 _TIMEOUT_S: Final = 600.0
 
 
-class Stage(Struct):
+class ScaleStage(Struct):
     """The result of one stage of a scale run. `virtual_s` is the virtual time that the stage took."""
 
     name: str
@@ -44,7 +44,7 @@ class Stage(Struct):
 
 
 def run(
-    options: Options, pages: int, kill: int | None, report: Callable[[Stage], None], seed: int = 1
+    options: Options, pages: int, kill: int | None, report: Callable[[ScaleStage], None], seed: int = 1
 ) -> None:
     """Run the scale simulation, and call `report` with the result of each stage.
 
@@ -57,11 +57,12 @@ def run(
         raise ConfigError(f"pages: must be 1 to {PAGES_MAX}, got {pages}")
     if not 0 <= kill <= options.servers - options.copies:
         left = options.servers - kill
-        raise ConfigError(f"kill: must leave {options.copies} servers (one per copy), leaves {max(0, left)}")
+        text = f"{options.copies} copies need at least {options.copies} surviving servers"
+        raise ConfigError(f"kill: {text}, but this value leaves {max(0, left)}")
     world = World(seed, options, Observer())
     world.config = replace(Config(), policy=options.policy, copies=options.copies)
     world.remembers = False
-    settle_in(world, pages, Random(f"scale {seed}"))
+    preload(world, pages, Random(f"scale {seed}"))
     world.start()
     _until(world, "start", report, _in_sync, f"{options.servers:,} servers with {pages:,} pages are in sync")
     _work(world, report)
@@ -79,11 +80,11 @@ def run(
         _until(world, "apart", report, _is_spread, "each page is in as many regions as possible")
 
 
-def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
+def preload(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYTES) -> None:
     """Preload pages onto the disks and into the catalog, as if they had been uploaded long ago."""
     copies = world.options.copies
     head = world.catalog.open()
-    held: list[list[Held]] = [[] for _ in world.servers]
+    held: list[list[DiskPage]] = [[] for _ in world.servers]
     by_place: dict[str, list[int]] = {}
     for index, server in enumerate(world.servers):
         by_place.setdefault(server.place, []).append(index)
@@ -97,7 +98,7 @@ def settle_in(world: World, pages: int, rng: Random, page_bytes: int = _PAGE_BYT
         world.catalog.pages[name] = record
         world.truth[name] = version
         for holder in _choose_holders(regions, copies, rng):
-            held[holder].append(Held(record, data, b""))
+            held[holder].append(DiskPage(record, data, b""))
     for number, (server, load) in enumerate(zip(world.servers, held, strict=True), 1):
         server.disk.load(load)
         server.disk.identity = replace(
@@ -116,18 +117,18 @@ def _choose_holders(regions: list[list[int]], copies: int, rng: Random) -> list[
     return rng.sample(range(sum(map(len, regions))), copies)
 
 
-def _work(world: World, report: Callable[[Stage], None]) -> None:
+def _work(world: World, report: Callable[[ScaleStage], None]) -> None:
     events, began = world.clock.executed, world.now
     world.workload.begin()
     world.run(world.options.seconds)
     world.workload.stop()
     world.run(_TIMEOUT_S, until=lambda: not world.workload.open)
     text = f"{world.workload.ended:,} calls by {world.options.clients} clients"
-    report(Stage("work", world.now - began, world.clock.executed - events, text))
+    report(ScaleStage("work", world.now - began, world.clock.executed - events, text))
 
 
 def _until(
-    world: World, name: str, report: Callable[[Stage], None], is_done: Callable[[World], bool], text: str
+    world: World, name: str, report: Callable[[ScaleStage], None], is_done: Callable[[World], bool], text: str
 ) -> None:
     events, began = world.clock.executed, world.now
     while not is_done(world):
@@ -135,7 +136,7 @@ def _until(
             raise NoConvergence(f"timed out after {_TIMEOUT_S:g} s waiting until {text}")
         world.run(_STEP_S)
     world.check_all()
-    report(Stage(name, world.now - began, world.clock.executed - events, text))
+    report(ScaleStage(name, world.now - began, world.clock.executed - events, text))
 
 
 def _balancer(world: World) -> Balancer:
@@ -153,7 +154,7 @@ def _is_spread(world: World) -> bool:
     Surplus replicas are ignored: nearly each is its own placement group here, and takes seconds to delete.
     """
     resume_drained(world)
-    return not too_near(world)
+    return not find_misplaced(world)
 
 
 def _has_copies(world: World) -> bool:

@@ -9,7 +9,7 @@ from dws.effects import Answer, Log
 from dws.errors import TryAgain
 from dws.messages import Error, Fetch, Read, encode
 from dws.sim.disks import PageDisk
-from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, DiskWriter, Node, Service, Surroundings
+from dws.sim.nodes import BEATS_PORT, SERVERS_PORT, Calls, DiskWriter, Node, NodeEnvironment, SimService
 from dws.stores.interface import OpResult
 from dws.webserver.copying import Question
 from dws.webserver.effects import (
@@ -58,7 +58,7 @@ class ServerNode(Node):
 
     machine: WebServer
 
-    def __init__(self, world: Surroundings, number: int, disk: PageDisk) -> None:
+    def __init__(self, world: NodeEnvironment, number: int, disk: PageDisk) -> None:
         super().__init__(world, f"web-{number}")
         self.disk = disk
         self.server_name = self.name
@@ -96,7 +96,7 @@ class ServerNode(Node):
         )
         identity = self.disk.identity
         realm = identity.cluster or NO_REALM
-        self.service = Service(self, pages, self._page_asked, realm)
+        self.service = SimService(self, pages, self._page_asked, realm)
         self._jobs = Socket(self.host, PULL, world.hwm)
         self._jobs.on_message = self._job_came
         self._jobs.bind(jobs)
@@ -185,7 +185,8 @@ class ServerNode(Node):
 
     def _do_ask_peer(self, effect: AskPeer) -> None:
         deadline = self.now + effect.timeout_s
-        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=_transfer_key(effect.tag))
+        asker = _transfer_key(effect.tag)
+        self.calls.call(effect.endpoint, encode(effect.message), effect, deadline, asker=asker)
 
     def _do_write(self, effect: Write) -> None:
         if not self.writer.submit(effect.kind, effect, max(1, effect.cost_bytes)):

@@ -20,16 +20,16 @@ def holders_of(world: World) -> dict[str, list[ServerNode]]:
     return {name: having[name, version] for name, version in world.truth.items()}
 
 
-def check_spacing(world: World) -> None:
+def check_placement(world: World) -> None:
     """Raise BrokenInvariant if a page has too many replicas or is in too few failure domains."""
     wanted = world.options.copies
     for name, holders in holders_of(world).items():
         require(len(holders) <= wanted, "surplus", f"{name} has {len(holders)} copies, expected {wanted}")
-    text = too_near(world)
+    text = find_misplaced(world)
     require(not text, "apart", text)
 
 
-def too_near(world: World) -> str:
+def find_misplaced(world: World) -> str:
     """Describe the first page that could be spread over more failure domains, or return "" if there is none.
     """
     levels = range(1, 1 + max(len(_path(server)) for server in world.servers))

@@ -21,14 +21,14 @@ from dws.sim import layout
 from dws.sim.demand import (
     PAGES_MAX,
     REQUESTS_MAX,
-    Demand,
     Progress,
+    RequestSchedule,
     generate,
-    most_wanted_share,
+    top_page_share,
     zipf_exponent,
 )
-from dws.sim.farm import Farm, percentile
-from dws.sim.layout import Mended, Placed
+from dws.sim.farm import ServerQueues, percentile
+from dws.sim.layout import PlacedBatch, RepairResult
 
 COPIES_MAX: Final = 16
 #: By default a study generates this many requests, or _DURATION_S worth of requests if that is fewer.
@@ -144,12 +144,12 @@ class Study(Struct, frozen=True, kw_only=True):
     def config(self) -> Config:
         return Config(copies=self.copies)
 
-    def check_demand(self, demand: Demand) -> None:
+    def check_demand(self, demand: RequestSchedule) -> None:
         """Raise ConfigError if the request rate of the schedule reaches or exceeds the servers' capacity."""
         self._check_rate(demand.rate, "the recording's rate of")
 
 
-class Outcome(Struct):
+class PolicyResult(Struct):
     """The results for one policy. Utilization values above 1 mean that a server is overloaded."""
 
     policy: str
@@ -164,10 +164,10 @@ class Outcome(Struct):
     wait_p99_s: float
     wait_p999_s: float
     wait_mean_s: float
-    repair: Mended
+    repair: RepairResult
 
 
-class Findings(Struct):
+class StudyResult(Struct):
     study: Study
     requests: int
     rate: float
@@ -178,10 +178,10 @@ class Findings(Struct):
     """The fraction of all requests that go to the most popular page."""
     holders_needed: int
     """The number of replicas needed to serve all requests for the most popular page."""
-    outcomes: list[Outcome]
+    outcomes: list[PolicyResult]
 
 
-def run(study: Study, progress: Progress, recorded: Demand | None = None) -> Findings:
+def run(study: Study, progress: Progress, recorded: RequestSchedule | None = None) -> StudyResult:
     """Run every policy on the same requests. `progress` periodically gets a stage name and the fraction done.
     """
     demand = recorded or _demand(study, progress)
@@ -194,7 +194,7 @@ def run(study: Study, progress: Progress, recorded: Demand | None = None) -> Fin
     )
     outcomes = [_outcome(study, policy, demand, placed, progress) for policy in study.policies]
     share = _most_wanted(study, demand, recorded)
-    return Findings(
+    return StudyResult(
         study=study,
         requests=len(demand),
         rate=demand.rate,
@@ -206,25 +206,27 @@ def run(study: Study, progress: Progress, recorded: Demand | None = None) -> Fin
     )
 
 
-def _demand(study: Study, progress: Progress) -> Demand:
+def _demand(study: Study, progress: Progress) -> RequestSchedule:
     rng = Random(f"{study.seed}/demand")
     return generate(study.wanted_rate, study.wanted_requests, study.pages, study.skew, rng, progress)
 
 
-def _most_wanted(study: Study, demand: Demand, recorded: Demand | None) -> float:
+def _most_wanted(study: Study, demand: RequestSchedule, recorded: RequestSchedule | None) -> float:
     if recorded is None:
-        return most_wanted_share(study.skew, study.pages)
+        return top_page_share(study.skew, study.pages)
     counts = array("L", bytes(array("L").itemsize * demand.page_count))
     for page in demand.pages:
         counts[page] += 1
     return max(counts) / len(demand)
 
 
-def _outcome(study: Study, policy: str, demand: Demand, placed: list[Placed], progress: Progress) -> Outcome:
+def _outcome(
+    study: Study, policy: str, demand: RequestSchedule, placed: list[PlacedBatch], progress: Progress
+) -> PolicyResult:
     loads = Loads(study.config)
     rng = Random(f"{study.seed}/{policy}")
     phases = Random(f"{study.seed}/phases")
-    farm = Farm(study.workers, loads, study.config, [phases.random() for _ in range(study.servers)])
+    farm = ServerQueues(study.workers, loads, study.config, [phases.random() for _ in range(study.servers)])
     for each in placed:
         for number in each.holders:
             farm.holds(number, each.pages, each.pages * study.page_bytes)
@@ -234,11 +236,11 @@ def _outcome(study: Study, policy: str, demand: Demand, placed: list[Placed], pr
     mean = sum(busy) / len(busy)
     squares = sum(share * share for share in busy)
     lost = set(Random(f"{study.seed}/lost").sample(range(study.servers), study.lost))
-    repair_result = layout.mend(
+    repair_result = layout.repair(
         placed, lost, loads, busy, study.page_bytes, study.copy_rate_bytes, study.config, rng
     )
     sorted_waits = array("d", sorted(waits))
-    return Outcome(
+    return PolicyResult(
         policy=policy,
         max_over_mean=max(busy) / mean if mean else 1.0,
         jain=sum(busy) ** 2 / (len(busy) * squares) if squares else 1.0,
@@ -252,16 +254,16 @@ def _outcome(study: Study, policy: str, demand: Demand, placed: list[Placed], pr
     )
 
 
-def _measured_from(demand: Demand) -> float:
+def _measured_from(demand: RequestSchedule) -> float:
     """Return the virtual time at which the warm-up ends."""
     return demand.times[int(len(demand) * _WARM_UP)]
 
 
 def _read(
     study: Study,
-    demand: Demand,
-    placed: list[Placed],
-    farm: Farm,
+    demand: RequestSchedule,
+    placed: list[PlacedBatch],
+    farm: ServerQueues,
     loads: Loads,
     policy: Policy,
     rng: Random,

@@ -3,15 +3,15 @@
 from collections.abc import Mapping
 from typing import Literal
 
-from dws.sim.observer import ASK, CONFLICT, CRASHED, DONE, GET, MISSING, PUT, STREAM, Call
+from dws.sim.observer import ASK, CONFLICT, CRASHED, DONE, GET, MISSING, PUT, STREAM, ClientCall
 from dws.sim.operations import Operation
 from dws.stores.interface import Decision
 
 Truth = Mapping[str, int]
 
 
-def seen(
-    call: Call,
+def to_operation(
+    call: ClientCall,
     decision: Decision | None,
     before: Truth,
     moments: list[dict[str, int]],
@@ -48,7 +48,7 @@ def seen(
 
 
 def _versions_read(
-    call: Call, moments: list[dict[str, int]], contents: Mapping[tuple[str, int], bytes]
+    call: ClientCall, moments: list[dict[str, int]], contents: Mapping[tuple[str, int], bytes]
 ) -> dict[str, int]:
     """Return the page versions that a read saw, omitting pages whose content matches several versions."""
     if call.outcome == MISSING and len(call.names) == 1:

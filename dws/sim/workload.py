@@ -21,7 +21,7 @@ from dws.limits import KIB, MIB
 from dws.messages import ABSENT, ANY, Drain, Forget, List, Rebalance, Resume, Span, Stat, Status
 from dws.sim.client_node import ClientNode
 from dws.sim.cluster import Cluster
-from dws.sim.holder_node import HolderNode, Visit
+from dws.sim.holder_node import LeaseHolderNode, Visit
 from dws.sim.observer import (
     ASK,
     CONFLICT,
@@ -34,7 +34,7 @@ from dws.sim.observer import (
     REMOVE,
     STREAM,
     UNKNOWN,
-    Call,
+    ClientCall,
 )  # fmt: skip
 from dws.stores.interface import Decision
 
@@ -83,31 +83,31 @@ class Workload:
         self._rng_visits = Random(f"visits {world.seed}")
         self._rng_callers = Random(f"callers' work {world.seed}")
         self._rng_spans = Random(f"spans {world.seed}")
-        self._call_of: dict[Caller, Call] = {}
+        self._call_of: dict[Caller, ClientCall] = {}
         self.names = [f"/page-{number}" for number in range(world.options.pages)]
-        self.calls: dict[bytes, Call] = {}
+        self.calls: dict[bytes, ClientCall] = {}
         """Batch id → the put or removal that used the id."""
-        self.open: dict[Call, ClientNode] = {}
+        self.open: dict[ClientCall, ClientNode] = {}
         self.ended = 0
         self.large_sizes: tuple[int, ...] = _LARGE_SIZES
         self._working = False
-        self._make: dict[str, Callable[[ClientNode, Call], Operation]] = {
+        self._make: dict[str, Callable[[ClientNode, ClientCall], Operation]] = {
             PUT: self._put, REMOVE: self._remove, GET: self._get, STREAM: self._stream, ASK: self._ask,
         }  # fmt: skip
 
     def begin(self) -> None:
         self._working = True
         for client in [*self._world.clients, *self._world.gateways]:
-            self.employ(client)
+            self.start_client(client)
 
-    def employ(self, client: ClientNode) -> None:
+    def start_client(self, client: ClientNode) -> None:
         """Start the workload of a client that has just started."""
         self.schedule_next(client)
         if client is self._world.program:
             for _ in range(self._world.options.callers):
                 self._think(client)
 
-    def parts(self, decision: Decision) -> list[tuple[Decision, Call]]:
+    def parts(self, decision: Decision) -> list[tuple[Decision, ClientCall]]:
         """Return the calls that a decision covers, each paired with its own part of the decision."""
         if decision.batch in self.calls:
             return [(decision, self.calls[decision.batch])]
@@ -124,7 +124,7 @@ class Workload:
     def schedule_next(self, client: ClientNode) -> None:
         if not self._working or not client.up:
             return
-        if isinstance(client, HolderNode):
+        if isinstance(client, LeaseHolderNode):
             client.host.after(self._rng_visits.random() * _VISIT_S, self._visit, client)
         else:
             wait_s = self._rng.random() * 2 * self._world.options.think_s
@@ -142,24 +142,26 @@ class Workload:
             operation = self._make[kind](client, call)
             self._run(client, call, operation, self.schedule_next)
 
-    def _visit(self, holder: HolderNode) -> None:
+    def _visit(self, holder: LeaseHolderNode) -> None:
         """Start a read at a lease holder. Reads overlap, and a partitioned holder keeps serving from memory.
         """
         rng, world = self._rng_visits, self._world
-        call = Call(holder.name, GET, rng.sample(self.names, rng.randint(1, 2)), world.now, world.revealed)
+        names = rng.sample(self.names, rng.randint(1, 2))
+        call = ClientCall(holder.name, GET, names, world.now, world.revealed)
         self._run(holder, call, Visit(holder, world.now + _VISITOR_WAITS_S, call.names), _do_nothing)
         self.schedule_next(holder)
 
-    def _run(self, client: ClientNode, call: Call, operation: Operation, then: _Then) -> None:
+    def _run(self, client: ClientNode, call: ClientCall, operation: Operation, then: _Then) -> None:
         self.open[call] = client
         self._world.observer.called(call)
-        client.run(operation, lambda _: self._finish(client, call, operation, then))
+        client.run(operation, lambda _: self._done(client, call, operation, then))
 
-    def _new(self, client: ClientNode, kind: str, names: list[str]) -> Call:
+    def _new(self, client: ClientNode, kind: str, names: list[str]) -> ClientCall:
         now, stale_s = self._world.clock.now, client.max_stale_s
-        return Call(client.name, kind, names, now, self._world.known_at(now - stale_s), max_stale_s=stale_s)
+        since = self._world.known_at(now - stale_s)
+        return ClientCall(client.name, kind, names, now, since, max_stale_s=stale_s)
 
-    def _finish(self, client: ClientNode, call: Call, operation: Operation | Caller, then: _Then) -> None:
+    def _done(self, client: ClientNode, call: ClientCall, operation: Operation | Caller, then: _Then) -> None:
         error = operation.error
         if error is None:
             self._note_result(call, operation)
@@ -174,7 +176,7 @@ class Workload:
             self._end(call, FAILED, repr(error))
         then(client)
 
-    def _note_result(self, call: Call, operation: Operation | Caller) -> None:
+    def _note_result(self, call: ClientCall, operation: Operation | Caller) -> None:
         if call.kind == PUT:
             call.versions = dict.fromkeys(call.names, operation.result.version)
         elif isinstance(operation, Visit):
@@ -188,7 +190,7 @@ class Workload:
             call.got = {call.names[0]: b"".join(operation.ready)}
             call.versions = {call.names[0]: operation.result.version}
 
-    def _end(self, call: Call, outcome: str, error: str = "") -> None:
+    def _end(self, call: ClientCall, outcome: str, error: str = "") -> None:
         del self.open[call]
         self.ended += 1
         call.ended = self._world.clock.now
@@ -196,7 +198,7 @@ class Workload:
         call.error = error
         self._world.observer.returned(call)
 
-    def new_id(self, call: Call) -> bytes:
+    def new_id(self, call: ClientCall) -> bytes:
         batch = self._rng.randbytes(16)
         call.batches.append(batch)
         self.calls[batch] = call
@@ -208,7 +210,7 @@ class Workload:
     def _condition(self, name: str) -> int:
         return self._rng.choices([ANY, ABSENT, self._world.truth.get(name, 0)], [6, 1, 2])[0]
 
-    def _put(self, client: ClientNode, call: Call) -> Operation:
+    def _put(self, client: ClientNode, call: ClientCall) -> Operation:
         rng = self._rng
         call.names = rng.sample(self.names, rng.randint(1, 4))
         sizes: tuple[int, ...] = rng.choices(_SIZES, _SIZE_WEIGHTS)[0]
@@ -218,7 +220,9 @@ class Workload:
         alone = len(call.names) == 1 and rng.random() < 0.5
         return self.put(client, call, known=not alone, rereadable=not alone or rng.random() < 0.5)
 
-    def put(self, client: ClientNode, call: Call, known: bool = True, rereadable: bool = True) -> Operation:
+    def put(
+        self, client: ClientNode, call: ClientCall, known: bool = True, rereadable: bool = True
+    ) -> Operation:
         """Return the put operation for a call whose `pages` are already set."""
         rng = self._rng
         items = []
@@ -237,7 +241,7 @@ class Workload:
             client.directory, deadline, new_id, items, call.copies, on_stored=watch, direct=rng.random() < 0.5
         )
 
-    def _make_of_spans(self, item: PutItem, call: Call) -> None:
+    def _make_of_spans(self, item: PutItem, call: ClientCall) -> None:
         """Make a put item consist of byte ranges of visible pages, which may be gone when the put reads them.
         """
         rng, contents = self._rng_spans, self._world.contents
@@ -253,22 +257,22 @@ class Workload:
         item.source, item.size, item.digest = SpanSource(spans), len(data), b""
         call.pages[item.name] = data
 
-    def _remove(self, client: ClientNode, call: Call) -> Operation:
+    def _remove(self, client: ClientNode, call: ClientCall) -> Operation:
         call.names = self._rng.sample(self.names, self._rng.randint(1, 2))
         conditions = {name: self._condition(name) for name in call.names}
         call.conditions = {name: wanted for name, wanted in conditions.items() if wanted != ANY}
         deadline = self._world.clock.now + self._deadline_s()
         return RemovePages(client.directory, deadline, partial(self.new_id, call), conditions)
 
-    def _get(self, client: ClientNode, call: Call) -> Operation:
+    def _get(self, client: ClientNode, call: ClientCall) -> Operation:
         call.names = self._rng.sample(self.names, self._rng.randint(1, 4))
         return ReadPages(client.directory, self._world.clock.now + self._deadline_s(), call.names)
 
-    def _stream(self, client: ClientNode, call: Call) -> Operation:
+    def _stream(self, client: ClientNode, call: ClientCall) -> Operation:
         call.names = [self._rng.choice(self.names)]
         return StreamPage(client.directory, self._world.clock.now, self._deadline_s(), call.names[0])
 
-    def _ask(self, client: ClientNode, call: Call) -> Operation:
+    def _ask(self, client: ClientNode, call: ClientCall) -> Operation:
         server = self._rng.choice([*self._world.server_names, *(app.app_name for app in self._world.apps)])
         spread = [Rebalance(), Rebalance(), Rebalance(stop=True)] if self._world.options.rebalance else []
         message = self._rng.choice([
@@ -297,7 +301,7 @@ class Workload:
         rng, program, now = self._rng_callers, self._world.program, self._world.now
         kind = PUT if rng.random() < _PUTS_SHARE else GET
         call = self._new(program, kind, rng.sample(self.names, rng.choice([1, 1, 2])))
-        on_done = partial(self._finish, program, call, then=self._think)
+        on_done = partial(self._done, program, call, then=self._think)
         timeout_s = rng.choice([rng.uniform(0, 2), rng.uniform(1, 10)])
         if kind == GET:
             caller = program.gathering.get(call.names, timeout_s, now, on_done)
@@ -315,14 +319,14 @@ class Workload:
             program.host.after(rng.random() * rng.choice(_CANCEL_DELAYS_S), self._leave, caller, call)
         program.arm()
 
-    def _leave(self, caller: Caller, call: Call) -> None:
+    def _leave(self, caller: Caller, call: ClientCall) -> None:
         """Cancel a caller's call. The oracle treats it like a call whose client died."""
         if call in self.open:
             self._world.program.leave(caller)
-            self._end(call, CRASHED, "the caller left")
+            self._end(call, CRASHED, "the caller cancelled the call")
             self._think(self._world.program)
 
-    def read_all(self, names: list[str]) -> list[Call]:
+    def read_all(self, names: list[str]) -> list[ClientCall]:
         """Make the first client read every page: all small pages in one get, and each page as a stream."""
         client = self._world.clients[0]
         now = self._world.clock.now

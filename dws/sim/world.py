@@ -47,4 +47,4 @@ class World(Cluster):
             self.clock.after(ENDED_S, self.revive, node)
         else:
             super().revive(node)
-            self.workload.employ(node)
+            self.workload.start_client(node)

@@ -20,9 +20,9 @@ from dws.effects import Answer
 from dws.limits import MIB
 from dws.messages import Await, Hello, Outcome, Rebalance, Remove, RemovePage, Stored, encode
 from dws.sim.cluster import BEGIN_S
-from dws.sim.disks import Held
+from dws.sim.disks import DiskPage
 from dws.sim.nodes import CLIENTS_ENDPOINT, SERVERS_ENDPOINT
-from dws.sim.observer import DONE, FAILED, PUT, REMOVE, Call
+from dws.sim.observer import DONE, FAILED, PUT, REMOVE, ClientCall
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
 from dws.sim.shared_store import HOST
@@ -104,7 +104,7 @@ def again(world: World) -> None:
     world.at(1.5, _often, world, rng, repeat)
 
 
-def _remove(world: World, call: Call, batch: bytes, epoch: int) -> None:
+def _remove(world: World, call: ClientCall, batch: bytes, epoch: int) -> None:
     client = world.clients[-1]
     if client.up and not client.host.paused:
         pages = [RemovePage(name, call.conditions.get(name, messages.ANY)) for name in call.names]
@@ -121,7 +121,7 @@ def never(world: World) -> None:
     def ask() -> None:
         client = world.clients[-1]
         if client.up and not client.host.paused:
-            call = Call(client.name, REMOVE, [rng.choice(world.workload.names)], world.now, world.known)
+            call = ClientCall(client.name, REMOVE, [rng.choice(world.workload.names)], world.now, world.known)
             batch = rng.randbytes(16)
             call.batches.append(batch)
             question = _Question(world, call, batch, rng.choice([0.1, 1.0, 2.0]))
@@ -143,7 +143,7 @@ class _Question:
 
     finished = False
 
-    def __init__(self, world: World, call: Call, batch: bytes, wait_s: float) -> None:
+    def __init__(self, world: World, call: ClientCall, batch: bytes, wait_s: float) -> None:
         self._world = world
         self._call = call
         self._batch = batch
@@ -239,7 +239,7 @@ def surplus(world: World) -> None:
     """Every page gets one more copy than wanted, and at once one of the others rots, until all is calm."""
     rng = Random(f"surplus {world.seed}")
     stop = world.faults.stop
-    good_bytes: list[tuple[Held, bytes]] = []
+    good_bytes: list[tuple[DiskPage, bytes]] = []
     added: set[tuple[str, int]] = set()
 
     def mend() -> None:
@@ -396,7 +396,7 @@ def torn(world: World) -> None:
         world.at(_TORN_S, world.network.cut, source, target)
     returned = world.observer.returned
 
-    def judge(call: Call) -> None:
+    def judge(call: ClientCall) -> None:
         returned(call)
         took_s = call.ended - call.began
         if call.kind == PUT and world.faults.active and call.began >= max(alone_at, BEGIN_S + _KNOWN_S):

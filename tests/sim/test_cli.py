@@ -10,7 +10,7 @@ import pytest
 
 import dws.sim.fuzz
 from dws.cli import main
-from dws.sim.fuzz import BROKEN, CRASH, RESTLESS, Verdict
+from dws.sim.fuzz import BROKEN, CRASH, NO_CONVERGENCE, RunResult
 
 Told = tuple[int, str, str]
 
@@ -29,7 +29,7 @@ def sim(capsys: pytest.CaptureFixture[str]) -> Callable[..., Told]:
 def test_fuzz_says_where_it_begins_and_how_it_went(sim: Callable[..., Told]) -> None:
     status, out, _ = sim("fuzz", "--seeds", "3", "--start", "40", "--seconds", "3")
     first, last = out.splitlines()
-    assert status == 0 and first == "seeds 40 to 42 in this process; again with --start 40"
+    assert status == 0 and first == "seeds 40 to 42 in this process; reproduce with --start 40"
     assert last.startswith("3 ok; ") and "simulated seconds" in last
 
 
@@ -49,13 +49,13 @@ def test_processes_share_the_seeds_and_find_the_same() -> None:
     assert [json.loads(line)["seed"] for line in lines.splitlines()] == list(range(60, 65))
 
 
-@pytest.mark.parametrize(("kind", "status"), [(BROKEN, 10), (RESTLESS, 11), (CRASH, 12)])
+@pytest.mark.parametrize(("kind", "status"), [(BROKEN, 10), (NO_CONVERGENCE, 11), (CRASH, 12)])
 def test_a_failure_is_told_with_the_way_to_see_it_again(
     sim: Callable[..., Told], monkeypatch: pytest.MonkeyPatch, kind: str, status: int
 ) -> None:
-    def fails(seed: int, options: Any, **_: Any) -> Verdict:
+    def fails(seed: int, options: Any, **_: Any) -> RunResult:
         bad = seed == 51
-        return Verdict(
+        return RunResult(
             seed, kind if bad else "ok", "the reason" if bad else "", 1.5, 99, "d1ge57", log=["a line"]
         )
 
@@ -76,10 +76,10 @@ def test_a_failure_is_told_with_the_way_to_see_it_again(
 def test_what_was_played_before_an_interruption_is_told(
     sim: Callable[..., Told], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(seed: int, options: Any, **_: Any) -> Verdict:
+    def interrupted(seed: int, options: Any, **_: Any) -> RunResult:
         if seed == 53:
             raise KeyboardInterrupt
-        return Verdict(seed, "ok", "", 1.5, 99, "d1ge57")
+        return RunResult(seed, "ok", "", 1.5, 99, "d1ge57")
 
     monkeypatch.setattr(dws.sim.fuzz, "run", interrupted)
     code, out, _ = sim("fuzz", "--seeds", "9", "--start", "50")
@@ -135,14 +135,17 @@ def test_a_thousand_servers_with_a_hundred_thousand_pages_run_on_one_core() -> N
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["fuzz", "--servers", "3", "--copies", "4"], "--copies: 4 copies need as many servers, there are 3"),
+        (
+            ["fuzz", "--servers", "3", "--copies", "4"],
+            "--copies: must not exceed the number of servers (3), got 4",
+        ),
         (["fuzz", "--seeds", "0"], "--seeds"),
         (["fuzz", "--seeds", "many"], "--seeds"),
         (["fuzz", "--start", "-1"], "--start"),
         (["fuzz", "--jobs", "0"], "--jobs"),
-        (["fuzz", "--faults", "crash,fire"], "'fire' is no fault"),
-        (["fuzz", "--faults", ""], "is no fault"),
-        (["fuzz", "--policy", "best"], "--policy: 'best' is none of least-load"),
+        (["fuzz", "--faults", "crash,fire"], "unknown fault 'fire'"),
+        (["fuzz", "--faults", ""], "unknown fault ''"),
+        (["fuzz", "--policy", "best"], "--policy: unknown policy 'best'; choose from least-load"),
         (["fuzz", "--seconds", "nan"], "--seconds"),
         (["fuzz", "--fault-every", "0"], "--fault-every"),
         (["fuzz", "--speed", "9"], "--speed"),
@@ -154,7 +157,7 @@ def test_a_thousand_servers_with_a_hundred_thousand_pages_run_on_one_core() -> N
         (["scale", "--servers", "5000"], "--servers"),
         (["scale", "--pages", "0"], "--pages"),
         (["scale", "--regions", "0"], "--regions"),
-        (["fuzz", "--places", "racks"], "--places: 'racks' is none of none, hosts, regions, rooms"),
+        (["fuzz", "--places", "racks"], "--places: must be one of none, hosts, regions, rooms, got 'racks'"),
         (["scale", "--copies", "3", "--servers", "2"], "--copies"),
         (["nothing"], "nothing"),
     ],

@@ -13,7 +13,7 @@ from dws.client.page_stream import StreamPage
 from dws.config import Config
 from dws.sim.client_node import ClientNode
 from dws.sim.options import REGIONS, Options
-from dws.sim.scale import settle_in
+from dws.sim.scale import preload
 from dws.sim.world import World
 
 PAGE_BYTES = 8_000
@@ -27,7 +27,7 @@ def visits(options: Options, config: Config) -> Counter[tuple[str, str]]:
     """Of clients that read one page without a pause: (the reader's place, the server's) → how many."""
     world = World(1, options)
     world.config = config
-    settle_in(world, 1, Random(1), PAGE_BYTES)
+    preload(world, 1, Random(1), PAGE_BYTES)
     for server in world.servers:
         server.host.uplink_bytes_s = UPLINK_BYTES_S
     counted: Counter[tuple[str, str]] = Counter()

@@ -17,11 +17,11 @@ import pytest
 
 from dws.balancer.succession import Succession
 from dws.errors import ConfigError
-from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, OK, RESTLESS, play, run, settle
-from dws.sim.observer import BrokenInvariant, Call, Observer
+from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, run, settle
+from dws.sim.observer import BrokenInvariant, ClientCall, Observer
 from dws.sim.options import ETCD, FAULTS, OLD_CATALOG, Options, drawn
 from dws.sim.oracle import Oracle
-from dws.sim.scale import settle_in
+from dws.sim.scale import preload
 from dws.sim.world import World
 
 SEEDS = int(os.environ.get("DWS_SIM_SEEDS", "7"))
@@ -98,7 +98,7 @@ class Tallying(Oracle):
         super().attach(world)
         self.world = world
 
-    def returned(self, call: Call) -> None:
+    def returned(self, call: ClientCall) -> None:
         super().returned(call)
         self._tally.outcomes.add((call.kind, call.outcome))
 
@@ -179,7 +179,7 @@ def test_a_calm_run_is_fine() -> None:
 
 def test_a_broken_invariant_is_told_with_its_rule_time_and_event() -> None:
     class Strict(Observer):
-        def returned(self, call: Call) -> None:
+        def returned(self, call: ClientCall) -> None:
             raise BrokenInvariant("no calls", f"{call.kind} returned")
 
     found = run(1, CALM, observer=Strict())
@@ -221,7 +221,7 @@ def test_a_cluster_that_does_not_come_to_rest_is_told_apart() -> None:
         world.network.heal_all = lambda: None  # type: ignore[method-assign]
 
     found = run(1, Options(seconds=2.0, calm_s=5.0, faults=()), prepare=prepare)
-    assert found.kind == RESTLESS and found.text.startswith("5 s after the faults ended ")
+    assert found.kind == NO_CONVERGENCE and found.text.startswith("5 s after the faults ended, ")
     assert "web-1 is not live" in found.text
 
 
@@ -229,13 +229,13 @@ def test_no_rest_before_the_requests_of_calls_that_have_ended_arrived() -> None:
     """In this run a client gave up a removal, whose request was so late that it came during the last read."""
     found = run(17_001_247, drawn(17_001_247, far_s=0.0, line_bytes_s=inf, apps=0, holders=0, callers=0))
     assert found.kind == OK, found.text
-    assert any("/page-5 removed" in line for line in found.log[:-1]) and "at rest" in found.log[-1]
+    assert any("/page-5 removed" in line for line in found.log[:-1]) and "converged" in found.log[-1]
 
 
 @pytest.mark.parametrize("options", [Options(hwm=1), Options(line_bytes_s=64e3)], ids=["queue", "line"])
 def test_the_last_read_is_not_blamed_for_a_short_queue_or_a_slow_line(options: Options) -> None:
     world = World(1, options)
-    settle_in(world, 6, Random(1), page_bytes=300_000)
+    preload(world, 6, Random(1), page_bytes=300_000)
     world.contents = {key: held.data for disk in world.disks for key, held in disk.held.items()}
     world.clients[0].host.bytes_s = options.line_bytes_s
     world.start()
@@ -250,7 +250,7 @@ def test_holders_of_leases_answer_from_memory() -> None:
 
 
 def test_each_verdict_has_an_exit_code_of_its_own() -> None:
-    assert EXIT_CODES == {OK: 0, BROKEN: 10, RESTLESS: 11, CRASH: 12}
+    assert EXIT_CODES == {OK: 0, BROKEN: 10, NO_CONVERGENCE: 11, CRASH: 12}
 
 
 # -- faults, one at a time -------------------------------------------------------------

@@ -16,7 +16,7 @@ from dws.sim.history import (
     NEVER_WRITTEN,
     TOLD_FAILED,
     VERSION_REUSED,
-    Verdict,
+    HistoryResult,
     check,
 )
 from dws.sim.operations import BadHistory, Operation
@@ -152,7 +152,7 @@ BAD = {
 
 @pytest.mark.parametrize("case", GOOD)
 def test_what_can_have_happened_is_passed(case: str) -> None:
-    assert check(GOOD[case]) == Verdict([], [])
+    assert check(GOOD[case]) == HistoryResult([], [])
 
 
 @pytest.mark.parametrize("case", BAD)
@@ -197,9 +197,9 @@ def test_a_page_that_is_too_much_work_even_alone_is_told_as_undecided() -> None:
 @pytest.mark.parametrize(
     ("operation", "told"),
     [
-        (Operation("get", "c", 1, None, "ok"), "an operation with an outcome returned"),
-        (get(1, 2, x=-5), "a version is a number from 0 up"),
-        (get(2, 1, x=0), "it returned before it was invoked"),
+        (Operation("get", "c", 1, None, "ok"), "an operation with a known outcome needs a return time"),
+        (get(1, 2, x=-5), "versions must not be negative"),
+        (get(2, 1, x=0), "the operation returned before it was invoked"),
     ],
 )
 def test_a_history_that_cannot_be_is_refused(operation: Operation, told: str) -> None:
@@ -334,7 +334,7 @@ def long_history(
 def test_long_histories_are_decided(seed: int, clients: int, count: int, pages: int, together: int) -> None:
     rng = Random(seed)
     operations = long_history(rng, clients, count, [f"/{n}" for n in range(pages)], together, 0)
-    assert check(operations) == Verdict([], [])
+    assert check(operations) == HistoryResult([], [])
     # One answer from the past, and it is found.
     late = [o for o in operations if o.kind == "get" and o.invoked_s > 30 and o.outcome == "ok"]
     liar = rng.choice(late)

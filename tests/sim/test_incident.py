@@ -26,9 +26,9 @@ from dws.recording.frames import (
     PREFIX,
     VERSION,
     BalancerStart,
-    Chain,
-    Ended,
-    Happened,
+    ChecksumChain,
+    EndFrame,
+    EventFrame,
     WebServerStart,
     decode_frame,
     encode,
@@ -36,7 +36,7 @@ from dws.recording.frames import (
 from dws.recording.recorder import Recorder
 from dws.sim import fuzz, options
 from dws.sim.disks import CatalogDisk, PageDisk
-from dws.sim.incident import Player, Verdict
+from dws.sim.incident import Player, ReplayResult
 from dws.webserver.webserver import WebServer
 
 STOPPED = "stopped by the test"
@@ -147,7 +147,7 @@ class Recorded:
             recorder.end(STOPPED)
 
 
-def replayed(data: bytes) -> Verdict:
+def replayed(data: bytes) -> ReplayResult:
     player = Player(BytesIO(data).read)
     for _ in player:
         pass
@@ -201,16 +201,16 @@ def frames_of(data: bytes) -> list[bytes]:
 
 def joined(bodies: list[bytes]) -> bytes:
     """Frames with the checksums that belong to them, as somebody who knows the format would write them."""
-    chain = Chain()
+    chain = ChecksumChain()
     return b"".join(PREFIX.pack(len(body), chain.next(body)) + body for body in bodies)
 
 
-def event_number(bodies: list[bytes], wanted: Callable[[Happened], bool]) -> tuple[int, int]:
+def event_number(bodies: list[bytes], wanted: Callable[[EventFrame], bool]) -> tuple[int, int]:
     """(place, number) of the first such event."""
     number = 0
     for place, body in enumerate(bodies):
         frame = decode_frame(body)
-        if isinstance(frame, Happened) and frame.kind:
+        if isinstance(frame, EventFrame) and frame.kind:
             number += 1
             if wanted(frame):
                 return place, number
@@ -237,8 +237,8 @@ def test_an_event_that_was_left_out_is_found(recording: bytes) -> None:
 
 
 def changed_event(
-    recording: bytes, wanted: Callable[[Happened], bool], **changes: Any
-) -> tuple[Verdict, int]:
+    recording: bytes, wanted: Callable[[EventFrame], bool], **changes: Any
+) -> tuple[ReplayResult, int]:
     """The verdict on a recording in which one event was changed with all checksums right; its number."""
     bodies = frames_of(recording)
     place, number = event_number(bodies, wanted)
@@ -249,12 +249,12 @@ def changed_event(
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"digest": b"12345678"}, "now to others"),
-        ({"effects": 99}, "led to 99 effects then"),
-        ({"kind": "Nonsense"}, "no such event"),
-        ({"raised": "ValueError: x"}, "it does not fail"),
-        ({"reads": [("usage", NOTHING)] * 9}, "of its store"),
-        ({"changed": Raw(encode("text"))}, "cannot be read"),
+        ({"digest": b"12345678"}, "the replay produced different effects"),
+        ({"effects": 99}, "had 99 recorded effects"),
+        ({"kind": "Nonsense"}, "unknown event type"),
+        ({"raised": "ValueError: x"}, "the replay raised no exception"),
+        ({"reads": [("usage", NOTHING)] * 9}, "from the store"),
+        ({"changed": Raw(encode("text"))}, "cannot decode the recorded"),
     ],
 )
 def test_a_change_with_its_checksums_made_right_is_found_by_what_it_leads_to(
@@ -269,13 +269,13 @@ def test_a_read_that_the_machine_does_not_make_is_found(recording: bytes) -> Non
     bodies = frames_of(recording)
     place, number = event_number(bodies, lambda frame: True)
     frame = decode_frame(bodies[place])
-    assert isinstance(frame, Happened)
+    assert isinstance(frame, EventFrame)
     reads = [*frame.reads, ("usage", Raw(encode((0, 0, 0))))]
     bodies[place] = encode(msgspec.structs.replace(frame, reads=reads))
     verdict = replayed(joined(bodies))
     assert (verdict.number, verdict.fault) == (
         number,
-        "it does not read usage of its store, which it did then",
+        "the replay does not read usage from the store, but the recording did",
     )
 
 
@@ -294,10 +294,10 @@ def test_a_recording_that_is_cut_off_is_played_up_to_there(recording: bytes) -> 
 
 
 @pytest.mark.parametrize(
-    "data", [b"", b"x" * 100, joined([b"\xc1"]), joined([encode(Ended("at once"))]), bytes(200)]
+    "data", [b"", b"x" * 100, joined([b"\xc1"]), joined([encode(EndFrame("at once"))]), bytes(200)]
 )
 def test_what_is_no_recording_is_refused(data: bytes) -> None:
-    with pytest.raises(ConfigError, match="no recording"):
+    with pytest.raises(ConfigError, match="not a node recording"):
         replayed(data)
 
 
@@ -328,7 +328,7 @@ def test_a_recording_of_another_version_is_refused(recording: bytes) -> None:
 
 
 def test_a_recording_that_ends_before_the_machine_was_made_says_so(recording: bytes) -> None:
-    assert "before the machine was made" in replayed(joined(frames_of(recording)[:1])).fault
+    assert "before the state machine was created" in replayed(joined(frames_of(recording)[:1])).fault
 
 
 # -- the recorder ---------------------------------------------------------------------------------
@@ -356,7 +356,7 @@ def test_a_full_sink_ends_the_recording_and_not_the_node() -> None:
     for count in range(200):
         recorder.handle(Tick(), 5.0 + count * 0.1)
     verdict = replayed(bytes(sink.data))
-    assert verdict.end == sink.reason == "the recording is as long as it may be"
+    assert verdict.end == sink.reason == "the recording reached its size limit"
     assert not verdict.fault
     assert 5 < verdict.events < 100
     assert machine.wake_at() == pytest.approx(5.0 + 199 * 0.1 + 0.1)
@@ -381,7 +381,7 @@ def test_an_answer_to_nothing_ends_the_recording() -> None:
     _, recorder = balancer_of(sink)
     with pytest.raises(KeyError, match=r"^1$"):  # the machine is told all the same: it knows no such server
         recorder.handle(Unanswered(Probe(1, 5.0)), 5.1)
-    assert "nothing that the machine had asked" in sink.reason
+    assert "a request that the state machine never sent" in sink.reason
     assert not replayed(bytes(sink.data)).fault
 
 
@@ -429,7 +429,7 @@ def test_a_recording_from_before_there_were_several_balancers_is_played(recorded
         if not isinstance(frames[0], WebServerStart):
             continue
         for frame in frames:
-            if isinstance(frame, Happened) and frame.kind in fields:
+            if isinstance(frame, EventFrame) and frame.kind in fields:
                 frame.fields = frame.fields[: fields[frame.kind]]
                 shortened += 1
         bodies = [encode(frame) for frame in frames]
@@ -475,9 +475,9 @@ def test_the_command_names_the_event_that_differs(recording: bytes, tmp_path: Pa
     ("arguments", "says"),
     [
         (("nowhere",), "neither a seed nor a file"),
-        ((__file__,), "no recording of a node"),
-        ((__file__, "--servers", "3"), "options of a seed: servers"),
-        ((__file__, "--trace"), "options of a seed: trace"),
+        ((__file__,), "not a node recording"),
+        ((__file__, "--servers", "3"), "only to seeds, not recordings: servers"),
+        ((__file__, "--trace"), "only to seeds, not recordings: trace"),
         ((__file__, "--events", "b"), "--events 'b'"),
         ((__file__, "--events", "5-4"), "--events '5-4'"),
         (("5", "--events", "4"), "--events is for recordings"),

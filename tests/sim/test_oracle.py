@@ -19,7 +19,7 @@ from dws.sim.observer import (
     PUT,
     REMOVE,
     BrokenInvariant,
-    Call,
+    ClientCall,
 )
 from dws.sim.options import Options
 from dws.sim.oracle import Oracle
@@ -51,12 +51,12 @@ class Tampered:
     def moments(self) -> list[dict[str, int]]:
         return self.world.truths
 
-    def call(self, kind: str, **fields: object) -> Call:
-        call = Call("client-9", kind, [self.name], self.world.now, self.world.known, **fields)  # type: ignore[arg-type]
+    def call(self, kind: str, **fields: object) -> ClientCall:
+        call = ClientCall("client-9", kind, [self.name], self.world.now, self.world.known, **fields)  # type: ignore[arg-type]
         self.oracle.called(call)
         return call
 
-    def end(self, call: Call, outcome: str) -> None:
+    def end(self, call: ClientCall, outcome: str) -> None:
         call.outcome, call.ended = outcome, self.world.now
         self.oracle.returned(call)
 

@@ -64,11 +64,11 @@ def test_the_tale_names_nodes_messages_and_faults() -> None:
     text = "\n".join(lines)
     for part in (
         "→ balancer: [",
-        "asks hello",
-        "is answered welcome",
+        "request hello",
+        "reply welcome",
         "beat ",
         "work and faults begin",
-        "at rest after",
+        "converged after",
     ):
         assert part in text, part
     assert found.faults == 0 or " fault " in text

@@ -15,21 +15,21 @@ from dws.cli.program import program
 from dws.config import Config
 from dws.errors import ConfigError
 from dws.sim import layout
-from dws.sim.demand import Demand, drawn, most_wanted_share, recorded
-from dws.sim.farm import Farm
-from dws.sim.layout import Placed
-from dws.sim.whatif import Findings, Outcome, Study, run
+from dws.sim.demand import RequestSchedule, generate, recorded, top_page_share
+from dws.sim.farm import ServerQueues
+from dws.sim.layout import PlacedBatch
+from dws.sim.whatif import PolicyResult, Study, StudyResult, run
 
 
 def silent(what: str, share: float) -> None:
     assert 0 <= share <= 1
 
 
-def studied(**options: Any) -> Findings:
+def studied(**options: Any) -> StudyResult:
     return run(Study(**options), silent)
 
 
-def outcome_of(findings: Findings, policy: str) -> Outcome:
+def outcome_of(findings: StudyResult, policy: str) -> PolicyResult:
     return next(each for each in findings.outcomes if each.policy == policy)
 
 
@@ -97,7 +97,7 @@ def test_least_load_waits_less_than_random_and_gives_bursts_to_nobody() -> None:
 
 def test_a_balancer_hears_of_a_server_in_its_beats_alone() -> None:
     loads = Loads(Config())
-    farm = Farm(1, loads, Config(), [0.5])
+    farm = ServerQueues(1, loads, Config(), [0.5])
     before = loads.download[0]
     for number in range(10):
         farm.serve(0, number * 1e-3, 10e-3)
@@ -113,7 +113,7 @@ def test_a_balancer_hears_of_a_server_in_its_beats_alone() -> None:
 def test_beats_count_every_request_once_whatever_is_under_way(workers: int) -> None:
     rng = Random(workers)
     loads = Loads(Config())
-    farm = Farm(workers, loads, Config(), [0.9])
+    farm = ServerQueues(workers, loads, Config(), [0.9])
     ends, now = [], 0.0
     for _ in range(2_000):
         now += rng.expovariate(900 * workers)
@@ -129,7 +129,7 @@ def test_beats_count_every_request_once_whatever_is_under_way(workers: int) -> N
 
 def test_idle_time_of_far_servers_is_forgotten_as_the_balancer_does() -> None:
     loads = Loads(Config())
-    farm = Farm(1, loads, Config(), [0.0])
+    farm = ServerQueues(1, loads, Config(), [0.0])
     loads.probed(0, 0.5)
     farm.clock.run(10.04)
     assert loads.far_s[0] > 0
@@ -138,7 +138,7 @@ def test_idle_time_of_far_servers_is_forgotten_as_the_balancer_does() -> None:
 
 def test_a_probe_waits_in_the_queue() -> None:
     loads = Loads(Config())
-    farm = Farm(1, loads, Config(), [0.5])
+    farm = ServerQueues(1, loads, Config(), [0.5])
     farm.serve(0, 0.0, 5.0)
     farm.clock.run(1.0)
     assert loads.servers[0].rtt_s > 1.0
@@ -148,11 +148,11 @@ def test_a_probe_waits_in_the_queue() -> None:
 
 
 def test_drawn_requests_come_at_their_rate_and_as_zipf_wants_them() -> None:
-    demand = drawn(1000.0, 100_000, 50, "zipf:1.1", Random(3), silent)
+    demand = generate(1000.0, 100_000, 50, "zipf:1.1", Random(3), silent)
     assert all(before <= after for before, after in pairwise(demand.times))
     assert demand.rate == pytest.approx(1000, rel=0.02)
     counts = sorted((list(demand.pages).count(page) for page in range(50)), reverse=True)
-    assert counts[0] / 100_000 == pytest.approx(most_wanted_share("zipf:1.1", 50), rel=0.03)
+    assert counts[0] / 100_000 == pytest.approx(top_page_share("zipf:1.1", 50), rel=0.03)
     assert counts[1] / counts[0] == pytest.approx(2**-1.1, rel=0.05)
 
 
@@ -174,14 +174,14 @@ def test_a_recording_is_its_downloads_page_by_page() -> None:
     ("lines", "says"),
     [
         (b"", "empty"),
-        (b"nonsense", "is no trace"),
-        (b"\xff\xfe", "is no trace"),
+        (b"nonsense", "is not a loadgen trace"),
+        (b"\xff\xfe", "is not a loadgen trace"),
         (b'{"trace":7}', "version 7"),
         (TRACE + b'{"at_s":1}', "line 5"),
         (TRACE + b'{"at_s":-1,"kind":"download","names":["/a"]}', "line 5: at_s -1"),
-        (TRACE + b'{"at_s":1,"kind":"download","names":[]}', "line 5: a request for nothing"),
+        (TRACE + b'{"at_s":1,"kind":"download","names":[]}', "line 5: the request has no page names"),
         (TRACE + b'{"at_s":1,"kind":"download","names":[1]}', "line 5"),
-        (b'{"trace":1}\n{"at_s":1,"kind":"download","names":["/a"]}', "two different moments"),
+        (b'{"trace":1}\n{"at_s":1,"kind":"download","names":["/a"]}', "two different times"),
     ],
 )
 def test_what_is_no_recording_is_refused_with_its_line(lines: bytes, says: str) -> None:
@@ -201,14 +201,16 @@ def test_places_are_even_and_copies_apart() -> None:
     assert max(held) / min(held) < 1.2
 
 
-def mended(placed: list[Placed], lost: set[int], servers: int = 4, **changes: Any) -> layout.Mended:
+def mended(
+    placed: list[PlacedBatch], lost: set[int], servers: int = 4, **changes: Any
+) -> layout.RepairResult:
     loads = Loads(Config())
     for number in range(servers):
         loads.add(number)
         loads.open(number, True, 0.0)
     given: dict[str, Any] = {"busy": [0.0] * servers, "page_bytes": 1000, "copy_rate_bytes": 1e6}
     given |= changes
-    return layout.mend(
+    return layout.repair(
         placed, lost, loads, given["busy"], 1000, given["copy_rate_bytes"], Config(), Random(1)
     )
 
@@ -218,28 +220,28 @@ BEGUN_S = Config().down_dead_s + Config().repair_after_s
 
 
 def test_repair_takes_detection_and_the_bytes_of_the_longest_lane() -> None:
-    found = mended([Placed(1000, (0, 1))], {0})
+    found = mended([PlacedBatch(1000, (0, 1))], {0})
     assert (found.pages_short, found.pages_gone, found.bytes_copied) == (1000, 0, 1_000_000)
     assert found.seconds == pytest.approx(BEGUN_S + 1.0)
 
 
 def test_repair_of_busy_servers_takes_longer_and_what_is_gone_is_told() -> None:
-    busy = mended([Placed(1000, (0, 1))], {0}, busy=[0.0, 0.5, 0.5, 0.5])
+    busy = mended([PlacedBatch(1000, (0, 1))], {0}, busy=[0.0, 0.5, 0.5, 0.5])
     assert busy.seconds == pytest.approx(BEGUN_S + 2.0)
-    gone = mended([Placed(1000, (0, 1)), Placed(10, (1, 2))], {0, 1})
+    gone = mended([PlacedBatch(1000, (0, 1)), PlacedBatch(10, (1, 2))], {0, 1})
     assert (gone.pages_gone, gone.pages_short, gone.bytes_copied) == (1000, 10, 10_000)
 
 
 def test_repair_keeps_to_the_rate_that_all_servers_share() -> None:
     size_bytes = 1000 * 1_000_000
-    found = mended([Placed(1000, (0, 1))] * 1000, {0}, servers=50, busy=[0.0] * 50, copy_rate_bytes=1e12)
+    found = mended([PlacedBatch(1000, (0, 1))] * 1000, {0}, servers=50, busy=[0.0] * 50, copy_rate_bytes=1e12)
     assert found.bytes_copied == size_bytes
     whole_s = size_bytes / Config().repair_bytes_s
     assert found.seconds - BEGUN_S == pytest.approx(whole_s, rel=0.01)
 
 
 def test_two_servers_cannot_be_mended_to_three_copies() -> None:
-    assert mended([Placed(10, (0, 1))], {0}, servers=2).bytes_copied == 0
+    assert mended([PlacedBatch(10, (0, 1))], {0}, servers=2).bytes_copied == 0
 
 
 # -- a study -----------------------------------------------------------------------------------
@@ -253,14 +255,14 @@ def test_a_study_is_the_same_each_time_and_another_with_another_seed() -> None:
 
 
 def test_a_recorded_demand_says_rate_and_pages_itself() -> None:
-    demand = Demand(array("d", [0.0, 0.5, 1.0, 1.5]), array("L", [0, 1, 2, 0]), 3)
+    demand = RequestSchedule(array("d", [0.0, 0.5, 1.0, 1.5]), array("L", [0, 1, 2, 0]), 3)
     findings = run(Study(servers=3, pages=77), silent, demand)
     assert (findings.study.pages, findings.requests) == (3, 4)
     assert findings.most_wanted == 0.5
 
 
 def test_a_recording_over_capacity_is_refused() -> None:
-    demand = Demand(array("d", [0.0, 1e-6, 2e-6]), array("L", [0, 0, 0]), 1)
+    demand = RequestSchedule(array("d", [0.0, 1e-6, 2e-6]), array("L", [0, 0, 0]), 1)
     with pytest.raises(ConfigError, match="recording's rate of 1,500,000 is over capacity"):
         run(Study(servers=3), silent, demand)
 
@@ -276,7 +278,7 @@ def test_a_page_that_its_holders_cannot_serve_is_told() -> None:
     [
         ({"servers": 0}, "--servers 0"),
         ({"servers": 1001}, "--servers 1001"),
-        ({"servers": 3, "copies": 4}, "--copies 4 .* --servers says 3"),
+        ({"servers": 3, "copies": 4}, "--copies 4 .* --servers 3"),
         ({"policies": ("least-load", "best")}, "--policy 'best'"),
         ({"policies": ()}, "--policy none"),
         ({"rate": 6000.0}, "over capacity: 5 servers"),
@@ -314,12 +316,12 @@ def test_the_command_prints_a_line_for_each_policy() -> None:
     assert done.exit_code == 0, done.output
     rows = [line.split()[0] for line in done.stdout.splitlines() if line]
     assert rows[-4:] == ["policy", "random", "least-load", "lost"]
-    assert "lost      1 server in the end" in done.stdout
+    assert "lost      1 server at the end" in done.stdout
 
 
 def test_the_command_prints_json() -> None:
     done = whatif(*SMALL, "--json", "--service-time", "500us")
-    told = msgspec.json.decode(done.stdout, type=Findings)
+    told = msgspec.json.decode(done.stdout, type=StudyResult)
     assert told.study.service_s == pytest.approx(500e-6)
     assert len(told.outcomes) == 4
 
@@ -328,18 +330,18 @@ def test_the_command_takes_a_recording(tmp_path: Any) -> None:
     path = tmp_path / "a.trace"
     path.write_bytes(TRACE)
     done = whatif("--servers", "2", "--trace", str(path), "--json")
-    assert msgspec.json.decode(done.stdout, type=Findings).requests == 3
+    assert msgspec.json.decode(done.stdout, type=StudyResult).requests == 3
 
 
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
         (("--frobnicate",), "No such option"),
-        (("--service-time", "soon"), "'soon' is no time"),
+        (("--service-time", "soon"), "'soon' is not a duration"),
         (("--page-size", "big"), "'big' is not a size"),
         (("--trace", "/nowhere/at/all"), "does not exist"),
         (("--servers", "2", "--copies", "3"), "--copies 3"),
-        (("--trace", __file__), "is no trace"),
+        (("--trace", __file__), "is not a loadgen trace"),
         (("--trace", __file__, "--rate", "5", "--skew", "uniform"), "--rate, --skew and --trace"),
     ],
 )
