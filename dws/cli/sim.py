@@ -36,4 +36,4 @@ Examples:
 """,
 )
 def sim() -> None:
-    """Simulate a cluster in virtual time with the production code, or replay a node's recording."""
+    """Simulate a cluster in virtual time, or replay a node's recording."""

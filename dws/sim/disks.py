@@ -382,7 +382,7 @@ class CatalogDisk:
     def write(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Begin a commit. Raise Stale or Full without changing anything if the commit is not possible."""
         if epoch != self.epoch:
-            raise Stale(f"cannot write with epoch {epoch}: the catalog's current epoch is {self.epoch}")
+            raise Stale(f"cannot write with epoch {epoch}: the catalog is at epoch {self.epoch}")
         if self.full:
             raise Full("cannot write to the catalog: the disk is full")
         self._unsynced = (list(decisions), epoch)
