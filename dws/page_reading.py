@@ -1,12 +1,8 @@
-"""One version of a page, or a part of it, read from its holders, in pieces that suit the line.
+"""Reads one version of a page, or a byte range of it, in pieces sized for the network link.
 
-What lives here: which Reads to send next, and the check of what they bring. What must not: which to ask, and
-what to do when one fails (client/, webserver/copying.py).
-
-Guarantees
-  - Chunks are handed on in order, each once, and none whose digest is wrong.
-  - Another holder may go on in the middle of a chunk. Should its bytes be wrong then, nobody is accused: the
-    chunk is read again from one alone.
+Chunks are delivered in order, exactly once, and only if their digest matches. Another replica may take over
+in the middle of a chunk. If such a chunk is corrupt, no server is blamed and it is read again from one
+server.
 """
 
 from collections import deque
@@ -21,12 +17,12 @@ from patterns.line import FAR_BYTES, Share
 from patterns.pieces import Chunk, Pieces
 from patterns.transfer import Transfer
 
-#: What is on the way is bounded by the line; this much may have come beyond a piece that is missing.
+#: The maximum data buffered beyond a missing piece. The link's window separately limits data in flight.
 _CREDIT_BYTES: Final = FAR_BYTES + CHUNK_BYTES
 
 
 class Version(Protocol):
-    """What is to be read, as the balancer tells it."""
+    """The description of the page version to read, as returned by the balancer."""
 
     name: str
     version: int
@@ -36,7 +32,7 @@ class Version(Protocol):
 
 
 class WrongBytes(IntegrityError):
-    """source: the server known to have sent them; 0: one of several."""
+    """Received data is corrupt. `source` is the server that sent it, or 0 if it came from several."""
 
     def __init__(self, text: str, source: int) -> None:
         super().__init__(text)
@@ -44,55 +40,58 @@ class WrongBytes(IntegrityError):
 
 
 class PageReading:
-    """span: the chunks that hold these bytes (start, end). digests: the list of the chunks' digests, joined,
-    if it is known; a page of one chunk has none."""
+    """The state of one page download: which pieces to request next, and which chunks are verified.
+
+    `span` limits the read to the chunks that cover bytes (start, end). `digests` holds the concatenated chunk
+    digests if they are known; a single-chunk page has none.
+    """
 
     def __init__(self, page: Version, span: tuple[int, int] | None = None, digests: bytes = b"") -> None:
         self.digests = digests
         self.ready: deque[Chunk] = deque()
-        """Chunks for the caller: to be taken out."""
+        """Verified chunks, which the caller removes."""
         self._page = page
         start, end = span or (0, page.size)
         last = min(page.size, -(-end // CHUNK_BYTES) * CHUNK_BYTES)
         self._transfer = Transfer(last, CHUNK_BYTES, _CREDIT_BYTES, start - start % CHUNK_BYTES)
         self._pieces = Pieces(self._transfer)
         self._whole: dict[int, tuple[Chunk, set[int]]] = {}
-        """Chunks to check as soon as the digests are there, and their sources."""
+        """Complete chunks that wait for the digest list, by offset, with the servers that sent them."""
         self._right: dict[int, Chunk] = {}
 
     @property
     def done(self) -> bool:
-        """All chunks were handed on."""
+        """True once all chunks have been delivered."""
         return self._transfer.done
 
     @property
     def has_begun(self) -> bool:
-        """Some were."""
+        """True once the read position is past the start of the page."""
         return self._transfer.position > 0
 
     @property
     def digests_request(self) -> Digests | None:
-        """What to ask for before anything else."""
+        """The request for the page's chunk digests, to be sent first, or None if it is not needed."""
         if self._page.size <= CHUNK_BYTES or self.digests:
             return None
         return Digests(self._page.name, self._page.version)
 
     def ask(self, share: Share) -> list[Read]:
-        """Pieces to ask for now, which count as under way on the share."""
+        """Return the Read requests to send now, and charge them to `share`."""
         page = self._page
         return [Read(page.name, page.version, offset, length) for offset, length in self._pieces.ask(share)]
 
     @property
     def is_asked(self) -> bool:
-        """Whether nothing more is to be asked for, unless something is lost."""
+        """True if all pieces have been requested."""
         return self._pieces.is_asked
 
     def lost(self) -> None:
-        """What is on the way will not come: another holder is asked from now on."""
+        """Mark all in-flight requests as lost, so that they are sent again to another replica."""
         self._pieces.lost()
 
     def came(self, read: Read, data: Chunk, source: int) -> None:
-        """What a Read brought. Raises WrongBytes."""
+        """Process the data of a Read reply. Raises WrongBytes if the data is corrupt."""
         if len(data) != read.length:
             raise WrongBytes(f"{len(data)} bytes for {read.length} of {read.name}", source)
         whole = self._pieces.came(read.offset, data, source)
@@ -102,7 +101,7 @@ class PageReading:
             self._check_whole()
 
     def take_digests(self, joined: bytes, source: int) -> None:
-        """The list came. Raises WrongBytes."""
+        """Process the page's list of chunk digests. Raises WrongBytes if it or a chunk is corrupt."""
         is_long = len(joined) == -(-self._page.size // CHUNK_BYTES) * 32
         if not is_long or blake3(joined).digest() != self._page.list_digest:
             raise WrongBytes(f"wrong digest list of {self._page.name}", source)

@@ -1,11 +1,11 @@
-"""Releases of a site: how they lie in pages, and how the list of them changes.
+"""The storage format of a site's releases, and the state changes of deploys and rollbacks.
 
-Guarantees: the page `state` alone says what is shown, so a site changes at one moment. All else is a blob, a
-page that is named by its digest and so never changes: files, manifests and their parts. A manifest is cut
-into parts by a hash of the paths, so a changed file changes one small part.
+The `state` page alone determines the active release, so a site switches atomically. Files, manifests and
+manifest parts are blobs: immutable pages named by their digest. A manifest is split into parts by a hash of
+the paths, so changing one file changes one small part.
 
-A site is a prefix without its last slash: "/blog", or "" for all. A path is the rest of a name:
-"/index.html". Times are seconds since 1970.
+A site is a name prefix without its trailing slash: "/blog", or "" for the root. A path is the rest of a page
+name: "/index.html". Times are seconds since 1970.
 """
 
 from collections.abc import Mapping
@@ -23,19 +23,19 @@ from dws.errors import IntegrityError, OverBound, Refused
 from dws.limits import MIB
 from dws.names import RELEASES_FOLDER
 
-#: Of the state, and with that of all that it names.
+#: The format version of the state page and of all blobs that it references.
 FORMAT: Final = 1
 PREVIEW: Final = f"{RELEASES_FOLDER}preview/"
-#: Pages in that folder by which deploys keep out of each other's way. They are no part of a release.
+#: Lock pages that coordinate concurrent deploys. They are not part of any release.
 LOCKS: Final = (f"{RELEASES_FOLDER}turn", f"{RELEASES_FOLDER}next", f"{RELEASES_FOLDER}fence")
-#: Before a site, the path at which gateways take its deploys.
+#: The URL prefix at which gateways accept deploys. The site's path follows it.
 DEPLOY: Final = "/_dws/deploy"
 
 FILES_MAX: Final = 250_000
-#: Of a manifest, and of each of its parts.
+#: The maximum size of a manifest, and of each of its parts.
 PART_MAX_BYTES: Final = MIB
 KEEP_MAX: Final = 100
-#: Releases beyond `keep` whose grace has not ended. Of more, the oldest lose it.
+#: The maximum number of releases kept beyond `keep` for their grace period. The oldest are dropped first.
 RETIRED_MAX: Final = 100
 GRACE_MAX_S: Final = 365 * 86_400
 _PART_FILES: Final = 128
@@ -53,7 +53,7 @@ def state_name(site: str) -> str:
 
 
 def blob_name(site: str, digest: bytes) -> str:
-    # Before the state in the order of names, so a restore brings that back last.
+    # Blob names sort before the state page, so a restore writes the state last.
     return f"{site}{RELEASES_FOLDER}blobs/{digest.hex()}"
 
 
@@ -65,19 +65,19 @@ def preview_path(site: str, release: "Release") -> str:
 
 
 class File(Struct, frozen=True, array_like=True, gc=False):
-    """Its content type is that of its path, not of its blob."""
+    """A file in a release. Its content type is derived from its path, not from its blob."""
 
     digest: Digest
     size: Annotated[int, Meta(ge=0)]
 
 
 class Manifest(Struct, frozen=True):
-    """parts: the digest of each."""
+    """A release's file list, stored as the digests of its parts."""
 
     parts: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=_PARTS_MAX)]
 
     def part_of(self, path: str) -> bytes:
-        """The one part that has the path, if the release has."""
+        """Return the digest of the manifest part that lists `path` if the release contains it."""
         return self.parts[_part_index(path, len(self.parts))]
 
 
@@ -87,9 +87,9 @@ def check_count(files: int) -> None:
 
 
 def pack_manifest(files: Mapping[str, File]) -> tuple[bytes, dict[bytes, bytes]]:
-    """Its digest, and the blobs of it and its parts by theirs."""
+    """Encode a manifest. Return its digest, and the blobs of the manifest and its parts by digest."""
     check_count(len(files))
-    # A power of two: a site is cut anew only when it has doubled.
+    # The number of parts is a power of two, so files are redistributed only when the site doubles.
     parts: list[dict[str, File]] = [{} for _ in range(1 << (len(files) // _PART_FILES).bit_length())]
     for path in sorted(files):
         parts[_part_index(path, len(parts))][path] = files[path]
@@ -103,7 +103,7 @@ def read_manifest(data: bytes) -> Manifest:
 
 
 def read_part(data: bytes) -> dict[str, File]:
-    """Files by their paths."""
+    """Decode a manifest part into a mapping from path to file."""
     return _read(data, dict[str, File], "a part of a release's manifest")
 
 
@@ -117,26 +117,28 @@ def _part_index(path: str, parts: int) -> int:
 class Release(Struct, frozen=True, omit_defaults=True):
     number: int
     manifest: bytes
-    """Its digest. Empty: the release is the ordinary pages below the site, where they lie."""
+    """The digest of the manifest. Empty if the release stands for the site's ordinary, undeployed pages."""
     secret: str
-    """Opens its preview, and tells a deploy that is tried again that it has taken effect."""
+    """The token in the release's preview URL. It also lets a retried deploy detect that it succeeded."""
     made_at: float
     by: str = ""
     files: int = 0
     size_bytes: int = 0
     shown_at: float = 0.0
-    """When it last became the shown one; 0: never, it is a preview."""
+    """The time at which the release last became active, or 0 for a preview."""
     grace_until: float = 0.0
-    """Pages of it that are open get their parts until then."""
+    """Until this time, pages already open in browsers can still load files from this release."""
     previous: int = 0
-    """The one that it replaced."""
+    """The number of the release that this one replaced."""
     is_retired: bool = False
-    """It is beyond `keep`, and there for its grace alone."""
+    """True if the release exceeds `keep` and is retained only for its grace period."""
 
 
 class State(Struct, frozen=True):
-    """releases: by number. shown: 0 while there are only previews; then visitors see what they would without
-    this state."""
+    """A site's releases, ordered by number. `shown` is the number of the active release.
+
+    `shown` is 0 while there are only previews. Visitors then see the site as if it had no releases.
+    """
 
     format: int = FORMAT
     releases: tuple[Release, ...] = ()
@@ -145,7 +147,7 @@ class State(Struct, frozen=True):
     keep: int = 10
     grace_s: float = 3 * 86_400.0
     replaced_version: int = 0
-    """Ordinary pages of higher versions were put after a deploy replaced them, and have no grace."""
+    """Ordinary pages with a higher version were put after a deploy hid them, and get no grace period."""
 
     @property
     def current(self) -> Release | None:
@@ -153,12 +155,12 @@ class State(Struct, frozen=True):
 
     @property
     def hides_pages(self) -> bool:
-        """Whether a deployed release is shown in place of the ordinary pages."""
+        """True if a deployed release is served instead of the site's ordinary pages."""
         return bool(self.current and self.current.manifest)
 
     @property
     def kept(self) -> list[Release]:
-        """Those that can be shown."""
+        """The releases that can be activated, which excludes retired ones."""
         return [each for each in self.releases if not each.is_retired]
 
     @property
@@ -173,17 +175,17 @@ class State(Struct, frozen=True):
         return next((each for each in self.releases if each.number == number), None)
 
     def in_grace(self, now: float) -> list[Release]:
-        """Those that were replaced and still serve their open pages, the last one first."""
+        """Return the replaced releases that are still in their grace period, most recent first."""
         return [each for each in self._latest_first() if now < each.grace_until]
 
     def graces_cut(self, grace_s: float, now: float) -> Self:
-        """No replaced release has more than this left: so a file that was deployed by mistake can go."""
+        """Return a copy with all grace periods capped at `grace_s`, to withdraw a file deployed in error."""
         until = _grace_end(grace_s, now)
         cut = (replace(each, grace_until=min(each.grace_until, until)) for each in self.releases)
         return replace(self, releases=tuple(cut))
 
     def deployed(self, release: Release, now: float, *, is_preview: bool = False) -> Self:
-        """Nothing is added by a deploy that has taken effect before, or that would show what is shown."""
+        """Return the state after a deploy. A retry, or a deploy of the active content, adds no release."""
         is_same = not is_preview and self.current is not None and self.current.manifest == release.manifest
         if is_same or self.with_secret(release.secret):
             return self.pruned(now)
@@ -191,7 +193,7 @@ class State(Struct, frozen=True):
         return (state if is_preview else state.showing(state.last_number, now)).pruned(now)
 
     def adding(self, release: Release) -> Self:
-        """With it as a preview, by the next number."""
+        """Return a copy with `release` added as a preview under the next release number."""
         number = self.last_number + 1
         return replace(self, releases=(*self.releases, replace(release, number=number)), last_number=number)
 
@@ -199,7 +201,7 @@ class State(Struct, frozen=True):
         return self._switched(replace(self.kept_release(number), previous=self.shown), now)
 
     def rolled_back(self, number: int | None, now: float) -> Self:
-        """To that one, or to the one that the shown one replaced."""
+        """Return the state after a rollback to release `number`, or to the previous release if None."""
         if number is None:
             number = self.current.previous if self.current else 0
             if not number:
@@ -210,7 +212,7 @@ class State(Struct, frozen=True):
         return self._switched(release, now)
 
     def restored(self, saved: "State", now: float) -> Self:
-        """Showing what a backup's state showed. No release goes, and no number is given twice."""
+        """Return a copy with a backup's active release activated. No release is lost or number reused."""
         if (was := saved.current) is None:
             return self
         state = self if self.with_secret(was.secret) else self.adding(was)
@@ -218,7 +220,8 @@ class State(Struct, frozen=True):
         return state._switched(replace(release, previous=self.shown, is_retired=False), now)
 
     def pruned(self, now: float) -> Self:
-        """With the `keep` that were shown last, and as many previews, which so push out no way back."""
+        """Return a copy with only the last `keep` active releases, the last `keep` previews, and releases in
+        their grace period. Previews count separately, so they never displace a rollback target."""
         shown = [each for each in self._latest_first() if each.shown_at and not each.is_retired][: self.keep]
         previews = [each for each in self.releases if not each.shown_at][-self.keep :]
         retired = [replace(each, is_retired=True) for each in self.in_grace(now) if each not in shown]
@@ -238,7 +241,7 @@ class State(Struct, frozen=True):
         changed, shown_at = {}, now
         if old := self.current:
             changed[old.number] = replace(old, grace_until=_grace_end(self.grace_s, now))
-            # The order of these times says what is kept, and deployers' clocks differ.
+            # Pruning relies on the order of these times, and the clocks of deploying hosts differ.
             shown_at = max(now, old.shown_at + 0.001)
         changed[release.number] = replace(release, shown_at=shown_at, grace_until=0.0)
         releases = tuple(changed.get(each.number, each) for each in self.releases)
@@ -249,7 +252,7 @@ class State(Struct, frozen=True):
 
 
 def _grace_end(grace_s: float, now: float) -> float:
-    """A grace of 0 has ended also at a gateway whose clock is behind the deployer's."""
+    """Return the end of a grace period. A period of 0 gives time 0, so that clock skew cannot extend it."""
     return now + grace_s if grace_s else 0.0
 
 
@@ -262,7 +265,7 @@ def pack_state(state: State) -> bytes:
 
 
 def read_state(data: bytes) -> State:
-    """Raises IntegrityError, or Refused if a later dws wrote it."""
+    """Decode a state page. Raises IntegrityError if it is corrupt, or Refused if its format is newer."""
     what = "the list of the site's releases"
     if (found := _read(data, _Versioned, what).format) != FORMAT:
         raise Refused(f"{what} has format {found}, and this dws reads format {FORMAT}: upgrade it")

@@ -1,10 +1,7 @@
-"""A client's side: reading, writing, and going on where a server fails. Pure.
+"""Client operations (reads, writes, retries and failover) as state machines that do no I/O.
 
-Start with operation.py, the shape of all operations. download.py reads pages,
-page_stream.py one of any size, upload.py writes, gathering.py has many callers share
-them. `dws.connect` runs them over sockets
-(nodes/dispatcher.py), browsers' requests do over a loop (http), and the simulator in
-virtual time.
+Start with operation.py, the base class. download.py reads small pages, page_stream.py streams a page of any
+size, and upload.py writes. The same operations run in `dws.connect`, in HTTP processes and in the simulator.
 """
 
 from dws.client.download import ReadPages

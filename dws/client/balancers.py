@@ -1,15 +1,12 @@
-"""Which of a cluster's balancers to ask: the one that leads; and by way of which other one, if this client
-cannot reach it.
+"""Client-side tracking of which balancer is the leader, and of a relay if the leader is unreachable.
 
-What lives here: what follows from how balancers answer, or do not. What must not: sockets, clocks and names
-(dws/nodes/dispatcher.py and dws/nodes/leader_calls.py ask), and when an operation asks again.
+Send each request to `asked`, in the form that `wrapped` returns. Once that balancer has been silent for
+SILENT_S, send `probes` every PROBE_INTERVAL_S. Pass their replies to `answered`, and also any other Error
+that names a leader or says that there is none.
 
-Everything is sent to `asked`, as `wrapped` has it. While that has been silent for SILENT_S, `looks` are sent
-every AGAIN_S. What comes of them is told to `answered`, and so is any other Error that names a leader, or
-says that there is none. One that is silent may be busy, or wait on purpose. So it is left only for one that
-says that it leads; or, if it does not answer a Ping, for the way by another one that gets an answer of it.
-
-That way costs the cluster twice the messages. So a client on it tries the direct one every BACK_S.
+A silent balancer may be busy or waiting on purpose. So the client switches only to a balancer that claims
+leadership or, if a Ping goes unanswered, to a relay that can reach the leader. Relaying doubles the number of
+messages, so the client retries the direct route every DIRECT_RETRY_S.
 """
 
 from collections.abc import Sequence
@@ -19,69 +16,67 @@ from dws.addresses import endpoint_fault
 from dws.client.operation import Directory
 from dws.messages import Error, Ping, Pong, Relay, encode
 
-#: Silence of the one that is asked until the others are, too.
+#: How long the current balancer may be silent before the other balancers are probed.
 SILENT_S: Final = 0.3
-#: Until they are asked again.
 AGAIN_S: Final = 0.2
-#: Between two looks whether the one that leads can be reached again.
+#: While a relay is in use, the interval between attempts to reach the leader directly.
 BACK_S: Final = 1.0
-#: A Ping is answered at once, or of no use.
+#: The timeout of a probe. A balancer replies to a Ping immediately, so a later reply is useless.
 PING_S: Final = 1.0
 
 _RELAYED_PING: Final = Relay(encode(Ping()), PING_S)
 
 
 class Balancers:
-    """endpoints: at least one. directory: of the client; its epoch is that of the balancer asked so far."""
+    """Tracks which of one or more balancer endpoints is the leader. Its epoch is kept in `directory`."""
 
     def __init__(self, endpoints: Sequence[str], directory: Directory) -> None:
         self.endpoint = endpoints[0]
-        """The one that leads, as far as is known."""
+        """The endpoint of the presumed leader."""
         self.relay = ""
-        """The one that passes on what it is asked; empty: it can be reached itself."""
+        """The balancer that forwards requests to the leader, or "" if the leader is reachable directly."""
         self.others_stand_by = False
-        """Whether another one has answered since `endpoint` was chosen, and does not lead."""
+        """True if a standby balancer has replied since `endpoint` was chosen."""
         self.why_leaderless = ""
-        """What one of them said last that stands by and knows of none that leads."""
+        """The latest explanation from a standby balancer of why there is no leader."""
         self._endpoints = list(endpoints)
         self._directory = directory
         self._named = ""
-        """Said to lead, by one that does not. It may be in no list."""
+        """The leader according to a standby balancer. It may be missing from the configured endpoints."""
         self._named_by: dict[str, str] = {}
-        """A balancer that may relay → the leader it named. None that is silent, or leads."""
+        """Maps each possible relay (a standby balancer that has replied) to the leader that it named."""
         self._is_late = False
         self._is_guess = False
-        """Whether `endpoint` is merely the next in the list, and has not said that it leads."""
+        """True if `endpoint` is only the next entry in the list and has not claimed leadership."""
         self._has_ping = False
-        """Whether `endpoint` owes an answer to a Ping."""
         self._back_at = 0.0
 
     def know(self, endpoints: Sequence[str]) -> None:
-        """Take these for the ones that were given: their names have been looked up."""
+        """Replace the configured endpoints with the result of resolving their host names."""
         self._endpoints = list(endpoints)
 
     @property
     def asked(self) -> str:
-        """Where requests go now."""
+        """The endpoint to send requests to: the relay if there is one, otherwise the leader."""
         return self.relay or self.endpoint
 
     def wrapped(self, request: Any, timeout_s: float) -> Any:
-        """What goes there: the request as it is, or to be passed on."""
+        """Return the request, wrapped in a Relay message if a relay is in use."""
         return Relay(encode(request), max(0.0, timeout_s)) if self.relay else request
 
     @property
     def others(self) -> list[str]:
-        """Which to ask for the leader while `endpoint` is silent."""
+        """The endpoints of all known balancers except the presumed leader."""
         known = dict.fromkeys([self._named, *self._endpoints])
         return [each for each in known if each and each != self.endpoint]
 
     def looks(self) -> list[tuple[str, Ping | Relay]]:
-        """Which to ask what while `asked` is silent."""
+        """Return the (endpoint, message) probes that find the leader when the current balancer is silent."""
         others = self.others
         if not others:
             return []
-        # Also the silent one: if it answers this, it only takes its time with the rest. On a slow line, too,
-        # that comes before what is relayed, since it is asked before.
+        # Probe the silent balancer too: if it replies, it is only slow with the other requests. Its probe is
+        # sent first, so even on a slow link its reply arrives before a relayed one.
         looks: list[tuple[str, Ping | Relay]] = [(endpoint, Ping()) for endpoint in [self.endpoint, *others]]
         if self._has_ping:
             looks += [(endpoint, _RELAYED_PING) for endpoint in self._named_by]
@@ -89,22 +84,21 @@ class Balancers:
         return looks
 
     def looks_back(self, now: float) -> list[tuple[str, Ping | Relay]]:
-        """Likewise whenever something is sent, since the one that leads may be reached again, or be another
-        one."""
+        """Return periodic probes that check whether a relay is still needed. Call this on every send."""
         if not self.relay or now < self._back_at:
             return []
         self._back_at = now + BACK_S
         return [(self.endpoint, Ping()), (self.relay, Ping())]
 
     def late(self) -> None:
-        """`asked` has let all the time of a request pass."""
+        """Record that a request to the current balancer timed out."""
         self._is_late = True
 
     def answered(self, endpoint: str, answer: Any, look: Ping | Relay | None = None) -> bool:
-        """To a look; or to any request, an Error whose `leader` is not None.
+        """Process the reply to a probe, or any Error reply whose `leader` is not None.
 
-        True: another one is asked now, and does not know what the silent one was asked: all of it is to be
-        asked again. After an error each request is repeated anyway, once its `retry_s` has passed.
+        Return True if the client switched balancers, in which case all pending requests must be resent. A
+        switch after an Error returns False, because each failed request is retried after its `retry_s`.
         """
         if type(look) is Relay:
             return self._relayed(endpoint, answer)
@@ -116,7 +110,7 @@ class Balancers:
         return False
 
     def _relayed(self, endpoint: str, answer: Any) -> bool:
-        """What this one brought to a Ping that it was to pass on."""
+        """Process the reply to a relayed Ping. Return True if `endpoint` became the relay."""
         leader = self._named_by.get(endpoint)
         if type(answer) is not Pong or leader is None or not self._has_ping or self._is_earlier(answer.epoch):
             return False
@@ -125,18 +119,18 @@ class Balancers:
         return True
 
     def _is_earlier(self, epoch: int) -> bool:
-        """Whether a leader of this epoch has yet to hear that it leads no more."""
+        """Return True if a leader with this epoch has been replaced and does not know it yet."""
         return epoch < self._directory.epoch and not self._is_late
 
     def _leads(self, endpoint: str, epoch: int) -> bool:
         if endpoint in (self.endpoint, self.relay):
-            # It can be reached. What is on its way by another one will be answered.
+            # The leader is reachable directly. Requests that were already relayed will still get replies.
             self.endpoint, self.relay = endpoint, ""
             self._has_ping = self._is_guess = False
             return False
-        # In the same epoch it is the same one by another name, and waits on purpose; in an earlier one it has
-        # yet to hear that it leads no more. Unless nothing comes from the one that is asked.
-        # Or it was left for a guess while etcd had an election, and leads on.
+        # The same epoch means the same leader under another address, and an older epoch means a deposed
+        # leader. Switch to it only if the current balancer timed out, or if the current one is a guess made
+        # during an etcd election and the old leader has kept its role.
         leads_on = self._is_guess and epoch == self._directory.epoch
         if epoch <= self._directory.epoch and not self._is_late and not leads_on:
             return False
@@ -164,6 +158,6 @@ class Balancers:
         self._named_by.clear()
 
     def _next(self, endpoint: str) -> str:
-        """The one after it in the list; the first if it is not in there."""
+        """Return the configured endpoint after `endpoint`, or the first one if `endpoint` is not listed."""
         known = self._endpoints
         return known[(known.index(endpoint) + 1) % len(known)] if endpoint in known else known[0]

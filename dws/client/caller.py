@@ -1,9 +1,7 @@
-"""One call among many, and what all operations have in common that serve several.
+"""Base classes for calls that share one operation, and for the operations that serve them.
 
-A caller is told once, by its own deadline, unless it has left. An operation ends with its last caller.
-
-What lives here: who waits, and until when. What must not: who goes with whom (gathering.py), and what is
-done for them (shared_read.py, shared_put.py).
+Each caller is notified exactly once, by its own deadline, unless it cancels first. A shared operation ends
+when its last caller does.
 """
 
 from collections.abc import Callable
@@ -15,7 +13,7 @@ from dws.client.operation import Operation, Send
 from dws.errors import DwsError, TryAgain
 from dws.limits import MIB
 
-#: Calls of one client that wait or are under way, and the bytes that they put.
+#: Limits on one client's pending calls and on the bytes they write. Further calls raise TryAgain.
 CALLERS_MAX: Final = 65_536
 CALLERS_MAX_BYTES: Final = 256 * MIB
 
@@ -23,11 +21,11 @@ Told = Callable[["Caller"], None]
 
 
 class Callers:
-    """All of one client that are yet to be told, in the order in which they came."""
+    """The pending calls of one client, in arrival order."""
 
     def __init__(self) -> None:
         self.open: dict[Caller, int] = {}
-        """Caller → the bytes that it puts."""
+        """Maps each pending call to the number of bytes that it writes."""
         self.size_bytes = 0
 
     def add(self, caller: "Caller", size_bytes: int) -> None:
@@ -43,16 +41,16 @@ class Callers:
 
 
 class Caller:
-    """`result`, `error`, `finished` and `began` are as of an Operation. Raises TryAgain over a bound.
+    """One pending call that can share an operation with other calls.
 
-    patience_s: the longest time without progress.
+    `patience_s` is its idle timeout. Creating a Caller raises TryAgain if too many calls are pending.
     """
 
     result: Any = None
     error: DwsError | None = None
     finished = False
     operation: "Shared[Any] | None" = None
-    """Which serves it now; None while it waits for one."""
+    """The operation that serves this call, or None while the call is queued."""
 
     def __init__(
         self, among: Callers, names: list[str], patience_s: float, now: float, told: Told, size_bytes: int = 0
@@ -71,7 +69,7 @@ class Caller:
         self._told(self)
 
     def fail(self, error: DwsError) -> None:
-        # Each raises its own: an exception collects the traceback of whoever raises it.
+        # Each caller gets its own copy, because raising an exception adds to its traceback.
         self.error = copy(error)
         self.finish(None)
 
@@ -92,17 +90,20 @@ AnyCaller = TypeVar("AnyCaller", bound=Caller)
 
 
 class Shared(Operation, Generic[AnyCaller]):
-    """Stands before another operation among a class's bases; that one has the latest deadline of all."""
+    """A mixin that lets an operation serve several callers, each with its own deadline.
+
+    List it first among the base classes. The operation's own deadline must be the latest of its callers'.
+    """
 
     def serve(self, callers: list[AnyCaller]) -> None:
         self.callers: dict[AnyCaller, None] = {}
         for caller in callers:
             caller.move_to(self)
         self._review_at = -inf
-        """No caller's time is over before."""
+        """No caller times out before this time."""
 
     def end_of(self, caller: AnyCaller) -> float:
-        """When its time is over; that never comes nearer."""
+        """Return the time at which the caller times out. This time never moves earlier."""
         return caller.deadline
 
     def overdue(self, caller: AnyCaller, now: float) -> list[Send]:

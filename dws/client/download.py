@@ -1,9 +1,7 @@
-"""Reading pages: retries, failover, grouping.
+"""Operations that look up pages and read batches of small pages, with retries and failover.
 
-What lives here: lookups, and batches of small pages. A holder that is slow, gone
-or wrong is left for the other one; when no holder is left, the call looks up all
-its names again, so that it never mixes two decisions. What must not: one page of
-any size (page_stream.py), sockets and clocks (nodes/dispatcher.py runs operations).
+If a replica is slow, down or corrupt, the read moves to the next one. When a page has no replica left, all
+names are looked up again, so that the result never mixes two states of the catalog.
 """
 
 from collections import deque
@@ -31,16 +29,16 @@ from dws.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
 
 _FETCH_PAGES: Final = 500
-#: For what helps the server, and is not waited for.
+#: The timeout of a corruption report. The read does not wait for the reply.
 _DOUBT_S: Final = 1.0
-#: Waits between two lookups of one call that found no good holder.
+#: The backoff step and the maximum backoff between lookups that found no working replica.
 _AGAIN_S: Final = 0.05
 _AGAIN_MAX_S: Final = 1.0
 NOT_IN_SYNC: Final = "servers that may hold the page are not in sync yet"
 
 
 class Page(Struct, gc=False):
-    """A located page: exactly one version of it, and its holders, best first."""
+    """One version of a page: its size, its digests, and the numbers of its servers, best first."""
 
     name: str
     version: int
@@ -51,21 +49,21 @@ class Page(Struct, gc=False):
 
 
 class LocatePages(Operation):
-    """Locate names, waiting while a holder may yet come. Subclasses go on in `located`.
+    """Looks up pages at the balancer, retrying while a replica may still become available.
 
-    Where the directory remembers locations that are good enough, it begins with those.
+    Cached locations are tried first if they are fresh enough. Subclasses continue in `located`.
     """
 
     def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:
         super().__init__(directory, deadline)
         self._names = names
         self._round = 0
-        """Rises with each lookup: answers to requests of an earlier round are late."""
+        """Incremented with each lookup, so that replies to requests of an earlier round can be ignored."""
         self._why = ""
-        self._silent: dict[int, None] = {}  # servers that were asked in vain
+        self._silent: dict[int, None] = {}  # servers that did not reply
         self._lookup = Asked(0, 0.0)
         self._is_remembered = False
-        """Whether the pages are where an earlier call found them, and may be gone."""
+        """True if the locations came from the cache and may be out of date."""
 
     def start(self, now: float) -> list[Send]:
         self._round += 1
@@ -138,14 +136,14 @@ class LocatePages(Operation):
         return self.start(now)
 
     def again(self, now: float, why: str) -> list[Send]:
-        """No holder was good: look everything up again, so that two decisions are never mixed."""
+        """Back off, then look up all names again, so that the result never mixes two catalog states."""
         self.let_go()
         self._why = why
         self._round += 1
         return self.pause(now, min(_AGAIN_MAX_S, _AGAIN_S * self._round))
 
     def outdated(self, now: float) -> list[Send]:
-        """A holder has dropped what was remembered, and is not to blame: ask the balancer, at once."""
+        """Repeat the lookup at once because a cached location was stale. The server is not penalized."""
         self.let_go()
         return self.start(now)
 
@@ -166,35 +164,35 @@ class LocatePages(Operation):
 
 
 class _Source(Struct, gc=False):
-    """What one server is to deliver."""
+    """The pages to read from one server."""
 
     share: Share
     pages: deque[Page]
-    """Yet to be asked for, or the rest of them."""
+    """Pages that have not been requested yet, or only in part."""
 
 
 class ReadPages(LocatePages):
-    """Whole small pages of different names, many at once. Result: (name → bytes, pages too large for it).
+    """Reads many small pages with distinct names. The result is (bytes by name, pages too large to read).
 
-    Where a page would hold up a slow line it comes in pieces. The deadline moves on with what comes.
+    A page that would block a slow link is read in pieces. The deadline is extended whenever data arrives.
     """
 
     def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:
         super().__init__(directory, deadline, names)
         self._patience_s = 0.0
         self.come_bytes = 0
-        """In this round. Only more than in any round before is progress."""
+        """Bytes received since the last lookup. Only exceeding all earlier rounds counts as progress."""
         self._most_bytes = 0
         self._got: dict[str, bytes] = {}
         self._large: list[Page] = []
         self._sources: dict[int, _Source] = {}
         self._fetching: dict[int, tuple[int, list[Page]]] = {}
-        """Requests for whole pages that are on their way: server and pages of each."""
+        """Maps the serial number of each in-flight Fetch request to its server and pages."""
         self._serial = 0
         self._readings: dict[str, tuple[Page, PageReading]] = {}
-        """Pages that come in pieces."""
+        """The pages that are being read in pieces, by name."""
         self.sources: dict[int, int] = {}
-        """Server → pages that it delivered."""
+        """The number of pages that each server delivered."""
 
     def start(self, now: float) -> list[Send]:
         self._patience_s = self._patience_s or self.deadline - now
@@ -241,14 +239,14 @@ class ReadPages(LocatePages):
         return sends
 
     def _ask_for_whole(self, server: int, source: _Source, now: float) -> Send:
-        """The next pages of a server, as many as one answer should have."""
+        """Return one Fetch request for as many of the server's queued pages as fit in a reply."""
         share, pages = source.share, source.pages
         piece_bytes = share.line.piece_bytes
         group = [pages.popleft()]
         size_bytes = group[0].size
         while pages and size_bytes + pages[0].size <= piece_bytes and len(group) < _FETCH_PAGES:
             if pages[0].name in self._readings:
-                break  # begun in pieces, which only pieces end
+                break  # a page that was started in pieces must be finished in pieces
             size_bytes += pages[0].size
             group.append(pages.popleft())
         self._serial += 1
@@ -279,7 +277,7 @@ class ReadPages(LocatePages):
         _, _, server, share, asked_at, serial, size_bytes = tag
         share.came(size_bytes, asked_at, now)
         if serial not in self._fetching:
-            return []  # another server was asked meanwhile
+            return []  # the pages were already requested from another server
         _, group = self._fetching.pop(serial)
         if not isinstance(message, Fetched) or len(message.sizes) != len(group):
             return self._elsewhere(server, group, now, "an unexpected answer")
@@ -329,7 +327,7 @@ class ReadPages(LocatePages):
         _, _, server, share, asked_at, read = tag
         share.came(read.length, asked_at, now)
         if read.name not in self._readings:
-            return self._go_on(now)  # it has made room on its line
+            return self._go_on(now)  # the reply freed part of the send window
         page, reading = self._readings[read.name]
         is_asked = page.holders[0] == server
         if not isinstance(message, ReadData):
@@ -360,7 +358,7 @@ class ReadPages(LocatePages):
         source = self._sources.get(tag[2])
         if source is not None and source.share is share:
             return share.line.silent_at(asked_at)
-        # Pieces that come late are of use.
+        # Pieces from an abandoned server are still useful if they arrive late.
         return asked_at + LATE_S if tag[0] == "read" else 0.0
 
     def unanswered(self, tag: Any, now: float) -> list[Send]:
@@ -372,7 +370,7 @@ class ReadPages(LocatePages):
         return self._leave(server, source, now)
 
     def _leave(self, server: int, source: _Source, now: float) -> list[Send]:
-        """It is silent: ask others for all that it was to deliver."""
+        """Give up on a server that stopped replying, and request its pages from other replicas."""
         self._silent[server] = None
         source.share.line.reset()
         source.share.end()
@@ -388,7 +386,7 @@ class ReadPages(LocatePages):
         return list(self._sources)
 
     def _elsewhere(self, server: int, pages: list[Page], now: float, why: str) -> list[Send]:
-        """Ask the next holder of each page; where there is none, look up everything again."""
+        """Request each page from its next replica. If a page has none left, repeat the whole lookup."""
         self.directory.complain(server, now)
         for page in pages:
             page.holders = [holder for holder in page.holders if holder != server]
@@ -415,7 +413,7 @@ def not_held(name: str, later: Later) -> Unavailable:
 
 
 def doubt(server: int, pages: list[Page]) -> list[Send]:
-    """Have a server look at what it delivered wrong. Its answer is of no round, and so passed over."""
+    """Return a message that asks the server to verify pages it delivered corrupt. The reply is ignored."""
     if not pages:
         return []
     message = Doubt([(page.name, page.version) for page in pages])

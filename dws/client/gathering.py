@@ -1,16 +1,11 @@
-"""Many callers of one client: what is asked at one time goes together.
+"""Request coalescing: combines the concurrent calls of one client into shared operations.
 
-What it promises:
+- A name only joins a lookup that has not been sent. So a read returns data visible after the call began.
+- A call starts at once if nothing is in flight, and never waits long for calls on other pages.
+- Each caller has its own deadline and result. Cancelling one call does not affect the others.
 
-- A name joins only a lookup that is not sent yet. So a read gives what was visible after its call began.
-- While nothing is under way a call goes at once, and none waits long for calls about other pages.
-- Each caller has its own deadline and its own outcome; one that leaves takes nobody along.
-
-It stands beside whatever runs operations. Calls only wait here: `due` makes operations of them, which tell
-their callers themselves. `wake_at` may change with each call, and with whatever an operation is told.
-
-What lives here: who goes with whom, and when. What must not: sockets, clocks, locks, and what the operations
-do (shared_read.py, shared_put.py).
+Calls are only queued here. `due` turns them into operations, which notify their callers directly. `wake_at`
+can change after any call, and after any event that an operation handles.
 """
 
 from collections import deque
@@ -32,21 +27,23 @@ from dws.limits import LOCATE_MAX_NAMES, SLOW_BYTES_S
 from dws.messages import ANY
 from dws.names import check_sendable
 
-#: Lookups under way before the next one waits …
+#: With this many lookups in flight, the next lookup is delayed.
 _LOOKUPS: Final = 2
-#: … for so long at the most, and for no more than this share of a caller's time.
+#: The maximum delay of a lookup, in seconds and as a fraction of the caller's timeout.
 LOOKUP_WAIT_S: Final = 0.02
 _WAIT_SHARE: Final = 0.1
-#: For so long after a lookup the next waits for its pages too: their callers are back at once, and with them
-#: in it a page takes a third less CPU time. Longer it would wait for a server that hangs, or is far.
+#: How long the next lookup waits for the previous lookup's pages. Their callers usually call again at once,
+#: and including them saves a third of the CPU time per page. A longer wait would stall on a slow server.
 ROUND_S: Final = 0.003
-#: A put with less time goes alone: it cannot wait, and others' batch would be given up for it.
+#: A put with a shorter timeout is not batched: it cannot wait, and its timeout would abort the shared batch.
 _HURRIED_S: Final = 1.0
 
 
 def can_share(items: list[PutItem]) -> bool:
-    """Whether a call's pages may be put with others'. A condition that fails would have all begin again, and
-    what cannot be encoded would fail them."""
+    """Return True if these pages may share a batch with other callers' pages.
+
+    A failed condition would force all callers to retry, and a value that cannot be encoded would fail them.
+    """
     return sum(item.size for item in items) <= SMALL_MAX_BYTES and all(
         item.condition == ANY
         and item.digest
@@ -59,14 +56,14 @@ def can_share(items: list[PutItem]) -> bool:
 
 
 class _Lookups:
-    """Callers that wait for one kind of question to the balancer."""
+    """A queue of callers that wait for one kind of balancer request (Locate or Stat)."""
 
     def __init__(self, make: Callable[[list[Reader]], SharedRead | SharedStat]) -> None:
         self._make = make
         self._waiting: deque[Reader] = deque()
         self._latest_at = inf
         self._sent: list[SharedRead | SharedStat] = []
-        """The last few."""
+        """The most recent lookups."""
         self._sent_at = -inf
 
     def offer(self, reader: Reader) -> None:
@@ -104,8 +101,11 @@ class _Lookups:
 
 
 class Gathering:
-    """`told` is called once with its caller, from `fail` or a method of an operation, and must not call back.
-    Calls raise TryAgain over the bounds of caller.py."""
+    """Combines the concurrent reads and small writes of one client into shared operations.
+
+    A call's `on_done` callback runs once, from `fail` or from an operation, and must not call back into this
+    object. Calls raise TryAgain if the client has too many pending calls or bytes.
+    """
 
     def __init__(self, directory: Directory, new_id: Callable[[], bytes], served: Served) -> None:
         self._directory = directory
@@ -116,13 +116,13 @@ class Gathering:
         self._reads = _Lookups(self._read)
         self._stats = _Lookups(partial(SharedStat, directory))
         self._recalling: list[Reader] = []
-        """Those whose pages' locations may be remembered."""
+        """Readers whose page locations may be cached."""
         self._turns = Turns()
         self._puts: dict[tuple[int, float], Joining[Writer]] = {}
-        """By what all pages of a batch have in common: copies, and how long they are kept."""
+        """One batcher per (copies, keep_s), because all pages of a batch share these settings."""
 
     def get(self, names: list[str], timeout_s: float, now: float, told: Told) -> Caller:
-        """Up to LOCATE_MAX_NAMES different names, as of one moment. Result: as of ReadPages."""
+        """Queue an atomic read of up to LOCATE_MAX_NAMES distinct pages, with the result of ReadPages."""
         reader = self._reader(names, timeout_s, now, told)
         if self._directory.locations is None:
             self._reads.offer(reader)
@@ -131,13 +131,13 @@ class Gathering:
         return reader
 
     def stat(self, names: list[str], timeout_s: float, now: float, told: Told) -> Caller:
-        """Up to LOCATE_MAX_NAMES names. Result: a PageStat or None for each."""
+        """Queue a stat of up to LOCATE_MAX_NAMES pages. The result has a PageStat or None for each."""
         reader = self._reader(names, timeout_s, now, told)
         self._stats.offer(reader)
         return reader
 
     def _reader(self, names: list[str], timeout_s: float, now: float, told: Told) -> Reader:
-        # One that no message can carry would fail all who share it.
+        # A name that cannot be encoded would fail every caller that shares the request.
         check_sendable(names)
         return Reader(self._callers, names, timeout_s, now, told)
 
@@ -152,7 +152,7 @@ class Gathering:
         told: Told,
         is_wanted: Callable[[], bool] | None = None,
     ) -> Caller:
-        """Pages that `can_share`, all or none. Arguments and result: as of PutBatch."""
+        """Queue an atomic write of pages that pass `can_share`. See PutBatch for arguments and result."""
         size_bytes = sum(item.size for item in items)
         writer = Writer(self._callers, [item.name for item in items], patience_s, now, told, size_bytes)
         writer.items, writer.deadline, writer.is_wanted = items, deadline, is_wanted
@@ -170,19 +170,19 @@ class Gathering:
         self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
 
     def leave(self, caller: Caller) -> Operation | None:
-        """It is never told. Returns its operation if nobody else waits for that: it is to be abandoned."""
+        """Cancel a call without notifying it. Return its operation if that is now unused and must stop."""
         operation = caller.operation
         if not caller.finished:
             caller.leave()
         return None if operation is None or operation.callers else operation
 
     def fail(self, error: DwsError) -> None:
-        """Tell all callers so: the client is closed."""
+        """Fail all pending calls with `error`. Used when the client is closed."""
         for caller in list(self._callers.open):
             caller.fail(error)
 
     def wake_at(self) -> float:
-        """From when on `due` has something to do."""
+        """Return the earliest time at which `due` has work to do."""
         if self._ready or self._recalling:
             return 0.0
         wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._turns.wake_at())
@@ -192,7 +192,7 @@ class Gathering:
         return wake_at
 
     def due(self, now: float) -> list[Operation]:
-        """Operations to be begun now."""
+        """Return the operations that should start now."""
         if self._directory.locations is not None:
             self._recall(self._directory.locations, now)
         due: list[Operation] = [operation for operation in self._ready if operation.callers]
@@ -205,7 +205,7 @@ class Gathering:
                 ended = partial(joining.ended, len(batch))
                 if writers := [writer for writer in batch if not writer.finished]:
                     for writer in writers:
-                        # All share one line. Where nothing moves, its patience ends it as soon as ever.
+                        # All pending writes share one link. A stalled write still hits its idle timeout.
                         writer.deadline += self._callers.size_bytes / SLOW_BYTES_S
                     due.append(self._put(writers, copies, keep_s, ended=ended))
                 else:
@@ -213,11 +213,11 @@ class Gathering:
         return due
 
     def _recall(self, locations: Locations, now: float) -> None:
-        """Those who need no lookup wait for none."""
+        """Start the reads whose locations are cached, and queue the others for a lookup."""
         readers: list[Reader] = []
         remembered: dict[str, Found] = {}
         for reader in self._recalling:
-            # Should the pages be gone, one lookup has to name them all.
+            # If the cached locations are stale, all these names must fit in one lookup.
             has_room = len(remembered) + len(reader.names) <= LOCATE_MAX_NAMES
             found = locations.find(reader.names, now) if has_room else None
             if found is None:

@@ -1,13 +1,9 @@
-"""Which small uploads that wait at one moment are put as one batch.
+"""Write batching: decides which small pending uploads go into one batch, and when the batch starts.
 
-What lives here: when a batch begins, and which uploads are in it. What must not: sockets, threads, and
-what becomes of those whose batch fails (shared_put.py).
-
-A batch takes the cluster little more than a page alone. So two are under way at once, with half of the
-uploads each: while one is stored, requests of the other come in. A client that uploads page by page is back
-a moment after the answer, and is waited for, or batches would become small by turns.
-
-Nobody waits long for others: a batch may be held up by a server that hangs.
+A batch costs the cluster little more than a single page. Two batches are kept in flight, each with half of
+the uploads, so that requests for one arrive while the other is stored. The batcher briefly waits for clients
+that just got a reply and usually upload again at once; otherwise every other batch would be small. No upload
+waits long for another batch, which may be stalled by a server that hangs.
 """
 
 from collections import deque
@@ -21,13 +17,13 @@ from dws.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, MIB
 Upload = TypeVar("Upload")
 
 _AT_ONCE: Final = 2
-#: The longest wait for the end of a batch.
+#: The longest time that an upload waits for an earlier batch to finish.
 HELD_UP_S: Final = 0.1
-#: The longest wait for clients that were answered.
+#: The longest time to wait for the next upload of a client that just got its reply.
 BACK_S: Final = 0.010
-#: Larger ones are put alone: it is their bytes that take time.
+#: Larger uploads are not batched, because transferring their bytes dominates their cost.
 SMALL_MAX_BYTES: Final = DIRECT_MAX_BYTES
-#: Of a batch.
+#: The maximum size of a shared batch. Uploads that do not fit go into the next batch.
 JOINED_MAX_BYTES: Final = MIB
 
 
@@ -41,13 +37,12 @@ class _Waiting(Struct, Generic[Upload]):
 class Joining(Generic[Upload]):
     def __init__(self) -> None:
         self._waiting: deque[_Waiting[Upload]] = deque()
-        self._batches = self._uploads = 0  # under way
+        self._batches = self._uploads = 0  # in flight
         self._ended_at = -inf
         self._answered = 0
-        """Uploads that ended lately, less those that came since."""
+        """The number of uploads expected soon: those that just finished, minus those that arrived since."""
 
     def __len__(self) -> int:
-        """Uploads that wait for their batch to begin."""
         return len(self._waiting)
 
     @property
@@ -55,12 +50,12 @@ class Joining(Generic[Upload]):
         return not (self._waiting or self._batches)
 
     def offer(self, names: list[str], size_bytes: int, upload: Upload, now: float) -> None:
-        """Pages that stay together: no more than a batch has, of at most SMALL_MAX_BYTES."""
+        """Queue an upload. Its pages stay together, so they must fit in a batch and in SMALL_MAX_BYTES."""
         self._waiting.append(_Waiting(names, size_bytes, now, upload))
         self._answered = max(0, self._answered - 1)
 
     def take(self, now: float) -> list[Upload]:
-        """The next batch, if one is to begin now: in the order of `offer`, and no page twice."""
+        """Return the uploads of the next batch if it is due, in arrival order and with no page twice."""
         if not self._waiting or now < self.wake_at():
             return []
         names: set[str] = set()
@@ -81,16 +76,16 @@ class Joining(Generic[Upload]):
         return uploads
 
     def ended(self, uploads: int, now: float) -> None:
-        """A batch of so many is over, however it went."""
+        """Record that a batch with this many uploads has finished, successfully or not."""
         self._batches -= 1
         self._uploads -= uploads
         if now >= self._ended_at + BACK_S:
-            self._answered = 0  # a client that is not back yet will not come
+            self._answered = 0  # clients that have not uploaded again by now are no longer expected
         self._answered += uploads
         self._ended_at = now
 
     def wake_at(self) -> float:
-        """When the next batch begins if nothing happens before. Only while somebody waits."""
+        """Return the start time of the next batch. At least one upload must be queued."""
         if self._batches >= _AT_ONCE:
             return self._waiting[0].since + HELD_UP_S
         if len(self._waiting) < self._share:
@@ -99,5 +94,5 @@ class Joining(Generic[Upload]):
 
     @property
     def _share(self) -> int:
-        """Of a batch, in all uploads that there are or will be in a moment."""
+        """The target number of uploads per batch: an equal share of all current and expected uploads."""
         return -(-(self._uploads + len(self._waiting) + self._answered) // _AT_ONCE)

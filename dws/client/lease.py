@@ -1,15 +1,14 @@
-"""A lease, as its holder sees it: what is remembered of pages is what is visible, while it runs.
+"""The client side of a read lease, which keeps cached page locations valid until it expires.
 
-What it promises: all that one `find` gives, absent pages too, is visible at its `now`.
-What it needs: a clock that goes on while the machine sleeps, and is at most a tenth slower than the
-balancer's. What must not live here: sockets, and who waits for whom (dws/balancer/leases.py).
+All results of one `find`, including missing pages, are current at its `now`. This requires a clock that keeps
+running while the host is suspended, and is at most 10 % slower than the balancer's clock.
 
-    hold = lease.poll(now)          after each `answered`, and when `find` gave None; to be sent
-    lease.answered(answer, now)     once for each of those
+    hold = lease.poll(now)          # after each `answered`, and when `find` returns None; send the result
+    lease.answered(answer, now)     # once for each Hold that `poll` returned
     lease.learn(names, located, now)
 
-A lookup's answer says which decision was the last to be shown. It is remembered unless a later one is known
-to change the page: whether that one is yet to be shown, or the answer was overtaken.
+A lookup reply carries the number of the last catalog change that it reflects. A page is not cached if a later
+change to it is known, whether that change is still pending or has overtaken the reply.
 """
 
 from collections import OrderedDict
@@ -22,23 +21,23 @@ from dws.errors import BadRequest, DwsError, NotAllowed
 from dws.limits import LEASE_MAX_S
 from dws.messages import Error, Held, Hold, Located, Mark
 
-#: A later answer brings a lease that is over.
+#: A later reply could only grant a lease that has already expired.
 HOLD_TIMEOUT_S: Final = LEASE_MAX_S
-#: The part of a lease that is used; the rest is for clocks that differ.
+#: The fraction of a lease that is used. The rest is a margin for clock drift.
 _USED_SHARE: Final = 0.9
-#: Without a reader for so long the lease is given back.
+#: The lease is released after this long without a read.
 IDLE_S: Final = 10.0
-#: Copies move, and hot pages get more, without a decision: so long a location is used.
+#: How long a location is cached. Replicas move, and hot pages gain replicas, without any invalidation.
 LOCATION_S: Final = 5.0
-#: Until it asks again after a failure, and after a refusal that will last.
+#: The retry backoff after a failure, and after a permanent refusal.
 _AGAIN_S: Final = 0.5
 _REFUSED_S: Final = 60.0
-#: Of absent pages, and of changed ones; the oldest go first.
+#: The maximum number of missing pages, and of changed pages, that are tracked. The oldest are evicted first.
 NAMES_MAX: Final = 10_000
 
 
 class Lease:
-    """holder: 16 random bytes, new with each life of a process."""
+    """A read lease and its location cache. `holder` is a random 16-byte id, new for each process run."""
 
     def __init__(self, holder: bytes) -> None:
         self.locations = Locations(LOCATION_S)
@@ -47,21 +46,19 @@ class Lease:
         self._absent: OrderedDict[str, None] = OrderedDict()
         self._heard: Mark | None = None
         self._changed: OrderedDict[str, int] = OrderedDict()
-        """Name → the decision from which on a lookup of it is up to date; in that order."""
+        """Maps a name to the catalog change that a lookup must reflect to be current. Oldest first."""
         self._others_changed = 0
-        """The same of all other names."""
+        """The catalog change that a lookup must reflect for any name that is not in `_changed`."""
         self.until = -inf
         self._read_at = -inf
         self._ask_at = -inf
         self._asked_at: float | None = None
-        """Of the Hold that is on its way."""
+        """The send time of the Hold request in flight, if there is one."""
         self._is_wanted = False
-        """Whether the last Hold asked for a lease."""
-
-    # -- pages ---------------------------------------------------------------------------------
+        """True if the last Hold requested a lease, False if it released one."""
 
     def find(self, names: Sequence[str], now: float) -> list[Found | None] | None:
-        """As Located.pages, for a read that began by now. None: the balancer is to be asked for all."""
+        """Return the cached location of each page (None if missing), or None if a lookup is needed."""
         self._read_at = now
         if now >= self.until:
             return None
@@ -76,7 +73,7 @@ class Lease:
         return pages
 
     def learn(self, names: Sequence[str], located: Located, now: float) -> None:
-        """A lookup's answer, however late it comes."""
+        """Cache the pages of a lookup reply, unless they are outdated. The reply may be arbitrarily late."""
         shown, heard = located.shown, self._heard
         if shown is None or heard is None or (shown.start, shown.states) != (heard.start, heard.states):
             return
@@ -91,15 +88,13 @@ class Lease:
             self._absent.popitem(last=False)
 
     def forget(self, names: Collection[str]) -> None:
-        """The next reader of these pages asks."""
+        """Remove these pages from the cache, so that the next read looks them up."""
         self.locations.forget(names)
         for name in names:
             self._absent.pop(name, None)
 
-    # -- the lease -----------------------------------------------------------------------------
-
     def poll(self, now: float) -> Hold | None:
-        """What is to be sent now. It confirms what was heard, so writers wait for it."""
+        """Return the Hold request to send now, if any. Writers wait for it: it confirms invalidations."""
         if self._asked_at is not None or now < self._ask_at:
             return None
         hold = self._hold(LEASE_MAX_S) if now < self._read_at + IDLE_S else self.release()
@@ -108,19 +103,19 @@ class Lease:
         return hold
 
     def release(self) -> Hold | None:
-        """End the lease now. Returns what tells the balancer that it need not wait."""
+        """End the lease now. Return the Hold that tells the balancer to stop waiting, if one is needed."""
         self.until = self._read_at = -inf
         return self._hold(0.0) if self._is_wanted else None
 
     def answered(self, answer: object, now: float) -> None:
-        """What came of the last `poll`: a message, an error, or None."""
+        """Process the result of the last Hold request: a reply, an error, or None if it timed out."""
         asked_at, self._asked_at = self._asked_at, None
         assert asked_at is not None, "nothing was asked"
         if isinstance(answer, Held):
             self._hear(answer)
             self.until = asked_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
         elif isinstance(answer, Error | DwsError) and answer.code in (BadRequest.code, NotAllowed.code):
-            # A balancer of an earlier release, one that gives no leases, or none for this key.
+            # The balancer is too old for leases, has them disabled, or denies them to this key.
             self._ask_at = now + _REFUSED_S
         else:
             self._ask_at = asked_at + _AGAIN_S

@@ -1,18 +1,12 @@
-"""Where pages are, remembered for a moment: for readers that allow a page to be so old.
+"""A short-lived cache of page locations, for readers that accept stale data.
 
-What it promises:
+- A page that `find` returns was visible at some time within the last `max_stale_s` seconds.
+- The pages of one `find` come from one lookup, so they were visible together.
+- `find` never returns a version older than one already seen through a lookup, `saw` or `forget`.
 
-- A page that `find` gives was visible at some moment since `max_stale_s` before `now`.
-- Pages of one `find` were visible together: one lookup named them all.
-- It never gives an older version than was heard of before, by a lookup, `saw` or `forget`.
-
-What lives here: which location is still good, and which of its holders the next reader goes to. What must
-not: clocks, and what becomes of a read whose holder has dropped the page since (download.py).
-
-Versions do not tell which of two is newer, so that is told by the order in which was asked and answered. Each
-answer has a moment, a number that rises. A lookup that began after all that is known of a page was heard
-brings something as new or newer. Of one that was on its way then nobody knows: if it names another version,
-the page is marked unsure, and the next reader asks the balancer.
+Version numbers do not show which version is newer, so events are ordered by a logical clock (`moment`). A
+lookup that started after the last news of a page is at least as new as that news. A lookup that was already
+in flight may be older: if it reports a different version, the next reader must query the balancer.
 """
 
 from collections import OrderedDict
@@ -24,24 +18,24 @@ from msgspec import Struct
 
 from dws.errors import ConfigError
 
-#: Version, size, digest, digest of the list of chunks, and holders, the best first: as Located tells it.
+#: A page's (version, size, digest, digest of the chunk digest list, servers), as in a Located reply.
 Found = tuple[int, int, bytes, bytes, list[int]]
 
 PAGES_MAX: Final = 50_000
 BYTES_MAX: Final = 32 * 1024 * 1024
-#: What a location takes besides its name and its second digest.
+#: The memory that an entry uses in addition to its name and its list digest.
 _OVERHEAD_BYTES: Final = 600
 
 
 class Asked(NamedTuple):
-    """When a lookup began."""
+    """The start of a lookup, on the cache's logical clock and in seconds."""
 
     moment: int
     at_s: float
 
 
 class _Location(Struct, gc=False):
-    """found: None where the next reader has to ask. heard: the moment of the answer."""
+    """A cache entry. `found` is None if a new lookup is needed. `heard` is the reply's logical time."""
 
     found: Found | None
     asked: Asked
@@ -50,7 +44,7 @@ class _Location(Struct, gc=False):
 
 
 class Locations:
-    """max_stale_s: above 0. Raises ConfigError for what is no time."""
+    """A cache of page locations. Raises ConfigError unless `max_stale_s` is positive and finite."""
 
     def __init__(self, max_stale_s: float, pages_max: int = PAGES_MAX, bytes_max: int = BYTES_MAX) -> None:
         if not 0 < max_stale_s < inf:
@@ -62,16 +56,14 @@ class Locations:
         self._bytes = 0
         self._moment = 0
         self._forgot = 0
-        """The last moment at which something was heard of a page that is not in `_known`."""
+        """The latest logical time at which there was news of a page that is not in `_known`."""
         self._failed: dict[int, int] = {}
-        """Server → when it last failed a reader. No more than there are servers."""
+        """The logical time at which each server last failed a read. It has at most one entry per server."""
         self.nearness: Mapping[int, int] = {}
-        """Server → how near it is to the reader; empty for a reader without a place."""
-
-    # -- reading -----------------------------------------------------------------------------
+        """How close each server is to the reader (higher is closer). Empty if the reader has no place."""
 
     def find(self, names: Sequence[str], now: float) -> list[Found] | None:
-        """For a read that begins now. None: the balancer is to be asked for all of them."""
+        """Return the cached locations of all these pages, or None if they must all be looked up."""
         since_s, heard, known = now - self._max_stale_s, 0, self._known
         located = []
         for name in names:
@@ -89,8 +81,11 @@ class Locations:
         return located or None
 
     def _in_turn(self, location: _Location, holders: list[int]) -> list[int]:
-        """Each reader begins at another one; none at a server that failed since it was named, nor at one
-        that is farther away than the balancer's choice. That is a far one only where the near are busy."""
+        """Rotate the replicas to spread reads, and drop servers that have failed since the lookup.
+
+        Servers farther away than the balancer's first choice come last. The balancer itself chooses a distant
+        server only if the near ones are busy.
+        """
         if self._failed:
             asked = location.asked.moment
             holders = [holder for holder in holders if self._failed.get(holder, 0) <= asked]
@@ -104,18 +99,16 @@ class Locations:
         return holders[first:] + holders[:first] + farther
 
     def failed(self, server: int) -> None:
-        """A reader was let down by it."""
+        """Record that a server failed a read, so that cached locations skip it."""
         self._moment += 1
         self._failed[server] = self._moment
 
-    # -- what is heard -------------------------------------------------------------------------
-
     def begin(self, now: float) -> Asked:
-        """A lookup is sent now; `learn` wants this back with its answer."""
+        """Record the start of a lookup. Pass the result to `learn` together with the reply."""
         return Asked(self._moment, now)
 
     def learn(self, names: Iterable[str], pages: Iterable[Found | None], asked: Asked) -> None:
-        """A lookup's answer, one element a name; None: there is no such page."""
+        """Cache a lookup reply. `pages` has one element per name, which is None for a missing page."""
         self._moment += 1
         for name, page in zip(names, pages, strict=True):
             old = self._known.get(name)
@@ -127,7 +120,7 @@ class Locations:
             self._keep(name, _Location(found, asked, self._moment))
 
     def saw(self, versions: Mapping[str, int]) -> None:
-        """These versions were told otherwise than by a lookup; 0: there is no such page."""
+        """Evict entries that differ from versions seen outside a lookup. Version 0 is a missing page."""
         self._moment += 1
         self._forgot = self._moment
         for name, version in versions.items():
@@ -136,7 +129,7 @@ class Locations:
                 self._drop(name)
 
     def forget(self, names: Iterable[str]) -> None:
-        """These pages were changed, or may have been."""
+        """Evict these pages, because they have changed or may have changed."""
         self._moment += 1
         self._forgot = self._moment
         for name in names:
@@ -144,8 +137,6 @@ class Locations:
 
     def clear(self) -> None:
         self.forget(list(self._known))
-
-    # -- bounds ----------------------------------------------------------------------------------
 
     def _keep(self, name: str, location: _Location) -> None:
         self._drop(name)
@@ -165,7 +156,7 @@ class Locations:
         return len(self._known)
 
     def check(self) -> None:
-        """Invariants, for tests and simulators; AssertionError if one does not hold."""
+        """Assert the cache's invariants. Used by tests and the simulator."""
         assert len(self._known) <= self._pages_max and self._bytes <= self._bytes_max
         assert self._bytes == sum(_size(name, location) for name, location in self._known.items())
 

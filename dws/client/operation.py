@@ -1,11 +1,7 @@
-"""What a client knows, and how it asks.
+"""The base class of client operations, and the client's view of the cluster.
 
-What lives here: the client's picture of the cluster, and the shape of an
-operation. What must not: sockets and clocks (nodes/dispatcher.py runs operations),
-what is read (download.py) or written (upload.py).
-
-An operation is a machine: `start`, then `answered`, `unanswered` and `tick`,
-each returning what to send, until `result` or `error` is set.
+An operation is a state machine without I/O. Call `start`, then `answered`, `unanswered` and `tick` until it
+is `finished`, with `result` or `error` set. Each of these methods returns the requests to send.
 """
 
 from collections.abc import Iterable
@@ -21,22 +17,22 @@ from dws.messages import Because, Error, List, Listing, Located, ServerRef, Stat
 from dws.places import nearness
 from patterns.line import Line
 
-#: A balancer that did not answer for this long is asked again …
+#: A request to the balancer is resent if there is no reply for this long.
 BALANCER_TIMEOUT_S: Final = 1.0
-#: … and later by this if nothing was heard of it so far: to connect to a far host takes four round trips …
+#: Extra timeout before the first reply, because connecting to a distant host takes four round trips.
 _FIRST_S: Final = 1.0
-#: … and by this for each name in the question or the answer, which a slow line takes to bring it.
+#: Extra timeout per name in the request or reply, for the transfer time on a slow link.
 _NAME_S: Final = 0.003
-#: A disk that has much to do says nothing for a while.
+#: The minimum reply timeout for uploads, because a busy disk can delay replies.
 _DISK_PATIENCE_S: Final = 2.0
-#: A server that failed us is avoided for this long; if it does so again soon after, for twice as long, up
-#: to the second figure: others may reach it, and we may not.
+#: How long a server is avoided after it fails a request. Repeated failures double the time up to the maximum,
+#: because the server may be unreachable from this client only.
 _COMPLAINT_S: Final = 2.0
 _COMPLAINT_MAX_S: Final = 60.0
 
 
 class Send(Struct, gc=False):
-    """To the balancer (server 0) or a server, by number. The answer or its absence comes with `tag`."""
+    """A request to send to a server, or to the balancer if `server` is 0. `tag` identifies its reply."""
 
     server: int
     message: Any
@@ -51,18 +47,19 @@ class _Complaint(Struct):
 
 
 class Directory:
-    """What one client knows of the cluster: epoch, servers, and which it complains about.
+    """One client's view of the cluster: the epoch, the servers, and the servers to avoid.
 
-    max_stale_s: how old a page may be that is read; 0: what is read was visible after the read began.
-    place: where the client is, as parse_place gives it.
+    Args:
+        max_stale_s: How stale a read may be. With 0, a read returns data visible after the read began.
+        place: The client's location, as returned by `parse_place`.
     """
 
     def __init__(self, max_stale_s: float = 0.0, place: str = "") -> None:
         self.place = place
         self.locations = Locations(max_stale_s) if max_stale_s else None
-        """None: each read asks the balancer."""
+        """The location cache, or None if every read queries the balancer."""
         self.lease: Lease | None = None
-        """Of a process that holds one."""
+        """The read lease of this process, if it has one."""
         self.epoch = 0
         self.table = 0
         self.servers: dict[int, ServerRef] = {}
@@ -71,14 +68,14 @@ class Directory:
         self._lines_up: dict[int, Line] = {}
 
     def line(self, server: int) -> Line:
-        """The way of pages from a server to this client."""
+        """Return the flow-control state for downloads from a server."""
         line = self._lines.get(server)
         if line is None:
             line = self._lines[server] = Line()
         return line
 
     def line_up(self, server: int) -> Line:
-        """The way of pages to a server, and to its disk."""
+        """Return the flow-control state for uploads to a server, which includes its disk latency."""
         line = self._lines_up.get(server)
         if line is None:
             line = self._lines_up[server] = Line(_DISK_PATIENCE_S)
@@ -86,14 +83,14 @@ class Directory:
 
     @property
     def is_near(self) -> bool:
-        """Whether uploads have found a line so quick that a small page may as well be sent twice."""
+        """True if uploads have measured a link fast enough to send small pages to both replicas."""
         return any(line.piece_bytes >= DIRECT_MAX_BYTES for line in self._lines_up.values())
 
     def learn(self, located: Located) -> None:
         self.epoch = located.epoch
         if located.servers is not None:
             self.table = located.table
-            # A balancer that has just started knows none: that must not end what others have under way.
+            # A balancer that just started lists no servers. Keep those that have transfers in progress.
             lines = [*self._lines.items(), *self._lines_up.items()]
             in_use = {number for number, line in lines if line.users}
             kept = [server for server in self.servers.values() if server.number in in_use]
@@ -110,19 +107,19 @@ class Directory:
         if last is None or now >= last.until + _COMPLAINT_MAX_S:
             self._complaints[server] = _Complaint(now + _COMPLAINT_S, _COMPLAINT_S)
         elif now >= last.until:
-            # What failed together, or was under way when the first complained, is one complaint.
+            # Only a failure after the penalty has ended doubles it, so concurrent failures count once.
             last.length_s = min(_COMPLAINT_MAX_S, 2 * last.length_s)
             last.until = now + last.length_s
         for locations in self._remembered():
             locations.failed(server)
 
     def changed(self, names: Iterable[str]) -> None:
-        """This client has put or removed these pages, or has tried to."""
+        """Evict cached locations of pages that this client has written or removed, or has tried to."""
         if self.locations is not None:
             self.locations.forget(names)
 
     def told(self, request: Any, answer: Any) -> None:
-        """An answer that may name versions: what is remembered of others is out of date."""
+        """Evict cached locations whose version differs from the one in a stat, listing or why reply."""
         if self.locations is None:
             return
         match request, answer:
@@ -145,7 +142,7 @@ class Directory:
 
 
 def timed_out(names: list[str], directory: Directory, servers: Iterable[int]) -> TimedOut:
-    """The deadline passed while these pages were read; `servers` were asked and gave no answer."""
+    """Return the error for a read of these pages that timed out. `servers` are those that did not reply."""
     others = f" and {len(names) - 1:,} more were" if len(names) > 1 else " was"
     silent = ", ".join(dict.fromkeys(map(directory.name, servers)))
     text = f"the deadline passed while {names[0] if names else 'the table of servers'}{others} read"
@@ -153,7 +150,7 @@ def timed_out(names: list[str], directory: Directory, servers: Iterable[int]) ->
 
 
 class Operation:
-    """The base: one deadline, calls to the balancer that are repeated until it, one way to fail."""
+    """The base class of client operations, which retry their requests until one overall deadline."""
 
     def __init__(self, directory: Directory, deadline: float) -> None:
         self.directory = directory
@@ -164,11 +161,11 @@ class Operation:
         self.finished = False
         self._pause_until: float | None = None
         self._heard_balancer = True
-        """False once the balancer left a request unanswered, until it answers one."""
+        """False from the time a balancer request times out until the balancer replies again."""
         self._asked_balancer = False
-        """Whether a request to it is on the way."""
+        """True while a request to the balancer is in flight."""
         self._why_leaderless = ""
-        """What a balancer said last, if it was that it does not lead and knows of none that does."""
+        """The text of the last balancer reply, if that reply said that there is no leader."""
 
     def start(self, now: float) -> list[Send]:
         raise NotImplementedError
@@ -180,15 +177,14 @@ class Operation:
         raise NotImplementedError
 
     def hoped_until(self, tag: Any) -> float:
-        """Asked when a request's time is over: until when its answer may still come. It is no silence if the
-        server brings other things."""
+        """Return an extended deadline for a timed-out request whose server is still sending, or 0."""
         return 0.0
 
     def let_go(self) -> None:
-        """Called when nothing that is on the way is waited for any more."""
+        """Release link capacity. Called when the operation stops waiting for its in-flight requests."""
 
     def resume(self, now: float) -> list[Send]:
-        """Called when a pause is over."""
+        """Continue the operation after a pause, and return the requests to send."""
         return self.start(now)
 
     def tick(self, now: float) -> list[Send]:
@@ -208,26 +204,25 @@ class Operation:
 
     @property
     def waits_for_caller(self) -> bool:
-        """Whether it is held up until its caller brings bytes, or takes some; then it wants a tick. That time
-        is no silence."""
+        """True while blocked until the caller supplies or consumes data. The caller must then `tick`."""
         return False
 
     def wake_at(self) -> float:
         return self.ends_at if self._pause_until is None else min(self.ends_at, self._pause_until)
 
     def leaderless(self) -> TimedOut | None:
-        """What the deadline's passing means, if no balancer leads."""
+        """Return the timeout error to report if the cluster has no leader, otherwise None."""
         is_leaderless = self._heard_balancer and self._why_leaderless
         return TimedOut(f"not in time: {self._why_leaderless}") if is_leaderless else None
 
     def late(self) -> DwsError:
-        """What the deadline's passing means at this point."""
+        """Return the error to report if the deadline passes in the current state."""
         if not self._heard_balancer or self._asked_balancer:
             return Unreachable("the balancer did not answer")
         return TimedOut("the deadline passed")
 
     def check(self) -> None:
-        """Invariants, for tests and simulators; AssertionError if one does not hold."""
+        """Assert the operation's invariants. Used by tests and the simulator."""
 
     def finish(self, result: Any) -> None:
         self.result = result
@@ -251,7 +246,7 @@ class Operation:
     def to_balancer(
         self, message: Any, tag: Any, timeout_s: float = BALANCER_TIMEOUT_S, names: int = 0
     ) -> Send:
-        """names: about how many there are in the question, or in its answer."""
+        """Build a balancer request. Its timeout grows with `names`, the page count of request or reply."""
         self._asked_balancer = True
         if not self.directory.epoch:
             timeout_s += _FIRST_S
@@ -259,7 +254,7 @@ class Operation:
 
 
 class Call(Operation):
-    """One request to one node that is safe to repeat; its answer is the result."""
+    """Sends one idempotent request to one node, with retries. The result is the reply."""
 
     def __init__(self, directory: Directory, deadline: float, message: Any, server: int = 0) -> None:
         super().__init__(directory, deadline)
@@ -297,7 +292,7 @@ class Call(Operation):
 
 
 def _names_in(request: Any) -> int:
-    """How many a question has, or its answer may have."""
+    """Return the number of page names in a request, or the maximum number in its reply."""
     match request:
         case Stat(names):
             return len(names)

@@ -1,9 +1,4 @@
-"""The bytes of one attempt to put a batch, as Stage messages.
-
-What lives here: how pages are cut and grouped, what is on the way, what is sent
-again. What must not: how much may be on the way (patterns/line.py), where it is
-sent, and what a refusal means (upload.py).
-"""
+"""Splits the pages of one upload attempt into Stage messages, and tracks which must be resent."""
 
 from collections import deque
 from typing import Any, Protocol
@@ -18,23 +13,23 @@ from patterns.line import Share
 
 
 class Source(Protocol):
-    """Where a page's bytes come from."""
+    """The source of a page's bytes during an upload."""
 
     rereadable: bool
-    """Whether `read` may go back: if not, a lost primary ends the put."""
+    """True if the source can be read again. If not, the put fails when its primary server is lost."""
 
     def read(self, offset: int, length: int) -> bytes:
-        """`length` bytes from `offset`, fewer only at the end. Offsets rise unless rereadable.
+        """Return `length` bytes at `offset`, or fewer at the end. Offsets only grow unless `rereadable`.
 
-        One that is a batch by itself, and is staged, may raise BlockingIOError: they have not come yet.
+        The only page of a staged batch may raise BlockingIOError if its bytes are not available yet.
         """
 
 
 class PutItem(Struct):
-    """A page to put. size -1: not known before its end is read; digest empty: not known yet."""
+    """A page to upload. `size` is -1 and `digest` is empty if they are unknown until the page is read."""
 
     name: str
-    source: Any  # a Source, or a SpanSource
+    source: Any  # a PageSource or a SpanSource
     size: int = -1
     digest: bytes = b""
     condition: int = ANY
@@ -43,7 +38,7 @@ class PutItem(Struct):
     expires: int = 0
     packed_extra: bytes = b""
     has_late_extra: bool = False
-    """Of a stream: `packed_extra` is set by the time that its end is read."""
+    """True for a stream whose `packed_extra` is set only when its end is reached."""
 
 
 class _Sent(Struct):
@@ -52,9 +47,9 @@ class _Sent(Struct):
 
 
 class Outbox:
-    """items, less those in `skip`: cut into messages, one after the other, and sent again where needed.
+    """The send queue of one upload attempt: all `items` except those whose index is in `skip`.
 
-    in_pieces: whether the server takes parts of chunks, which suit a slow line.
+    `in_pieces` is True if the server accepts partial chunks, which work better on a slow link.
     """
 
     def __init__(
@@ -64,7 +59,7 @@ class Outbox:
         self.bytes_done = 0
         self.started = False
         self.is_starved = False
-        """Whether there was room for bytes that had not come."""
+        """True if the send window had free space but the source had no bytes ready."""
         self._items = items
         self._wanted = [index for index in range(len(items)) if index not in skip]
         self._in_pieces = in_pieces
@@ -72,10 +67,10 @@ class Outbox:
         self.spans = SpanOutbox(spans)
         self._unsent = deque(index for index in self._wanted if index not in spans)
         self._offset = 0
-        """Of the first of them, how much was sent."""
+        """The number of bytes already sent of the first page in `_unsent`."""
         self._again: deque[int] = deque()
         self._sent: dict[int, _Sent] = {}
-        self._acknowledged: dict[int, int] = {}  # page → bytes that the server said it has
+        self._acknowledged: dict[int, int] = {}  # page index → bytes that the server has acknowledged
         self._serial = 0
         self._hashes: dict[int, Any] = {}
         self._sizes: dict[int, int] = {}
@@ -90,11 +85,11 @@ class Outbox:
 
     @property
     def made(self) -> int:
-        """Messages made so far, those sent again not counted."""
+        """The number of messages created so far, not counting resends."""
         return self._serial
 
     def described(self) -> list[tuple[int, PutItem, int, bytes]]:
-        """(index, item, size, digest) of every page to commit."""
+        """Return (index, item, size, digest) for every page to commit."""
         return [
             (index, self._items[index], self._sizes.get(index, self._items[index].size), self._digest(index))
             for index in self._wanted
@@ -106,7 +101,7 @@ class Outbox:
         return self.spans.digests.get(index, self._items[index].digest)
 
     def next_messages(self, share: Share) -> list[tuple[int, list[StagePart], bytes]]:
-        """(serial, parts, data) of Stage messages to send now, which count as under way on the share."""
+        """Return (serial, parts, data) of each Stage message to send now, and charge it to `share`."""
         messages = []
         self.started = True
         self.is_starved = False
@@ -130,7 +125,7 @@ class Outbox:
         return messages
 
     def _next_message(self, piece_bytes: int) -> _Sent:
-        """The next piece of a page, or several small pages. No parts: the end of a page of unknown size."""
+        """Build a message from part of a page, or several small pages. It is empty at a stream's end."""
         parts: list[StagePart] = []
         bodies: list[bytes] = []
         room = piece_bytes
@@ -140,7 +135,8 @@ class Outbox:
             left = CHUNK_BYTES - offset % CHUNK_BYTES
             if size >= 0:
                 left = min(left, size - offset)
-            # The rest of a page may come too early, and the answer tells of a message's last page alone.
+            # A page's continuation is sent alone: it can arrive out of order, and the reply covers only the
+            # last page of a message.
             if parts and (parts[-1].offset or offset or left > room):
                 break
             data, is_last = self._read(index, offset, min(left, room))
@@ -156,18 +152,18 @@ class Outbox:
         return _Sent(parts, bodies[0] if len(bodies) == 1 else b"".join(bodies))
 
     def whole(self) -> bytes:
-        """The bytes of every page, in the order of `described`, for one message. Raises OSError."""
+        """Return the bytes of all pages, concatenated in the order of `described`. Raises OSError."""
         return b"".join(self._read(index, 0, self._items[index].size)[0] for index in self._wanted)
 
     def _read(self, index: int, offset: int, length: int) -> tuple[bytes, bool]:
-        """So much of a page, and whether that is its end. Raises OSError."""
+        """Return `length` bytes of a page, and True if they are its last. Raises OSError."""
         item = self._items[index]
         if item.size < 0:
             data: bytes = item.source.read(offset, length)
             is_last = len(data) < length
         else:
             is_last = offset + length == item.size
-            # A byte more than there should be.
+            # Read one extra byte at the end, to detect a source that has grown.
             data = item.source.read(offset, length + is_last)
             if len(data) != length:
                 raise OSError(f"{item.name} has changed its size while it was read")
@@ -179,23 +175,24 @@ class Outbox:
         return data, is_last
 
     def failed(self, serial: int) -> None:
-        """No answer, or not now: the message is sent again, in its turn."""
+        """Queue a message for resending, because it timed out or the server asked for a retry."""
         if serial in self._sent and serial not in self._again:
             self._again.append(serial)
 
     def lost(self) -> None:
-        """None of what is on the way will be answered."""
+        """Queue all in-flight messages for resending, because their replies will not arrive."""
         self._again = deque(self._sent)
 
     def is_lost(self, serial: int, have: int) -> bool:
-        """Whether the server has less of the message's last page than it had before."""
+        """Return True if the server has lost acknowledged bytes of the message's last page."""
         if serial not in self._sent:
             return False
         last = self._sent[serial].parts[-1]
         return have < last.offset and have < self._acknowledged.get(last.page, 0)
 
     def acknowledged(self, serial: int, have: int) -> bool:
-        """The server has this many bytes of the message's last page. False: the message was too early."""
+        """Record that the server has `have` bytes of the message's last page. Return False, and queue a
+        resend, if the message arrived out of order."""
         if serial not in self._sent:
             return True
         sent = self._sent[serial]
@@ -211,6 +208,6 @@ class Outbox:
         return True
 
     def check(self) -> None:
-        """What is to be sent again was sent."""
+        """Assert that the resend queue holds only unacknowledged messages, each once."""
         assert set(self._again) <= set(self._sent)
         assert len(set(self._again)) == len(self._again)

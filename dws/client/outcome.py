@@ -1,12 +1,8 @@
-"""What puts and removals share: a batch id that is decided once, and an outcome to ask for.
+"""The commit protocol that puts and removals share: start a batch, await its outcome, or abort it.
 
-What lives here: the epoch that a batch is placed in, Await and Abort, and what an
-unclear end is called. What must not: what is placed (upload.py).
-
-A batch that was told nothing of is safe to ask about. Only one whose epoch ended is
-tried again under a new id, and only after the balancer said that the old one never
-was. An operation fails with anything but OutcomeUnknown only when its batch cannot be
-decided any more: if it might be, it is aborted first.
+The balancer decides each batch id once, so querying an unknown outcome is safe. A batch is retried under a
+new id only if its epoch has ended and the balancer has confirmed that the old id never took effect. An error
+other than OutcomeUnknown means that the batch cannot take effect: if it still could, it is aborted first.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,25 +15,23 @@ from dws.messages import Abort, Await, Error, Outcome, Ping, Pong
 
 NEWS_S: Final = 1.0
 _AGAIN_S: Final = 0.05
-#: More copies than there can be. Hearing of each costs a round trip more to hear of the end.
+#: An unreachable copy count, so that Await returns only the final outcome. Progress costs extra round trips.
 _NO_NEWS: Final = 1 << 16
-#: How much longer than its deadline an operation asks what became of its batch.
+#: How long after its deadline an operation keeps asking the balancer for the outcome of its batch.
 LAST_WORD_S: Final = 2.0
 NOT_DECIDED: Final = "the batch was not decided by the deadline"
 NOT_ASKED: Final = "the balancer could not be asked whether the batch took effect; ask again with stat"
 
 
 class Decided(Operation):
-    """Tags of requests are (what, attempt, …).
+    """The base class of atomic writes, which the balancer either commits ("decides") or rejects.
 
-    deadline: the batch's, until which it may be decided. patience_s: the longest
-    time without any answer that brings it on; less than the deadline where that
-    must be far away because an upload is long.
+    The batch can take effect until `deadline`. `patience_s` is the longest time without progress, which ends
+    a stalled upload long before its deadline. Request tags have the form (kind, attempt, ...).
     """
 
     places_at_once = False
-    """Whether `place` may be sent before the balancer was heard, if an epoch is known: harmless if it comes
-    when nobody waits for it any more."""
+    """True if `place` may use the cached epoch without a Ping, because a late arrival is harmless."""
 
     def __init__(
         self, directory: Directory, deadline: float, new_id: Callable[[], bytes], patience_s: float = inf
@@ -48,22 +42,22 @@ class Decided(Operation):
         self._new_id = new_id
         self._batch = new_id()
         self._attempt = 0
-        """Rises with each batch id: answers about an earlier one are late."""
+        """Incremented with each batch id, so that replies about an earlier batch can be ignored."""
         self._epoch = 0
         self._decision = 0
-        """The balancer's last when the batch began."""
+        """The number of the balancer's latest catalog change when the batch began."""
         self._may_be_decided = False
         self._stored = 0
-        """Copies, as told last."""
+        """The number of stored copies in the balancer's last reply."""
         self._asked = 0
-        """What the balancer asked last to hear that somebody still waits."""
+        """The number from the balancer's last liveness check, which the next Await must echo."""
         self._awaiting = 0
-        """The attempt whose Await is on the way; one at a time."""
+        """The attempt whose Await is in flight, or 0. Only one Await is in flight at a time."""
         self._why = ""
         self._giving_up: DwsError | None = None
         self.is_wanted: Callable[[], bool] = lambda: True
-        """Whether somebody still waits for it: asked before the batch may take effect, and when others have
-        changed its pages since."""
+        """Returns False if the caller no longer wants the write. Called before the batch can take effect, and
+        again if another write has changed its pages since."""
 
     @property
     def ends_at(self) -> float:
@@ -81,7 +75,7 @@ class Decided(Operation):
         self._may_be_decided = False
         self._asked = 0
         if self.directory.epoch and self.places_at_once:
-            # As told last; if it has passed, the balancer says so, and the batch begins anew in the next.
+            # Use the cached epoch. If it is stale, the balancer says so and the batch restarts.
             self._epoch = self.directory.epoch
             return self.place(now)
         return [self.to_balancer(Ping(), ("ping", self._attempt))]
@@ -104,45 +98,41 @@ class Decided(Operation):
         super().finish(result)
 
     def fail(self, error: DwsError) -> None:
-        # It may have taken effect all the same, or another one has, which made it fail.
+        # The batch may have taken effect anyway, or may have failed because of another write.
         self.directory.changed(self.names)
         super().fail(error)
 
-    # -- what subclasses do --------------------------------------------------------------
-
     @property
     def names(self) -> Iterable[str]:
-        """The pages that it changes."""
+        """The names of the pages that the batch changes."""
         raise NotImplementedError
 
     def place(self, now: float) -> list[Send]:
-        """Send the request that names the batch, in self._epoch."""
+        """Return the request that registers the batch with the balancer, in `self._epoch`."""
         raise NotImplementedError
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
-        """An answer to a request of the subclass's own."""
+        """Handle the reply to a request that the subclass sent."""
         raise NotImplementedError
 
     def missed(self, tag: Any, now: float) -> list[Send]:
-        """No answer to a request of the subclass's own."""
+        """Handle the timeout of a request that the subclass sent."""
         raise NotImplementedError
 
     def still_open(self, outcome: Outcome, now: float) -> list[Send]:
         return self.await_()
 
     def settled(self, outcome: Outcome) -> None:
-        """The batch is visible."""
+        """Finish the operation, now that the batch is committed and visible."""
         raise NotImplementedError
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
-        """A condition of the batch fails; it will never be visible."""
+        """Handle a failed condition. The batch will never become visible."""
         self.fail(Conflict(text))
         return []
 
     def can_repeat(self) -> bool:
         return True
-
-    # -- answers ---------------------------------------------------------------------------
 
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
         what, attempt = tag[0], tag[1]
@@ -165,7 +155,7 @@ class Decided(Operation):
         return self.take(tag, message, now)
 
     def _brings_on(self, answer: Any) -> bool:
-        """Whether something has been done, or is: of copies between servers their number alone is heard."""
+        """Return True if the reply shows progress: no error, or for an open batch, ongoing replication."""
         if isinstance(answer, Outcome) and answer.state == "open":
             more = answer.stored > self._stored
             self._stored = answer.stored
@@ -218,7 +208,7 @@ class Decided(Operation):
         return self.give_up(NeverStored("nobody waits for it any more"), now)
 
     def refused(self, error: Any, now: float) -> list[Send]:
-        """A request about the batch was answered with an error."""
+        """Handle an error reply, or an unexpected reply, to a request about the batch."""
         if not isinstance(error, Error):
             return self.give_up(DwsError(f"an unexpected answer: {type(error).__name__}"), now)
         if error.retry_s:
@@ -233,8 +223,6 @@ class Decided(Operation):
             return self._was_never(error.text)
         return self.give_up(from_code(error.code, error.text), now)
 
-    # -- the outcome --------------------------------------------------------------------------
-
     def await_(self) -> list[Send]:
         if self._awaiting == self._attempt:
             return []
@@ -243,7 +231,7 @@ class Decided(Operation):
         return [self.to_balancer(request, ("await", self._attempt), NEWS_S + BALANCER_TIMEOUT_S)]
 
     def _was_never(self, text: str) -> list[Send]:
-        """Not to be under this id. If its epoch ended, that says nothing against a new one."""
+        """Handle a batch id that will never take effect. Query the epoch: a new epoch allows a retry."""
         self._why = text
         self._may_be_decided = False
         self._awaiting = self._attempt
@@ -251,7 +239,7 @@ class Decided(Operation):
 
     def _take_epoch(self, message: Any, now: float) -> list[Send]:
         if isinstance(message, Error) and message.retry_s:
-            # It leads no more, say. The leader tells the same of the batch, and then the epoch.
+            # The balancer may have lost leadership. Ask the leader about the batch, then the epoch.
             self._awaiting = 0
             return self.pause(now, message.retry_s)
         if isinstance(message, Pong):
@@ -262,12 +250,12 @@ class Decided(Operation):
         return []
 
     def begin_anew(self, now: float) -> list[Send]:
-        """Under a new id: the old one will never be decided."""
+        """Restart the batch under a new id. The old id must be certain never to take effect."""
         self._batch = self._new_id()
         return self.start(now)
 
     def give_up(self, error: DwsError, now: float) -> list[Send]:
-        """Fail so, as soon as it is certain that the batch is not decided."""
+        """Fail with `error`, but first abort the batch if it could still take effect."""
         if not self._may_be_decided:
             self.fail(error)
             return []
@@ -278,12 +266,12 @@ class Decided(Operation):
         return self.abort()
 
     def abort(self) -> list[Send]:
-        """What to send if the caller gives up."""
+        """Return the requests that abort the batch."""
         return [self.to_balancer(Abort(self._batch), ("abort", self._attempt))] if self._epoch else []
 
     def _take_last_word(self, error: DwsError, message: Any, now: float) -> list[Send]:
         if isinstance(message, Outcome) and message.state in ("conflict", "never"):
-            # That it will never be is worth more to know than that time ran out.
+            # NeverStored tells the caller more than TimedOut: the batch will never take effect.
             text = f"{message.text}; last refused since {self._why}" if self._why else message.text
             self.fail(NeverStored(text) if isinstance(error, TimedOut) else error)
         elif isinstance(message, Outcome) and message.state == "visible":

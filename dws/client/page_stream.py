@@ -1,9 +1,4 @@
-"""One page of any size, in order.
-
-What lives here: the operation that reads a page, or a part of it, and goes on at the next
-holder where one fails, also in the middle. What must not: pieces and digests
-(page_reading.py), sockets and clocks (nodes/dispatcher.py and nodes/fetching.py run it).
-"""
+"""Streams one page of any size in order. If a replica fails, the next one resumes at the same byte."""
 
 from collections import deque
 from math import inf
@@ -19,15 +14,16 @@ from patterns.pieces import Chunk
 
 
 class StreamPage(LocatePages):
-    """One page of any size, chunk by chunk, in order, digests checked.
+    """Reads one page of any size as a sequence of chunks, and verifies their digests.
 
-    `ready` fills with chunks, as they came: nobody copies them; the runner takes them out and runs on until
-    `finished`. The size is known once `page` is set. patience_s: the longest time without progress.
+    Chunks are appended to `ready` without copying, and the caller removes them until `finished` is True. The
+    page's size is known once `page` is set.
 
-    span: the chunks that hold these bytes (start, end) of `page`, and of no other version: it fails where
-        that one is not to be had any more.
-    digests: the list of its chunks' digests, if it is known, joined.
-    ready_max: while so many chunks are `ready` no more are asked for.
+    Args:
+        patience_s: The longest time without progress.
+        span: Read only the chunks that cover bytes (start, end) of `page`. Fails if that version is gone.
+        digests: The concatenated digests of the page's chunks, if they are known.
+        ready_max: Stop requesting data while this many chunks are in `ready`.
     """
 
     def __init__(
@@ -47,25 +43,25 @@ class StreamPage(LocatePages):
         self.digests = digests
         self.ready: deque[Chunk] = deque()
         self.sources: dict[int, int] = {}
-        """Server → chunks that it delivered."""
+        """The number of chunks that each server delivered."""
         self.arrived_bytes = 0
-        """Also of chunks that are not whole yet."""
+        """The number of bytes received, including those of incomplete chunks."""
         self._span = span
         self._ready_max = ready_max
         self._is_held = False
         self._patience_s = patience_s
         self._reading: PageReading | None = None
         self.share: Share | None = None
-        """Of the line from the holder that is asked, the first of the page's."""
-        self._since_round = 0  # what was asked for before it is of another version
+        """This read's share of the send window to the current replica, the first in `page.holders`."""
+        self._since_round = 0  # requests of earlier rounds were for another version
         self._liars: set[int] = set()
-        """Holders that sent wrong bytes: what else comes from them is passed over."""
+        """Replicas that sent corrupt data. Their further replies are ignored."""
         self._doubted: set[int] = set()
-        """The same, also if they are asked again: what they bring is no progress until it is checked."""
+        """Replicas that ever sent corrupt data. Their replies count as progress only once verified."""
 
     @property
     def is_asked(self) -> bool:
-        """Whether all of it is under way or here, so that the caller may ask for more."""
+        """True if all bytes have been requested or received, so that the caller can start its next read."""
         return self._reading is not None and self._reading.is_asked
 
     def start(self, now: float) -> list[Send]:
@@ -98,7 +94,7 @@ class StreamPage(LocatePages):
             self._is_held = len(self.ready) >= self._ready_max
         sends = super().tick(now)
         if self._reading is not None and self.share is not None and (was_held or self.share.is_wanting):
-            # What others had under way has come meanwhile, or the caller has taken chunks.
+            # Other transfers have freed part of the window, or the caller has consumed chunks.
             sends += self._read_on(self._reading, self.share, now)
         return sends
 
@@ -112,10 +108,10 @@ class StreamPage(LocatePages):
             self.share = None
 
     def _begin(self, reading: PageReading, holder: int, now: float) -> list[Send]:
-        """Ask this holder from now on, also for what others were asked for."""
+        """Switch to this replica, and re-request from it everything that is in flight elsewhere."""
         reading.lost()
         self.let_go()
-        # After another lookup it may be the one that is left.
+        # After a new lookup, a replica that sent corrupt data may be the only one left.
         self._liars.discard(holder)
         self.share = share = Share(self.directory.line(holder))
         request = reading.digests_request
@@ -172,7 +168,7 @@ class StreamPage(LocatePages):
         if len(reading.ready) > ready:
             self.deadline = now + self._patience_s
             self.sources[holder] = self.sources.get(holder, 0) + len(reading.ready) - ready
-        # Where no holder was left, the next lookup is awaited.
+        # `share` is None if no replica is left and a new lookup is pending.
         return doubts + (self._read_on(reading, self.share, now) if self.share is not None else [])
 
     def hoped_until(self, tag: Any) -> float:
@@ -196,7 +192,7 @@ class StreamPage(LocatePages):
         return self.page.holders[:1] if self.page is not None else []
 
     def _leave(self, holder: int, now: float, why: str) -> list[Send]:
-        """The next holder goes on where this one stopped."""
+        """Give up on this replica and resume from the next, or repeat the lookup if none is left."""
         assert self.page is not None and self._reading is not None
         self.let_go()
         self.directory.complain(holder, now)

@@ -1,12 +1,9 @@
-"""Puts of several callers as one batch, of which each succeeds or fails by itself.
+"""Writes the pages of several callers as one batch, with a separate outcome for each caller.
 
-A batch is all or none. So where one is given up for a caller who has left or whose time is over, the others
-are put again without it; and one that is refused for what may be a single page is put again in halves. That
-is done only when it is certain that the batch will never be decided, so no call takes effect twice, and each
-time with fewer callers, so it ends. The pages of one call are never parted.
-
-What lives here: what a batch's end means for each caller. What must not: its steps (upload.py), and who is
-in it at first (joining.py).
+A batch is atomic. If it is aborted because one caller cancelled or timed out, the other callers are retried
+without that one. If it is rejected for a reason that may concern a single page, it is retried in halves. A
+retry happens only once the old batch is certain never to take effect, so no call takes effect twice. Each
+retry has fewer callers, so retries end. The pages of one call always stay together.
 """
 
 from collections.abc import Callable
@@ -31,20 +28,20 @@ from dws.errors import (
 )
 from dws.messages import Reserved
 
-#: What can be said of a batch though it holds of some of its callers alone.
+#: Errors that fail a whole batch but may be caused by only some of its callers.
 _OF_SOME: Final = (BadName, BadRequest, Full, NeverStored, OverBound, Refused)
-#: A caller with less time left hears why its batch failed: of another it would only hear that it is late.
+#: A caller with less time left gets the batch's error, because a retry would only report a timeout.
 _AGAIN_LEAST_S: Final = 0.1
 
 
 class Writer(Caller):
-    """Result: as of PutBatch."""
+    """A pending put call. Its result is a BatchResult."""
 
     items: list[PutItem]
     is_wanted: Callable[[], bool] | None
     on_end: Callable[[Caller], None] | None = None
     is_overdue = False
-    """Its time is over, and the balancer is asked what became of its batch."""
+    """True once the call has timed out and is waiting to learn the outcome of its batch."""
 
     def leave(self) -> None:
         super().leave()
@@ -57,8 +54,11 @@ class Writer(Caller):
 
 
 class SharedPut(Shared[Writer], PutBatch):
-    """No two writers put the same page. begin: has another operation run. ended: told when this one is over,
-    however it went, with the time of its last progress."""
+    """One batch with the pages of several callers. No two callers may write the same page.
+
+    `begin` starts a retry operation. `ended` is called with the time of the last progress when this batch
+    finishes, successfully or not.
+    """
 
     def __init__(
         self,
@@ -76,13 +76,13 @@ class SharedPut(Shared[Writer], PutBatch):
         super().__init__(directory, deadline, new_id, items, copies, patience_s=patience_s, keep_s=keep_s)
         self.serve(writers)
         self.writers = writers
-        """Whose pages are in it, be they still there or not."""
+        """All callers with pages in this batch, including those that have cancelled."""
         self.is_wanted = lambda: all(writer.waits for writer in writers)
         self._begin = begin
         self._ended = ended
 
     def _take_reserved(self, message: Any, now: float) -> list[Send]:
-        # Not only before the Commit: pages that need no bytes get their new end without one.
+        # Check here as well as before the Commit: unchanged pages get their new expiry without a Commit.
         if isinstance(message, Reserved) and not self.is_wanted():
             self._may_be_decided |= message.primary is None
             return self.unwanted(now) or self.abort()

@@ -1,11 +1,8 @@
-"""Reads of several callers as one operation: one Locate, and one Fetch for the pages of a server.
+"""Serves the reads of several callers with one Locate request, and one Fetch request per server.
 
-Each caller has its pages of one lookup, and has them as soon as its own are here. A page that is missing
-fails those who asked for it. Those whose page has no good holder go on in an operation of their own, so that
-the others neither wait nor read twice.
-
-What lives here: whose page is which. What must not: failover and digests (download.py), and when a lookup is
-sent (gathering.py).
+Each caller gets its pages from a single lookup, as soon as its own pages have arrived. A missing page fails
+only the callers that requested it. Callers whose page has no working replica move to a separate operation, so
+that the others neither wait nor read twice.
 """
 
 from collections import deque
@@ -22,15 +19,15 @@ from dws.errors import BadRequest
 from dws.limits import CHUNK_BYTES
 from dws.messages import Located, Stat, Stated
 
-#: Told server → pages that it has delivered since.
+#: A callback that receives the number of pages that each server has delivered since the last call.
 Served = Callable[[dict[int, int]], None]
 
 
 class Reader(Caller):
-    """Result: as of ReadPages."""
+    """A pending read or stat call. The result of a read is the same as that of ReadPages."""
 
     why = ""
-    """What was wrong with one of its pages."""
+    """The last error for one of this caller's pages."""
     small: dict[str, bytes]
     large: list[Page]
 
@@ -40,7 +37,11 @@ def names_of(callers: Iterable[Caller]) -> list[str]:
 
 
 class SharedRead(Shared[Reader], ReadPages):
-    """begin: has another operation run. remembered: where all pages are, if no lookup is needed."""
+    """One read operation for several callers.
+
+    `begin` starts a split-off operation. `remembered` holds cached locations of all pages, to skip the
+    lookup.
+    """
 
     def __init__(
         self,
@@ -53,7 +54,7 @@ class SharedRead(Shared[Reader], ReadPages):
         super().__init__(directory, max([reader.deadline for reader in readers]), [])
         self.serve(readers)
         self.is_looking = True
-        """Until the balancer has answered; a server that hangs must not hold up the next lookup."""
+        """True until the balancer replies. After that, a stalled server must not delay the next lookup."""
         self._patience_s = max([reader.patience_s for reader in readers])
         self._moved_at = -inf
         self._begin = begin
@@ -69,8 +70,6 @@ class SharedRead(Shared[Reader], ReadPages):
 
     def _remembered(self, now: float) -> list[Found] | None:
         return None if self._found is None else [self._found[name] for name in self._names]
-
-    # -- the lookup's answer -------------------------------------------------------------------
 
     def _take_located(self, message: Located, now: float) -> list[Send]:
         self.is_looking = False
@@ -109,10 +108,8 @@ class SharedRead(Shared[Reader], ReadPages):
                     reader.large.append(page)
         for reader in [reader for reader in self.callers if len(reader.large) == len(reader.names)]:
             reader.finish((reader.small, reader.large))
-        # Whoever wants little does not wait behind another's megabytes.
+        # Read small pages first, so that they do not wait behind another caller's megabytes.
         return super().located(sorted(pages, key=attrgetter("size")), now)
-
-    # -- pages ---------------------------------------------------------------------------------
 
     def _go_on(self, now: float) -> list[Send]:
         self._hand_out()
@@ -136,7 +133,7 @@ class SharedRead(Shared[Reader], ReadPages):
     def let_go(self) -> None:
         super().let_go()
         if self.finished:
-            # It is remembered for a while, and must not keep their pages.
+            # The coalescer keeps finished operations for a while, and they must not pin page data.
             self._wanted_by = {}
 
     def _readers_of(self, page: Page) -> list[Reader]:
@@ -166,7 +163,7 @@ class SharedRead(Shared[Reader], ReadPages):
         return super()._elsewhere(server, [page for page in pages if page.name not in lost], now, why)
 
     def _apart(self, readers: list[Reader]) -> "SharedRead":
-        """An operation that serves these alone, to be paused: this one, if there are no others."""
+        """Move these readers to a new operation and return it. Return `self` if they are the only ones."""
         if len(readers) == len(self.callers):
             return self
         for reader in readers:
@@ -176,14 +173,12 @@ class SharedRead(Shared[Reader], ReadPages):
         self._begin(apart)
         return apart
 
-    # -- time ----------------------------------------------------------------------------------
-
     def _moved(self, now: float) -> None:
         super()._moved(now)
         self._moved_at = now
 
     def end_of(self, caller: Reader) -> float:
-        # Others' bytes count too: on a slow line its own are behind them.
+        # Other callers' bytes count as progress, because on a slow link this caller's queue behind them.
         return max(caller.deadline, self._moved_at + caller.patience_s)
 
     def overdue(self, caller: Reader, now: float) -> list[Send]:
@@ -192,7 +187,7 @@ class SharedRead(Shared[Reader], ReadPages):
 
 
 class SharedStat(Shared[Reader], Call):
-    """One Stat for several callers. Result of each: a PageStat or None for each of its names."""
+    """One Stat request for several callers. Each caller gets a PageStat or None for each of its names."""
 
     is_looking = True
 

@@ -1,8 +1,4 @@
-"""Pages of a put that are made of spans of stored pages: none of their bytes pass through the client.
-
-What lives here: how spans are cut into Assemble messages, one under way at a time, and what the answers have
-told. What must not: where they are sent, and what a refusal means (upload.py).
-"""
+"""Server-side copy: builds a new page from byte ranges of stored pages, bypassing the client."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
@@ -12,7 +8,7 @@ from dws.messages import Assembled, AssemblePart, Span
 
 
 class SpanSource:
-    """What a PutItem has in place of a source of bytes."""
+    """A PutItem source that consists of byte ranges (spans) of stored pages."""
 
     rereadable = True
 
@@ -22,24 +18,24 @@ class SpanSource:
 
     @property
     def origin(self) -> tuple[str, int] | None:
-        """The page whose file the new one may share, if the span is all of it."""
+        """The (name, version) of a page whose file the new page can share if it is a full copy, or None."""
         first = self.spans[0]
         may_share = len(self.spans) == 1 and not first.start and first.end > INLINE_MAX_BYTES
         return (first.name, first.version) if may_share else None
 
 
 class SpanOutbox:
-    """The spans of one attempt to put a batch. sources: by the index of their page."""
+    """Splits the spans of one upload attempt into Assemble requests. `sources` is keyed by page index."""
 
     def __init__(self, sources: Mapping[int, SpanSource]) -> None:
         self.bytes_done = 0
         self.digests: dict[int, bytes] = {}
         self.is_asked = False
-        """Whether an Assemble is on the way."""
+        """True while an Assemble request is in flight. Only one is in flight at a time."""
         self._unsent = _parts(sources)
         self._before_bytes = 0
         self.parts = list(islice(self._unsent, ASSEMBLE_MAX_PARTS))
-        """To be named until they are staged; none: all are."""
+        """The parts to request until the server has staged them. Empty once all parts are staged."""
 
     def told(self, answer: Assembled) -> None:
         self.bytes_done = self._before_bytes + answer.done_bytes

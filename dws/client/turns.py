@@ -1,8 +1,8 @@
-"""Puts of one page take turns.
+"""A per-page write queue: concurrent puts of the same page run one after another.
 
-Of open batches that change the same page, each decision has all others confirm that they are still wanted
-(dws/balancer/batches.py): hundreds at once would cost their number squared. Nothing but speed rests on the
-turns, so a call is known by its first page alone, and goes out of turn when half of its time is over.
+When one of several open batches for a page commits, the balancer has all the others confirm that they are
+still wanted, so the cost is quadratic. The queue is only an optimization. A call is therefore keyed by its
+first page alone, and skips the queue once half of its timeout has passed.
 """
 
 from collections.abc import Callable
@@ -12,14 +12,14 @@ from math import inf
 
 from dws.client.caller import Caller
 
-#: Called with the time when a caller may go.
+#: Called with the current time when a queued put may start.
 Go = Callable[[float], None]
 
 
 class Turns:
     def __init__(self) -> None:
         self._lines: dict[str, dict[Caller, None]] = {}
-        """Page → who puts it, and who is to."""
+        """Maps a page name to its running and queued puts, in arrival order."""
         self._waiting: dict[Caller, Go] = {}
         self._due: list[tuple[float, int, Caller]] = []
         self._serial = count()
@@ -35,7 +35,7 @@ class Turns:
             heappush(self._due, (now + wait_s, next(self._serial), caller))
 
     def leave(self, caller: Caller) -> None:
-        """Its call is over, however it went."""
+        """Remove a finished or cancelled put, and schedule the next put of the same page."""
         line = self._lines[caller.names[0]]
         del line[caller]
         self._waiting.pop(caller, None)

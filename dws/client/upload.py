@@ -1,9 +1,4 @@
-"""Writing pages: one batch from its Reserve to its outcome.
-
-What lives here: the steps of a put and of a removal, what is sent again and
-where to. What must not: sockets, clocks, files (sources are handed in), and what
-an unclear end is called (outcome.py).
-"""
+"""Operations that put and remove pages. A put reserves servers, stages its bytes, and then commits."""
 
 from collections.abc import Callable, Iterable
 from math import inf
@@ -40,19 +35,19 @@ from dws.messages import (
 from patterns.line import Share
 
 _COMMIT_TIMEOUT_S: Final = 5.0
-#: A primary answers an Assemble twice a second, unless its disk holds it up.
+#: The primary server replies to an Assemble within half a second, unless its disk stalls.
 _ASSEMBLE_TIMEOUT_S: Final = 3.0
-#: For what the primary may forget, and is not waited for.
+#: The timeout of a request to discard staged data. The operation does not wait for the reply.
 _UNSTAGE_S: Final = 1.0
-#: Times that the primary may be silent, with nothing done in between, before another one is asked for.
+#: After this many timeouts in a row without progress, the client requests a different primary server.
 _TRIES_MAX: Final = 2
-#: What is sent to each of its servers at once, however slow the line may be.
+#: A batch up to this size is sent directly to all its servers, even on a slow link.
 _DIRECT_BYTES: Final = 16 * KIB
 _AGAIN_S: Final = 0.05
-#: Servers that a Reserve may name as those to avoid.
+#: The maximum length of the `avoid` list in a Reserve request.
 _AVOID_MAX: Final = 64
-#: A server that has not answered a small batch for so long, when others have made up for it, is avoided. A
-#: little less than the balancer waits before it has them do so.
+#: A server is penalized if it has not acknowledged a small batch for this long and others stored the batch
+#: instead. This is slightly less than the time after which the balancer assigns those other servers.
 _OWING_S: Final = 0.9
 
 
@@ -61,19 +56,20 @@ class Stored(Struct):
     skipped: list[str]
     copies: int
     new: list[str] | None = None
-    """Pages that were absent when the batch was placed; None: the balancer did not say."""
+    """The pages that did not exist when the batch began, or None if the balancer did not report them."""
 
 
 class PutBatch(Decided):
-    """One batch of pages. Result: Stored.
+    """Uploads one batch of pages atomically. The result is a BatchResult.
 
-    on_staged: called with the bytes staged so far; on_stored with the copies so far and those wanted (without
-        it the balancer is not asked for each).
-    direct: bring a small batch to its backups too.
-    keep_s: as of Reserve.
+    Args:
+        on_staged: Called with the number of bytes that the primary server has received.
+        on_stored: Called with the stored and the required number of copies. Costs extra requests.
+        direct: Send a small batch to the backup servers too, instead of having them copy it.
+        keep_s: The pages expire this long after the commit. 0 means never.
     """
 
-    # A Reserve alone makes nothing visible.
+    # A late Reserve is harmless, because it makes nothing visible by itself.
     places_at_once = True
 
     def __init__(
@@ -106,11 +102,11 @@ class PutBatch(Decided):
         self._committed = False
         self._direct = direct and not self._span_sources
         self._with_bytes = False
-        """Whether the Commit that is on the way brings the bytes itself."""
+        """True if the Commit request in flight carries the page data."""
         self._owing: dict[int, float] = {}
-        """Servers that were sent a Commit with bytes and have not answered → since when."""
+        """The send time of each unacknowledged Commit with data, by server."""
         self._seen = 0
-        """Copies that the caller was told of."""
+        """The number of copies last reported to `on_stored`."""
         self._placement = 0
         self._tries = 0
         self._met_full = False
@@ -134,7 +130,7 @@ class PutBatch(Decided):
         size_bytes = sum(item.size for item in self._items)
         direct = self._direct and all(item.source.rereadable for item in self._items)
         direct &= size_bytes <= _DIRECT_BYTES or self.directory.is_near
-        # Servers not reached lately: a wish, which is not repeated where the balancer has no others.
+        # Avoiding recently failed servers is optional: drop it after a refusal, as there may be no others.
         avoid = self._avoid if self._why else self._avoid.union(self.directory.avoid(now))
         request = self._reserve = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
@@ -157,7 +153,7 @@ class PutBatch(Decided):
         has_waited = self.waits_for_caller
         sends = self._stage_on(now) if has_waited else []
         if has_waited or self._has_read:
-            # However long a stream took to bring them: new bytes are progress, and that wait is no silence.
+            # Time spent waiting for a slow source does not count toward the idle timeout.
             self._has_read = False
             self._moved_at = now
         return sends + super().tick(now)
@@ -168,7 +164,7 @@ class PutBatch(Decided):
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
         if tag[0] == "reserved":
             return self._take_reserved(message, now)
-        # Of an earlier placement it is late: the primary or what it has is another now.
+        # Ignore replies from an earlier placement: the primary or its staged data has changed since.
         if self._outbox is None or tag[2] != self._placement:
             return []
         if tag[0] in ("committed", "backed"):
@@ -210,7 +206,7 @@ class PutBatch(Decided):
             self._share = None
 
     def give_up(self, error: DwsError, now: float) -> list[Send]:
-        # A batch that will not be committed ends here and now: neither answer is waited for.
+        # If no Commit was sent, fail at once, and send Abort and Unstage without waiting for replies.
         farewell = [] if self._may_be_decided or self._outbox is None else self.abort()
         return super().give_up(error, now) + farewell
 
@@ -218,8 +214,8 @@ class PutBatch(Decided):
         return super().abort() + self._unstage()
 
     def _unstage(self) -> list[Send]:
-        """What the primary was sent in vain it may drop now, not when it is tired of waiting. Once it was
-        told to commit, what becomes of the batch is the balancer's to say."""
+        """Return a request that has the primary server discard staged data before its own timeout. Return
+        none after a Commit, because only the balancer decides the outcome then."""
         primary = self._primary
         if primary is None or self._outbox is None or self._may_be_decided:
             return []
@@ -227,8 +223,8 @@ class PutBatch(Decided):
         return [Send(primary.number, Unstage(self._batch), tag, _UNSTAGE_S)]
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
-        """A page that was skipped, since it had these bytes, has others by now: that is no condition
-        of the caller's."""
+        """Handle a conflict. Retry if it only concerns pages that were skipped as unchanged and have changed
+        since, because the caller set no condition on those."""
         asked = {item.name for item in self._items if item.condition != ANY}
         if names and asked.isdisjoint(names) and self.can_repeat():
             return self.begin_anew(now)
@@ -238,15 +234,13 @@ class PutBatch(Decided):
         if self._outbox is not None:
             self._outbox.check()
 
-    # -- reserve -----------------------------------------------------------------------
-
     def _take_reserved(self, message: Any, now: float) -> list[Send]:
         if not isinstance(message, Reserved):
             return self.refused(message, now)
         if lack := self._lack(message):
             return self.give_up(Refused(f"{lack}: update it first"), now) or self.abort()
         if self._reserved is None and message.absent is not None:
-            # By the first answer: at a later one this batch itself may be visible.
+            # Use only the first reply: by a later one, this batch itself may have created the pages.
             self._new = [self._items[index].name for index in message.absent]
         self._reserved = message
         self._primary = message.primary
@@ -265,7 +259,7 @@ class PutBatch(Decided):
         return self._stage_on(now)
 
     def _lack(self, reserved: Reserved) -> str:
-        """Which node would pass over something that this batch asks for; empty if none would."""
+        """Describe the node that is too old for a feature of this batch, or return "" if there is none."""
         items, primary = self._items, reserved.primary
         if not reserved.knows_ends and (self._keep_s or any(item.expires for item in items)):
             return "the balancer is of an earlier release, in which no page expires"
@@ -277,8 +271,6 @@ class PutBatch(Decided):
             node = "the balancer" if reserved.level < SPANS_LEVEL else f"web server {primary.name}"
             return f"{node} is of an earlier release, in which no page is made of spans"
         return ""
-
-    # -- stage ---------------------------------------------------------------------------
 
     def _stage_on(self, now: float) -> list[Send]:
         outbox, primary, share = self._outbox, self._primary, self._share
@@ -338,7 +330,7 @@ class PutBatch(Decided):
         if not isinstance(message, Error) or message.code not in (TryAgain.code, Unreachable.code):
             return self._restage(message, now)
         if message.code == Unreachable.code and not self._met_unreachable:
-            # Another primary may reach the sources. If that does not either, they are waited for.
+            # Another primary may be able to reach the source pages. If that one fails too, keep retrying.
             self._met_unreachable = True
             self.directory.complain(self._primary.number, now)
             return self.place(now)
@@ -346,11 +338,11 @@ class PutBatch(Decided):
         return self.pause(now, message.retry_s or _AGAIN_S)
 
     def _restage(self, error: Any, now: float) -> list[Send]:
-        """The primary does not have what we thought: begin again, unless nothing can be read twice."""
+        """Handle an error from the primary server: restart the upload if possible, otherwise fail."""
         if not isinstance(error, Error):
             return self.give_up(DwsError(f"an unexpected answer: {type(error).__name__}"), now)
         if error.code == Full.code and not self._met_full and self.can_repeat():
-            # Its disk filled up since the balancer last heard of it; a second one that is full is no chance.
+            # The disk filled up after its last report to the balancer. Try one other server, then fail.
             self._met_full = True
             return self._place_elsewhere(now)
         if error.code not in (Stale.code, NotHeld.code):
@@ -381,7 +373,7 @@ class PutBatch(Decided):
             return self.place(now)
         if tag[0] == "committed":
             return self._commit(now, with_await=False)
-        # Its connection may have broken, with all that was under way.
+        # The connection may have broken and lost all messages in flight.
         line = self.directory.line_up(primary.number)
         line.reset()
         self.let_go()
@@ -390,12 +382,12 @@ class PutBatch(Decided):
         self._committed = False
         sends = self._stage_on(now)
         if self._tries >= _TRIES_MAX and not self._may_be_decided and not self.finished:
-            # A stream cannot go elsewhere, so it waits for its primary, but not for one that is gone.
+            # A stream cannot restart on another server. Keep waiting, but check that the primary is alive.
             sends.append(self.to_balancer(self._reserve, ("which primary", self._attempt, self._placement)))
         return sends
 
     def _take_primary(self, message: Any, now: float) -> list[Send]:
-        """The Reserve was repeated, only to hear whether the same life of the server still has the batch."""
+        """Handle the reply to a repeated Reserve: fail if the primary server restarted or was replaced."""
         primary = self._primary
         assert primary is not None
         named = message.primary if isinstance(message, Reserved) else None
@@ -410,8 +402,6 @@ class PutBatch(Decided):
         is_repeated = isinstance(answer, Reserved) and self._tries >= _TRIES_MAX and not self.can_repeat()
         return not is_repeated and super()._brings_on(answer)
 
-    # -- commit and outcome ------------------------------------------------------------------
-
     def _commit(self, now: float, with_await: bool = True) -> list[Send]:
         outbox, primary = self._outbox, self._primary
         assert outbox is not None and primary is not None
@@ -423,8 +413,11 @@ class PutBatch(Decided):
     def _commit_direct(
         self, outbox: Outbox, primary: ServerRef, backups: list[ServerRef], now: float
     ) -> list[Send]:
-        """A small batch, its bytes with it, to every server that is to store it. What becomes of it at the
-        backups is between them and the balancer, which has those copy it that do not report it."""
+        """Send a small batch with its data to the primary and all backup servers at once.
+
+        Replies from backups are not needed: if a backup does not report the batch, the balancer has it
+        copied.
+        """
         if not self.is_wanted():
             return self.unwanted(now)
         try:
@@ -439,7 +432,7 @@ class PutBatch(Decided):
         return sends + self.await_() + self._ask_for_news()
 
     def _ask_for_news(self) -> list[Send]:
-        """Of each copy. The end is told by an answer of its own, which is on its way as soon as it can be."""
+        """Return a request for replication progress. A separate Await gets the outcome without delay."""
         if self._on_stored is None:
             return []
         request = Await(self._batch, self._seen, NEWS_S, self._asked)
@@ -473,11 +466,11 @@ class PutBatch(Decided):
                 self._on_staged(sum(size for _, _, size, _ in outbox.described()))
             return []
         if isinstance(message, Error) and with_bytes and message.code in (NotHeld.code, TryAgain.code):
-            # Step by step, then: bytes first, which are passed over if they are there.
+            # Fall back to staging the data first. The server ignores bytes that it already has.
             self._committed = False
             return self.pause(now, message.retry_s or _AGAIN_S)
         if isinstance(message, Error) and message.code == NotHeld.code and not outbox.all_acknowledged:
-            # It overtook bytes that the primary had refused for now; it is sent again after them.
+            # The Commit overtook data that the primary had deferred. It is resent after that data.
             self._committed = False
             return []
         if isinstance(message, Error) and message.code == TryAgain.code:
@@ -503,8 +496,7 @@ class PutBatch(Decided):
 
     def settled(self, outcome: Outcome) -> None:
         reserved = self._reserved
-        # With no copies to make, the Reserve came again after its batch was decided: what was skipped
-        # is not known any more.
+        # `copies` is 0 if the Reserve was repeated after the commit. The skipped pages are unknown then.
         skip = reserved.skip if reserved is not None and reserved.copies else []
         copies = outcome.copies or (reserved.copies if reserved is not None else 0) or self._copies
         if self._on_stored is not None:
@@ -513,7 +505,7 @@ class PutBatch(Decided):
 
 
 class RemovePages(Decided):
-    """Take names out of the catalog, all or none. Result: how many there were."""
+    """Removes pages from the catalog atomically. The result is the number of pages that existed."""
 
     def __init__(
         self, directory: Directory, deadline: float, new_id: Callable[[], bytes], names: dict[str, int]
