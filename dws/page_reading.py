@@ -55,9 +55,9 @@ class PageReading:
         last = min(page.size, -(-end // CHUNK_BYTES) * CHUNK_BYTES)
         self._transfer = Transfer(last, CHUNK_BYTES, _CREDIT_BYTES, start - start % CHUNK_BYTES)
         self._pieces = Pieces(self._transfer)
-        self._whole: dict[int, tuple[Chunk, set[int]]] = {}
+        self._unverified: dict[int, tuple[Chunk, set[int]]] = {}
         """Complete chunks that wait for the digest list, by offset, with the servers that sent them."""
-        self._right: dict[int, Chunk] = {}
+        self._verified: dict[int, Chunk] = {}
 
     @property
     def done(self) -> bool:
@@ -93,33 +93,33 @@ class PageReading:
     def came(self, read: Read, data: Chunk, source: int) -> None:
         """Process the data of a Read reply. Raises WrongBytes if the data is corrupt."""
         if len(data) != read.length:
-            raise WrongBytes(f"{len(data)} bytes for {read.length} of {read.name}", source)
+            raise WrongBytes(f"received {len(data)} bytes instead of {read.length} for {read.name}", source)
         whole = self._pieces.came(read.offset, data, source)
         if whole is not None:
             offset, chunk, sources = whole
-            self._whole[offset] = chunk, sources
-            self._check_whole()
+            self._unverified[offset] = chunk, sources
+            self._verify_chunks()
 
     def take_digests(self, joined: bytes, source: int) -> None:
         """Process the page's list of chunk digests. Raises WrongBytes if it or a chunk is corrupt."""
-        is_long = len(joined) == -(-self._page.size // CHUNK_BYTES) * 32
-        if not is_long or blake3(joined).digest() != self._page.list_digest:
-            raise WrongBytes(f"wrong digest list of {self._page.name}", source)
+        has_right_length = len(joined) == -(-self._page.size // CHUNK_BYTES) * 32
+        if not has_right_length or blake3(joined).digest() != self._page.list_digest:
+            raise WrongBytes(f"wrong digest list for {self._page.name}", source)
         self.digests = joined
-        self._check_whole()
+        self._verify_chunks()
 
-    def _check_whole(self) -> None:
+    def _verify_chunks(self) -> None:
         if self.digests_request is not None:
             return
         wrong = None
-        while self._whole:
-            offset, (chunk, sources) = self._whole.popitem()
+        while self._unverified:
+            offset, (chunk, sources) = self._unverified.popitem()
             if blake3(chunk).digest() == self._digest(offset):
-                self._right[offset] = chunk
-                self.ready += [self._right.pop(each) for each in self._transfer.arrive(offset)]
+                self._verified[offset] = chunk
+                self.ready += [self._verified.pop(each) for each in self._transfer.arrive(offset)]
                 continue
             self._transfer.fail(offset)
-            text = f"wrong digest: the chunk at {offset} of {self._page.name}"
+            text = f"wrong digest: the chunk at offset {offset} of {self._page.name}"
             wrong = WrongBytes(text, sources.pop() if len(sources) == 1 else 0)
         if wrong is not None:
             raise wrong

@@ -45,9 +45,6 @@ Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 _Stored = TypeVar("_Stored")
 
 
-# -- names -------------------------------------------------------------------------------------------
-
-
 def state_name(site: str) -> str:
     return f"{site}{RELEASES_FOLDER}state"
 
@@ -61,9 +58,6 @@ def preview_path(site: str, release: "Release") -> str:
     return f"{quote(site)}{PREVIEW}{release.secret}"
 
 
-# -- manifests ---------------------------------------------------------------------------------------
-
-
 class File(Struct, frozen=True, array_like=True, gc=False):
     """A file in a release. Its content type is derived from its path, not from its blob."""
 
@@ -71,7 +65,7 @@ class File(Struct, frozen=True, array_like=True, gc=False):
     size: Annotated[int, Meta(ge=0)]
 
 
-class Manifest(Struct, frozen=True):
+class ReleaseManifest(Struct, frozen=True):
     """A release's file list, stored as the digests of its parts."""
 
     parts: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=_PARTS_MAX)]
@@ -83,7 +77,7 @@ class Manifest(Struct, frozen=True):
 
 def check_count(files: int) -> None:
     if files > FILES_MAX:
-        raise OverBound(f"a release has at most {FILES_MAX:,} files, and these are {files:,}")
+        raise OverBound(f"too many files for a release: {files:,} (limit: {FILES_MAX:,})")
 
 
 def pack_manifest(files: Mapping[str, File]) -> tuple[bytes, dict[bytes, bytes]]:
@@ -94,12 +88,12 @@ def pack_manifest(files: Mapping[str, File]) -> tuple[bytes, dict[bytes, bytes]]
     for path in sorted(files):
         parts[_part_index(path, len(parts))][path] = files[path]
     blobs = [msgspec.msgpack.encode(part) for part in parts]
-    manifest = msgspec.msgpack.encode(Manifest(tuple(blake3(blob).digest() for blob in blobs)))
+    manifest = msgspec.msgpack.encode(ReleaseManifest(tuple(blake3(blob).digest() for blob in blobs)))
     return blake3(manifest).digest(), {blake3(blob).digest(): blob for blob in (manifest, *blobs)}
 
 
-def read_manifest(data: bytes) -> Manifest:
-    return _read(data, Manifest, "a release's manifest")
+def read_manifest(data: bytes) -> ReleaseManifest:
+    return _read(data, ReleaseManifest, "a release's manifest")
 
 
 def read_part(data: bytes) -> dict[str, File]:
@@ -109,9 +103,6 @@ def read_part(data: bytes) -> dict[str, File]:
 
 def _part_index(path: str, parts: int) -> int:
     return crc32(path.encode()) % parts
-
-
-# -- the state ---------------------------------------------------------------------------------------
 
 
 class Release(Struct, frozen=True, omit_defaults=True):
@@ -205,10 +196,10 @@ class State(Struct, frozen=True):
         if number is None:
             number = self.current.previous if self.current else 0
             if not number:
-                raise Refused("no release was shown before this one")
+                raise Refused("cannot roll back: there is no previous release")
         release = self.kept_release(number)
         if not release.shown_at:
-            raise Refused(f"release {number} is a preview, and was never shown: `dws release` shows it")
+            raise Refused(f"cannot roll back to release {number}: it is a preview; use `dws release`")
         return self._switched(release, now)
 
     def restored(self, saved: "State", now: float) -> Self:
@@ -231,8 +222,8 @@ class State(Struct, frozen=True):
     def kept_release(self, number: int) -> Release:
         release = self.release(number)
         if release is None or release.is_retired:
-            there = ", ".join(str(each.number) for each in self.kept) or "none"
-            raise Refused(f"release {number} is not among those that are kept: {there}")
+            available = ", ".join(str(each.number) for each in self.kept) or "none"
+            raise Refused(f"release {number} is not available; available releases: {available}")
         return release
 
     def _switched(self, release: Release, now: float) -> Self:
@@ -266,9 +257,9 @@ def pack_state(state: State) -> bytes:
 
 def read_state(data: bytes) -> State:
     """Decode a state page. Raises IntegrityError if it is corrupt, or Refused if its format is newer."""
-    what = "the list of the site's releases"
+    what = "the site's release list"
     if (found := _read(data, _Versioned, what).format) != FORMAT:
-        raise Refused(f"{what} has format {found}, and this dws reads format {FORMAT}: upgrade it")
+        raise Refused(f"{what} has format {found}, but this dws version reads format {FORMAT}; upgrade dws")
     return _read(data, State, what)
 
 

@@ -20,7 +20,7 @@ from dws.messages import Error, Ping, Pong, Relay, encode
 SILENT_S: Final = 0.3
 AGAIN_S: Final = 0.2
 #: While a relay is in use, the interval between attempts to reach the leader directly.
-BACK_S: Final = 1.0
+DIRECT_RETRY_S: Final = 1.0
 #: The timeout of a probe. A balancer replies to a Ping immediately, so a later reply is useless.
 PING_S: Final = 1.0
 
@@ -41,15 +41,15 @@ class Balancers:
         """The latest explanation from a standby balancer of why there is no leader."""
         self._endpoints = list(endpoints)
         self._directory = directory
-        self._named = ""
+        self._reported_leader = ""
         """The leader according to a standby balancer. It may be missing from the configured endpoints."""
-        self._named_by: dict[str, str] = {}
+        self._leader_by_standby: dict[str, str] = {}
         """Maps each possible relay (a standby balancer that has replied) to the leader that it named."""
-        self._is_late = False
+        self._has_timed_out = False
         self._is_guess = False
         """True if `endpoint` is only the next entry in the list and has not claimed leadership."""
-        self._has_ping = False
-        self._back_at = 0.0
+        self._is_ping_pending = False
+        self._direct_retry_at = 0.0
 
     def know(self, endpoints: Sequence[str]) -> None:
         """Replace the configured endpoints with the result of resolving their host names."""
@@ -67,7 +67,7 @@ class Balancers:
     @property
     def others(self) -> list[str]:
         """The endpoints of all known balancers except the presumed leader."""
-        known = dict.fromkeys([self._named, *self._endpoints])
+        known = dict.fromkeys([self._reported_leader, *self._endpoints])
         return [each for each in known if each and each != self.endpoint]
 
     def looks(self) -> list[tuple[str, Ping | Relay]]:
@@ -78,21 +78,21 @@ class Balancers:
         # Probe the silent balancer too: if it replies, it is only slow with the other requests. Its probe is
         # sent first, so even on a slow link its reply arrives before a relayed one.
         looks: list[tuple[str, Ping | Relay]] = [(endpoint, Ping()) for endpoint in [self.endpoint, *others]]
-        if self._has_ping:
-            looks += [(endpoint, _RELAYED_PING) for endpoint in self._named_by]
-        self._has_ping = True
+        if self._is_ping_pending:
+            looks += [(endpoint, _RELAYED_PING) for endpoint in self._leader_by_standby]
+        self._is_ping_pending = True
         return looks
 
     def looks_back(self, now: float) -> list[tuple[str, Ping | Relay]]:
         """Return periodic probes that check whether a relay is still needed. Call this on every send."""
-        if not self.relay or now < self._back_at:
+        if not self.relay or now < self._direct_retry_at:
             return []
-        self._back_at = now + BACK_S
+        self._direct_retry_at = now + DIRECT_RETRY_S
         return [(self.endpoint, Ping()), (self.relay, Ping())]
 
     def late(self) -> None:
         """Record that a request to the current balancer timed out."""
-        self._is_late = True
+        self._has_timed_out = True
 
     def answered(self, endpoint: str, answer: Any, look: Ping | Relay | None = None) -> bool:
         """Process the reply to a probe, or any Error reply whose `leader` is not None.
@@ -101,61 +101,61 @@ class Balancers:
         switch after an Error returns False, because each failed request is retried after its `retry_s`.
         """
         if type(look) is Relay:
-            return self._relayed(endpoint, answer)
+            return self._on_relayed_reply(endpoint, answer)
         if type(answer) is Pong:
-            return self._leads(endpoint, answer.epoch)
+            return self._on_leader_reply(endpoint, answer.epoch)
         if type(answer) is Error and answer.leader is not None:
-            self._stands_by(endpoint, answer.leader)
+            self._on_standby_reply(endpoint, answer.leader)
             self.why_leaderless = "" if answer.leader else answer.text
         return False
 
-    def _relayed(self, endpoint: str, answer: Any) -> bool:
+    def _on_relayed_reply(self, endpoint: str, answer: Any) -> bool:
         """Process the reply to a relayed Ping. Return True if `endpoint` became the relay."""
-        leader = self._named_by.get(endpoint)
-        if type(answer) is not Pong or leader is None or not self._has_ping or self._is_earlier(answer.epoch):
+        leader = self._leader_by_standby.get(endpoint)
+        if type(answer) is not Pong or leader is None or not self._is_ping_pending or self._is_deposed(answer.epoch):
             return False
         self._directory.epoch = answer.epoch
-        self._go_to(leader, endpoint)
+        self._switch_to(leader, endpoint)
         return True
 
-    def _is_earlier(self, epoch: int) -> bool:
+    def _is_deposed(self, epoch: int) -> bool:
         """Return True if a leader with this epoch has been replaced and does not know it yet."""
-        return epoch < self._directory.epoch and not self._is_late
+        return epoch < self._directory.epoch and not self._has_timed_out
 
-    def _leads(self, endpoint: str, epoch: int) -> bool:
+    def _on_leader_reply(self, endpoint: str, epoch: int) -> bool:
         if endpoint in (self.endpoint, self.relay):
             # The leader is reachable directly. Requests that were already relayed will still get replies.
             self.endpoint, self.relay = endpoint, ""
-            self._has_ping = self._is_guess = False
+            self._is_ping_pending = self._is_guess = False
             return False
         # The same epoch means the same leader under another address, and an older epoch means a deposed
         # leader. Switch to it only if the current balancer timed out, or if the current one is a guess made
         # during an etcd election and the old leader has kept its role.
         leads_on = self._is_guess and epoch == self._directory.epoch
-        if epoch <= self._directory.epoch and not self._is_late and not leads_on:
+        if epoch <= self._directory.epoch and not self._has_timed_out and not leads_on:
             return False
         self._directory.epoch = epoch
-        self._go_to(endpoint)
+        self._switch_to(endpoint)
         return True
 
-    def _stands_by(self, endpoint: str, leader: str) -> None:
-        self._named = "" if leader == endpoint or endpoint_fault(leader) else leader
-        is_as_known = bool(self.relay) and self._named == self.endpoint
+    def _on_standby_reply(self, endpoint: str, leader: str) -> None:
+        self._reported_leader = "" if leader == endpoint or endpoint_fault(leader) else leader
+        is_as_known = bool(self.relay) and self._reported_leader == self.endpoint
         if endpoint == self.asked and not is_as_known:
-            self._go_to(self._named or self._next(endpoint))
-            self._is_guess = not self._named
+            self._switch_to(self._reported_leader or self._next(endpoint))
+            self._is_guess = not self._reported_leader
         self.others_stand_by = True
-        if self._named:
-            self._named_by[endpoint] = self._named
+        if self._reported_leader:
+            self._leader_by_standby[endpoint] = self._reported_leader
         else:
-            self._named_by.pop(endpoint, None)
+            self._leader_by_standby.pop(endpoint, None)
 
-    def _go_to(self, endpoint: str, relay: str = "") -> None:
+    def _switch_to(self, endpoint: str, relay: str = "") -> None:
         self.endpoint = endpoint
         self.relay = relay
-        self.others_stand_by = self._is_late = self._is_guess = self._has_ping = False
+        self.others_stand_by = self._has_timed_out = self._is_guess = self._is_ping_pending = False
         self.why_leaderless = ""
-        self._named_by.clear()
+        self._leader_by_standby.clear()
 
     def _next(self, endpoint: str) -> str:
         """Return the configured endpoint after `endpoint`, or the first one if `endpoint` is not listed."""

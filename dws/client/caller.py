@@ -17,7 +17,7 @@ from dws.limits import MIB
 CALLERS_MAX: Final = 65_536
 CALLERS_MAX_BYTES: Final = 256 * MIB
 
-Told = Callable[["Caller"], None]
+OnDone = Callable[["Caller"], None]
 
 
 class Callers:
@@ -30,9 +30,9 @@ class Callers:
 
     def add(self, caller: "Caller", size_bytes: int) -> None:
         if len(self.open) >= CALLERS_MAX:
-            raise TryAgain(f"{CALLERS_MAX:,} calls of this client are under way, the bound")
+            raise TryAgain(f"too many pending calls (limit: {CALLERS_MAX:,} per client); retry later")
         if self.size_bytes + size_bytes > CALLERS_MAX_BYTES:
-            raise TryAgain(f"this client has {CALLERS_MAX_BYTES:,} bytes of small pages to put, the bound")
+            raise TryAgain(f"too many pending writes (limit: {CALLERS_MAX_BYTES:,} bytes); retry later")
         self.open[caller] = size_bytes
         self.size_bytes += size_bytes
 
@@ -53,20 +53,20 @@ class Caller:
     """The operation that serves this call, or None while the call is queued."""
 
     def __init__(
-        self, among: Callers, names: list[str], patience_s: float, now: float, told: Told, size_bytes: int = 0
+        self, pending: Callers, names: list[str], patience_s: float, now: float, on_done: OnDone, size_bytes: int = 0
     ) -> None:
-        among.add(self, size_bytes)
+        pending.add(self, size_bytes)
         self.names = names
         self.began = now
         self.deadline = now + patience_s
         self.patience_s = patience_s
-        self._among = among
-        self._told = told
+        self._pending = pending
+        self._on_done = on_done
 
     def finish(self, result: Any) -> None:
         self.result = result
         self.leave()
-        self._told(self)
+        self._on_done(self)
 
     def fail(self, error: DwsError) -> None:
         # Each caller gets its own copy, because raising an exception adds to its traceback.
@@ -75,7 +75,7 @@ class Caller:
 
     def leave(self) -> None:
         self.finished = True
-        self._among.remove(self)
+        self._pending.remove(self)
         self.move_to(None)
 
     def move_to(self, operation: "Shared[Any] | None") -> None:
@@ -99,7 +99,7 @@ class Shared(Operation, Generic[AnyCaller]):
         self.callers: dict[AnyCaller, None] = {}
         for caller in callers:
             caller.move_to(self)
-        self._review_at = -inf
+        self._next_timeout_at = -inf
         """No caller times out before this time."""
 
     def end_of(self, caller: AnyCaller) -> float:
@@ -111,16 +111,16 @@ class Shared(Operation, Generic[AnyCaller]):
         return []
 
     def wake_at(self) -> float:
-        return min(max(self._review_at, self.began), super().wake_at())
+        return min(max(self._next_timeout_at, self.began), super().wake_at())
 
     def tick(self, now: float) -> list[Send]:
         sends = []
-        if now >= self._review_at and not self.finished:
+        if now >= self._next_timeout_at and not self.finished:
             ends = {caller: self.end_of(caller) for caller in self.callers}
             for caller in [caller for caller, end in ends.items() if now >= end]:
                 sends += self.overdue(caller, now)
                 ends[caller] = inf if caller.finished else self.end_of(caller)
-            self._review_at = min(ends.values(), default=inf)
+            self._next_timeout_at = min(ends.values(), default=inf)
             if not self.callers:
                 self.fail(self.late())
         return sends + super().tick(now)

@@ -10,7 +10,7 @@ from typing import Any, Final
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.client.locations import Asked, Found
+from dws.client.locations import HOLDERS, Asked, Found
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable, from_code
 from dws.limits import CHUNK_BYTES
@@ -30,11 +30,11 @@ from patterns.line import LATE_S, Share
 
 _FETCH_PAGES: Final = 500
 #: The timeout of a corruption report. The read does not wait for the reply.
-_DOUBT_S: Final = 1.0
+_REPORT_TIMEOUT_S: Final = 1.0
 #: The backoff step and the maximum backoff between lookups that found no working replica.
-_AGAIN_S: Final = 0.05
-_AGAIN_MAX_S: Final = 1.0
-NOT_IN_SYNC: Final = "servers that may hold the page are not in sync yet"
+_BACKOFF_S: Final = 0.05
+_BACKOFF_MAX_S: Final = 1.0
+NOT_IN_SYNC: Final = "the servers that may store the page are not in sync with the balancer yet"
 
 
 class Page(Struct, gc=False):
@@ -96,8 +96,8 @@ class LocatePages(Operation):
                 return self.pause(now, message.retry_s)
             self.fail(from_code(message.code, message.text))
             return []
-        if not self._is_answer(message):
-            self.fail(BadRequest("the balancer answered a lookup with something else"))
+        if not self._is_valid_reply(message):
+            self.fail(BadRequest("the balancer sent an unexpected reply to a page lookup"))
             return []
         self.directory.learn(message)
         if self.directory.locations is not None:
@@ -120,14 +120,15 @@ class LocatePages(Operation):
     def _pages(self, found: Any) -> list[Page]:
         return [Page(name, *each) for name, each in zip(self._names, found, strict=True)]
 
-    def _is_answer(self, message: Any) -> bool:
+    def _is_valid_reply(self, message: Any) -> bool:
         if not isinstance(message, Located) or len(message.pages) != len(self._names):
             return False
         if message.later:
             later = {each.index for each in message.later}
-            unheld = {index for index, page in enumerate(message.pages) if page is not None and not page[4]}
+            pages = enumerate(message.pages)
+            unheld = {index for index, page in pages if page is not None and not page[HOLDERS]}
             return max(later) < len(self._names) and unheld <= later
-        return all(page is None or page[4] for page in message.pages)
+        return all(page is None or page[HOLDERS] for page in message.pages)
 
     def unanswered(self, tag: Any, now: float) -> list[Send]:
         if tag[1] != self._round:
@@ -140,7 +141,7 @@ class LocatePages(Operation):
         self.let_go()
         self._why = why
         self._round += 1
-        return self.pause(now, min(_AGAIN_MAX_S, _AGAIN_S * self._round))
+        return self.pause(now, min(_BACKOFF_MAX_S, _BACKOFF_S * self._round))
 
     def outdated(self, now: float) -> list[Send]:
         """Repeat the lookup at once because a cached location was stale. The server is not penalized."""
@@ -163,7 +164,7 @@ class LocatePages(Operation):
         return []
 
 
-class _Source(Struct, gc=False):
+class _ServerQueue(Struct, gc=False):
     """The pages to read from one server."""
 
     share: Share
@@ -185,7 +186,7 @@ class ReadPages(LocatePages):
         self._most_bytes = 0
         self._got: dict[str, bytes] = {}
         self._large: list[Page] = []
-        self._sources: dict[int, _Source] = {}
+        self._sources: dict[int, _ServerQueue] = {}
         self._fetching: dict[int, tuple[int, list[Page]]] = {}
         """Maps the serial number of each in-flight Fetch request to its server and pages."""
         self._serial = 0
@@ -221,7 +222,7 @@ class ReadPages(LocatePages):
         server = page.holders[0]
         source = self._sources.get(server)
         if source is None:
-            source = self._sources[server] = _Source(Share(self.directory.line(server)), deque())
+            source = self._sources[server] = _ServerQueue(Share(self.directory.line(server)), deque())
         source.pages.append(page)
 
     def _go_on(self, now: float) -> list[Send]:
@@ -238,7 +239,7 @@ class ReadPages(LocatePages):
             self.finish((self._got, self._large))
         return sends
 
-    def _ask_for_whole(self, server: int, source: _Source, now: float) -> Send:
+    def _ask_for_whole(self, server: int, source: _ServerQueue, now: float) -> Send:
         """Return one Fetch request for as many of the server's queued pages as fit in a reply."""
         share, pages = source.share, source.pages
         piece_bytes = share.line.piece_bytes
@@ -256,7 +257,7 @@ class ReadPages(LocatePages):
         tag = "fetched", self._round, server, share, now, self._serial, size_bytes
         return Send(server, request, tag, share.line.patience_s)
 
-    def _ask_in_pieces(self, server: int, source: _Source, now: float) -> list[Send]:
+    def _ask_in_pieces(self, server: int, source: _ServerQueue, now: float) -> list[Send]:
         page, share = source.pages[0], source.share
         _, reading = self._readings.setdefault(page.name, (page, PageReading(page)))
         sends = [
@@ -280,7 +281,7 @@ class ReadPages(LocatePages):
             return []  # the pages were already requested from another server
         _, group = self._fetching.pop(serial)
         if not isinstance(message, Fetched) or len(message.sizes) != len(group):
-            return self._elsewhere(server, group, now, "an unexpected answer")
+            return self._elsewhere(server, group, now, "unexpected reply")
         begin = delivered = 0
         got = self._got
         bad: list[Page] = []
@@ -303,15 +304,15 @@ class ReadPages(LocatePages):
                 begin += size
         if delivered:
             self.sources[server] = self.sources.get(server, 0) + delivered
-            self._came(begin, now)
+            self._count_received(begin, now)
         if bad and not wrong and self._is_remembered:
             return self.outdated(now)
         if bad:
-            why = self._why or f"not held by {self.directory.name(server)}"
+            why = self._why or f"no copy on {self.directory.name(server)}"
             return doubt(server, wrong) + self._elsewhere(server, bad, now, why)
         return self._go_on(now)
 
-    def _came(self, size_bytes: int, now: float) -> None:
+    def _count_received(self, size_bytes: int, now: float) -> None:
         self.come_bytes += size_bytes
         if self.come_bytes > self._most_bytes:
             self._most_bytes = self.come_bytes
@@ -333,7 +334,7 @@ class ReadPages(LocatePages):
         if not isinstance(message, ReadData):
             if is_asked and self._is_remembered:
                 return self.outdated(now)
-            why = f"not held by {self.directory.name(server)}"
+            why = f"no copy on {self.directory.name(server)}"
             return self._elsewhere(server, [page], now, why) if is_asked else self._go_on(now)
         try:
             reading.came(read, data, server)
@@ -343,7 +344,7 @@ class ReadPages(LocatePages):
                 return self._go_on(now)
             self._was_wrong(page, f"{wrong} from {self.directory.name(server)}")
             return doubt(server, [page]) + self._elsewhere(server, [page], now, self._why)
-        self._came(len(data), now)
+        self._count_received(len(data), now)
         if reading.done:
             del self._readings[page.name]
             self._got[page.name] = bytes(reading.ready.popleft())
@@ -367,9 +368,9 @@ class ReadPages(LocatePages):
         server, source = tag[2], self._sources.get(tag[2])
         if source is None or source.share is not tag[3]:
             return []
-        return self._leave(server, source, now)
+        return self._abandon_server(server, source, now)
 
-    def _leave(self, server: int, source: _Source, now: float) -> list[Send]:
+    def _abandon_server(self, server: int, source: _ServerQueue, now: float) -> list[Send]:
         """Give up on a server that stopped replying, and request its pages from other replicas."""
         self._silent[server] = None
         source.share.line.reset()
@@ -408,8 +409,8 @@ def not_found(names: list[str]) -> NotFound:
 
 
 def not_held(name: str, later: Later) -> Unavailable:
-    where = f"; last on {later.last}" if later.last else ""
-    return Unavailable(f"{name}: no live server holds it{where}")
+    where = f"; last seen on {later.last}" if later.last else ""
+    return Unavailable(f"{name}: no live server has a copy{where}")
 
 
 def doubt(server: int, pages: list[Page]) -> list[Send]:
@@ -417,4 +418,4 @@ def doubt(server: int, pages: list[Page]) -> list[Send]:
     if not pages:
         return []
     message = Doubt([(page.name, page.version) for page in pages])
-    return [Send(server, message, ("doubted", -1, 0, None, 0.0), _DOUBT_S)]
+    return [Send(server, message, ("doubted", -1, 0, None, 0.0), _REPORT_TIMEOUT_S)]

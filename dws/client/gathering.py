@@ -14,7 +14,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from dws.client.caller import Caller, Callers, Shared, Told
+from dws.client.caller import Caller, Callers, Shared, OnDone
 from dws.client.joining import SMALL_MAX_BYTES, Joining
 from dws.client.locations import Found, Locations
 from dws.client.operation import Directory, Operation
@@ -28,7 +28,7 @@ from dws.messages import ANY
 from dws.names import check_sendable
 
 #: With this many lookups in flight, the next lookup is delayed.
-_LOOKUPS: Final = 2
+_LOOKUPS_IN_FLIGHT: Final = 2
 #: The maximum delay of a lookup, in seconds and as a fraction of the caller's timeout.
 LOOKUP_WAIT_S: Final = 0.02
 _WAIT_SHARE: Final = 0.1
@@ -36,7 +36,7 @@ _WAIT_SHARE: Final = 0.1
 #: and including them saves a third of the CPU time per page. A longer wait would stall on a slow server.
 ROUND_S: Final = 0.003
 #: A put with a shorter timeout is not batched: it cannot wait, and its timeout would abort the shared batch.
-_HURRIED_S: Final = 1.0
+_BATCHING_MIN_TIMEOUT_S: Final = 1.0
 
 
 def can_share(items: list[PutItem]) -> bool:
@@ -55,7 +55,7 @@ def can_share(items: list[PutItem]) -> bool:
     )
 
 
-class _Lookups:
+class _LookupQueue:
     """A queue of callers that wait for one kind of balancer request (Locate or Stat)."""
 
     def __init__(self, make: Callable[[list[Reader]], SharedRead | SharedStat]) -> None:
@@ -77,7 +77,7 @@ class _Lookups:
         sent = self._sent
         if not sent or not sent[-1].callers:
             return self._waiting[0].began
-        if len(sent) == _LOOKUPS and all(each.is_looking and each.callers for each in sent):
+        if len(sent) == _LOOKUPS_IN_FLIGHT and all(each.is_looking and each.callers for each in sent):
             return self._latest_at
         return min(self._latest_at, self._sent_at + ROUND_S)
 
@@ -85,18 +85,18 @@ class _Lookups:
         if now < self.wake_at():
             return []
         groups: list[list[Reader]] = []
-        room = -1
+        free_names = -1
         while self._waiting:
             reader = self._waiting.popleft()
             if not reader.finished:
-                if len(reader.names) > room:
+                if len(reader.names) > free_names:
                     groups.append([])
-                    room = LOCATE_MAX_NAMES
+                    free_names = LOCATE_MAX_NAMES
                 groups[-1].append(reader)
-                room -= len(reader.names)
+                free_names -= len(reader.names)
         self._latest_at, self._sent_at = inf, now
         lookups = [self._make(group) for group in groups]
-        self._sent = (self._sent + lookups)[-_LOOKUPS:]
+        self._sent = (self._sent + lookups)[-_LOOKUPS_IN_FLIGHT:]
         return lookups
 
 
@@ -113,33 +113,33 @@ class Gathering:
         self._ready: list[Shared[Any]] = []
         self._read = partial(SharedRead, directory, begin=self._ready.append, served=served)
         self._put = partial(SharedPut, directory, new_id, begin=self._ready.append)
-        self._reads = _Lookups(self._read)
-        self._stats = _Lookups(partial(SharedStat, directory))
-        self._recalling: list[Reader] = []
+        self._reads = _LookupQueue(self._read)
+        self._stats = _LookupQueue(partial(SharedStat, directory))
+        self._maybe_cached: list[Reader] = []
         """Readers whose page locations may be cached."""
-        self._turns = Turns()
+        self._write_queue = Turns()
         self._puts: dict[tuple[int, float], Joining[Writer]] = {}
         """One batcher per (copies, keep_s), because all pages of a batch share these settings."""
 
-    def get(self, names: list[str], timeout_s: float, now: float, told: Told) -> Caller:
+    def get(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
         """Queue an atomic read of up to LOCATE_MAX_NAMES distinct pages, with the result of ReadPages."""
-        reader = self._reader(names, timeout_s, now, told)
+        reader = self._reader(names, timeout_s, now, on_done)
         if self._directory.locations is None:
             self._reads.offer(reader)
         else:
-            self._recalling.append(reader)
+            self._maybe_cached.append(reader)
         return reader
 
-    def stat(self, names: list[str], timeout_s: float, now: float, told: Told) -> Caller:
+    def stat(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
         """Queue a stat of up to LOCATE_MAX_NAMES pages. The result has a PageStat or None for each."""
-        reader = self._reader(names, timeout_s, now, told)
+        reader = self._reader(names, timeout_s, now, on_done)
         self._stats.offer(reader)
         return reader
 
-    def _reader(self, names: list[str], timeout_s: float, now: float, told: Told) -> Reader:
+    def _reader(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Reader:
         # A name that cannot be encoded would fail every caller that shares the request.
         check_sendable(names)
-        return Reader(self._callers, names, timeout_s, now, told)
+        return Reader(self._callers, names, timeout_s, now, on_done)
 
     def put(
         self,
@@ -149,18 +149,18 @@ class Gathering:
         deadline: float,
         patience_s: float,
         now: float,
-        told: Told,
+        on_done: OnDone,
         is_wanted: Callable[[], bool] | None = None,
     ) -> Caller:
         """Queue an atomic write of pages that pass `can_share`. See PutBatch for arguments and result."""
         size_bytes = sum(item.size for item in items)
-        writer = Writer(self._callers, [item.name for item in items], patience_s, now, told, size_bytes)
+        writer = Writer(self._callers, [item.name for item in items], patience_s, now, on_done, size_bytes)
         writer.items, writer.deadline, writer.is_wanted = items, deadline, is_wanted
-        if min(patience_s, deadline - now) < _HURRIED_S:
+        if min(patience_s, deadline - now) < _BATCHING_MIN_TIMEOUT_S:
             self._ready.append(self._put([writer], copies, keep_s))
         else:
-            writer.on_end = self._turns.leave
-            self._turns.enter(writer, partial(self._join, writer, size_bytes, copies, keep_s), now)
+            writer.on_end = self._write_queue.leave
+            self._write_queue.enter(writer, partial(self._join, writer, size_bytes, copies, keep_s), now)
         return writer
 
     def _join(self, writer: Writer, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
@@ -183,9 +183,9 @@ class Gathering:
 
     def wake_at(self) -> float:
         """Return the earliest time at which `due` has work to do."""
-        if self._ready or self._recalling:
+        if self._ready or self._maybe_cached:
             return 0.0
-        wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._turns.wake_at())
+        wake_at = min(self._reads.wake_at(), self._stats.wake_at(), self._write_queue.wake_at())
         for joining in self._puts.values():
             if len(joining):
                 wake_at = min(wake_at, joining.wake_at())
@@ -194,12 +194,12 @@ class Gathering:
     def due(self, now: float) -> list[Operation]:
         """Return the operations that should start now."""
         if self._directory.locations is not None:
-            self._recall(self._directory.locations, now)
+            self._start_cached_reads(self._directory.locations, now)
         due: list[Operation] = [operation for operation in self._ready if operation.callers]
         self._ready.clear()
         due += self._reads.take(now)
         due += self._stats.take(now)
-        self._turns.tick(now)
+        self._write_queue.tick(now)
         for (copies, keep_s), joining in self._puts.items():
             while batch := joining.take(now):
                 ended = partial(joining.ended, len(batch))
@@ -212,19 +212,19 @@ class Gathering:
                     ended(now)
         return due
 
-    def _recall(self, locations: Locations, now: float) -> None:
+    def _start_cached_reads(self, locations: Locations, now: float) -> None:
         """Start the reads whose locations are cached, and queue the others for a lookup."""
         readers: list[Reader] = []
         remembered: dict[str, Found] = {}
-        for reader in self._recalling:
+        for reader in self._maybe_cached:
             # If the cached locations are stale, all these names must fit in one lookup.
-            has_room = len(remembered) + len(reader.names) <= LOCATE_MAX_NAMES
-            found = locations.find(reader.names, now) if has_room else None
+            fits = len(remembered) + len(reader.names) <= LOCATE_MAX_NAMES
+            found = locations.find(reader.names, now) if fits else None
             if found is None:
                 self._reads.offer(reader)
             elif not reader.finished:
                 readers.append(reader)
                 remembered.update(zip(reader.names, found, strict=True))
-        self._recalling.clear()
+        self._maybe_cached.clear()
         if readers:
             self._ready.append(self._read(readers, remembered=remembered))

@@ -16,7 +16,7 @@ from dws.limits import BATCH_MAX_PAGES, DIRECT_MAX_BYTES, MIB
 
 Upload = TypeVar("Upload")
 
-_AT_ONCE: Final = 2
+_BATCHES_IN_FLIGHT: Final = 2
 #: The longest time that an upload waits for an earlier batch to finish.
 HELD_UP_S: Final = 0.1
 #: The longest time to wait for the next upload of a client that just got its reply.
@@ -39,7 +39,7 @@ class Joining(Generic[Upload]):
         self._waiting: deque[_Waiting[Upload]] = deque()
         self._batches = self._uploads = 0  # in flight
         self._ended_at = -inf
-        self._answered = 0
+        self._expected = 0
         """The number of uploads expected soon: those that just finished, minus those that arrived since."""
 
     def __len__(self) -> int:
@@ -52,7 +52,7 @@ class Joining(Generic[Upload]):
     def offer(self, names: list[str], size_bytes: int, upload: Upload, now: float) -> None:
         """Queue an upload. Its pages stay together, so they must fit in a batch and in SMALL_MAX_BYTES."""
         self._waiting.append(_Waiting(names, size_bytes, now, upload))
-        self._answered = max(0, self._answered - 1)
+        self._expected = max(0, self._expected - 1)
 
     def take(self, now: float) -> list[Upload]:
         """Return the uploads of the next batch if it is due, in arrival order and with no page twice."""
@@ -60,16 +60,16 @@ class Joining(Generic[Upload]):
             return []
         names: set[str] = set()
         uploads: list[Upload] = []
-        room_bytes = JOINED_MAX_BYTES
-        share = self._share
-        while self._waiting and len(uploads) < share:
+        free_bytes = JOINED_MAX_BYTES
+        target_size = self._target_size
+        while self._waiting and len(uploads) < target_size:
             first = self._waiting[0]
-            is_full = first.size_bytes > room_bytes or len(names) + len(first.names) > BATCH_MAX_PAGES
+            is_full = first.size_bytes > free_bytes or len(names) + len(first.names) > BATCH_MAX_PAGES
             if is_full or not names.isdisjoint(first.names):
                 break
             self._waiting.popleft()
             names.update(first.names)
-            room_bytes -= first.size_bytes
+            free_bytes -= first.size_bytes
             uploads.append(first.upload)
         self._batches += 1
         self._uploads += len(uploads)
@@ -80,19 +80,19 @@ class Joining(Generic[Upload]):
         self._batches -= 1
         self._uploads -= uploads
         if now >= self._ended_at + BACK_S:
-            self._answered = 0  # clients that have not uploaded again by now are no longer expected
-        self._answered += uploads
+            self._expected = 0  # clients that have not uploaded again by now are no longer expected
+        self._expected += uploads
         self._ended_at = now
 
     def wake_at(self) -> float:
         """Return the start time of the next batch. At least one upload must be queued."""
-        if self._batches >= _AT_ONCE:
+        if self._batches >= _BATCHES_IN_FLIGHT:
             return self._waiting[0].since + HELD_UP_S
-        if len(self._waiting) < self._share:
+        if len(self._waiting) < self._target_size:
             return self._ended_at + BACK_S
         return self._waiting[0].since
 
     @property
-    def _share(self) -> int:
+    def _target_size(self) -> int:
         """The target number of uploads per batch: an equal share of all current and expected uploads."""
-        return -(-(self._uploads + len(self._waiting) + self._answered) // _AT_ONCE)
+        return -(-(self._uploads + len(self._waiting) + self._expected) // _BATCHES_IN_FLIGHT)

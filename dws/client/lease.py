@@ -30,8 +30,8 @@ IDLE_S: Final = 10.0
 #: How long a location is cached. Replicas move, and hot pages gain replicas, without any invalidation.
 LOCATION_S: Final = 5.0
 #: The retry backoff after a failure, and after a permanent refusal.
-_AGAIN_S: Final = 0.5
-_REFUSED_S: Final = 60.0
+_RETRY_S: Final = 0.5
+_REFUSED_RETRY_S: Final = 60.0
 #: The maximum number of missing pages, and of changed pages, that are tracked. The oldest are evicted first.
 NAMES_MAX: Final = 10_000
 
@@ -110,22 +110,22 @@ class Lease:
     def answered(self, answer: object, now: float) -> None:
         """Process the result of the last Hold request: a reply, an error, or None if it timed out."""
         asked_at, self._asked_at = self._asked_at, None
-        assert asked_at is not None, "nothing was asked"
+        assert asked_at is not None, "no Hold request is in flight"
         if isinstance(answer, Held):
-            self._hear(answer)
+            self._apply_invalidations(answer)
             self.until = asked_at + answer.lease_s * _USED_SHARE if self._is_wanted else -inf
         elif isinstance(answer, Error | DwsError) and answer.code in (BadRequest.code, NotAllowed.code):
             # The balancer is too old for leases, has them disabled, or denies them to this key.
-            self._ask_at = now + _REFUSED_S
+            self._ask_at = now + _REFUSED_RETRY_S
         else:
-            self._ask_at = asked_at + _AGAIN_S
+            self._ask_at = asked_at + _RETRY_S
 
     def _hold(self, lease_s: float) -> Hold:
         self._serial += 1
         self._is_wanted = lease_s > 0
         return Hold(self._holder, self._serial, self._heard, lease_s)
 
-    def _hear(self, held: Held) -> None:
+    def _apply_invalidations(self, held: Held) -> None:
         self._heard = held.told
         if held.names is None:
             self.locations.clear()

@@ -20,7 +20,9 @@ from dws.errors import ConfigError
 
 #: A page's (version, size, digest, digest of the chunk digest list, servers), as in a Located reply.
 Found = tuple[int, int, bytes, bytes, list[int]]
+VERSION, LIST_DIGEST, HOLDERS = 0, 3, 4  # indexes into that tuple
 
+#: Cache limits, in pages and in approximate bytes of memory. The oldest entries are evicted first.
 PAGES_MAX: Final = 50_000
 BYTES_MAX: Final = 32 * 1024 * 1024
 #: The memory that an entry uses in addition to its name and its list digest.
@@ -48,7 +50,7 @@ class Locations:
 
     def __init__(self, max_stale_s: float, pages_max: int = PAGES_MAX, bytes_max: int = BYTES_MAX) -> None:
         if not 0 < max_stale_s < inf:
-            raise ConfigError(f"max_stale_s: {max_stale_s!r} is no time in seconds")
+            raise ConfigError(f"max_stale_s must be a positive number of seconds, got {max_stale_s!r}")
         self._max_stale_s = max_stale_s
         self._pages_max = pages_max
         self._bytes_max = bytes_max
@@ -73,14 +75,14 @@ class Locations:
             if heard and location.heard != heard:
                 return None
             heard = location.heard
-            version, size, digest, list_digest, _ = location.found
-            holders = self._in_turn(location, location.found[4])
+            version, size, digest, list_digest, holders = location.found
+            holders = self._rotate_replicas(location, holders)
             if not holders:
                 return None
             located.append((version, size, digest, list_digest, holders))
         return located or None
 
-    def _in_turn(self, location: _Location, holders: list[int]) -> list[int]:
+    def _rotate_replicas(self, location: _Location, holders: list[int]) -> list[int]:
         """Rotate the replicas to spread reads, and drop servers that have failed since the lookup.
 
         Servers farther away than the balancer's first choice come last. The balancer itself chooses a distant
@@ -112,9 +114,9 @@ class Locations:
         self._moment += 1
         for name, page in zip(names, pages, strict=True):
             old = self._known.get(name)
-            found = page if page is not None and page[4] else None
+            found = page if page is not None and page[HOLDERS] else None
             if asked.moment < (self._forgot if old is None else old.heard):
-                if old is not None and old.found is not None and page is not None and old.found[0] == page[0]:
+                if old and old.found and page and old.found[VERSION] == page[VERSION]:
                     continue
                 found = None
             self._keep(name, _Location(found, asked, self._moment))
@@ -125,7 +127,7 @@ class Locations:
         self._forgot = self._moment
         for name, version in versions.items():
             old = self._known.get(name)
-            if old is not None and (old.found is None or old.found[0] != version):
+            if old is not None and (old.found is None or old.found[VERSION] != version):
                 self._drop(name)
 
     def forget(self, names: Iterable[str]) -> None:
@@ -162,5 +164,5 @@ class Locations:
 
 
 def _size(name: str, location: _Location) -> int:
-    list_bytes = len(location.found[3]) if location.found is not None else 0
+    list_bytes = len(location.found[LIST_DIGEST]) if location.found is not None else 0
     return _OVERHEAD_BYTES + 4 * len(name) + list_bytes

@@ -20,15 +20,15 @@ from patterns.line import Line
 #: A request to the balancer is resent if there is no reply for this long.
 BALANCER_TIMEOUT_S: Final = 1.0
 #: Extra timeout before the first reply, because connecting to a distant host takes four round trips.
-_FIRST_S: Final = 1.0
+_CONNECT_S: Final = 1.0
 #: Extra timeout per name in the request or reply, for the transfer time on a slow link.
-_NAME_S: Final = 0.003
+_PER_NAME_S: Final = 0.003
 #: The minimum reply timeout for uploads, because a busy disk can delay replies.
-_DISK_PATIENCE_S: Final = 2.0
+_DISK_TIMEOUT_S: Final = 2.0
 #: How long a server is avoided after it fails a request. Repeated failures double the time up to the maximum,
 #: because the server may be unreachable from this client only.
-_COMPLAINT_S: Final = 2.0
-_COMPLAINT_MAX_S: Final = 60.0
+_PENALTY_S: Final = 2.0
+_PENALTY_MAX_S: Final = 60.0
 
 
 class Send(Struct, gc=False):
@@ -41,7 +41,7 @@ class Send(Struct, gc=False):
     data: Any = None
 
 
-class _Complaint(Struct):
+class _Penalty(Struct):
     until: float
     length_s: float
 
@@ -63,7 +63,7 @@ class Directory:
         self.epoch = 0
         self.table = 0
         self.servers: dict[int, ServerRef] = {}
-        self._complaints: dict[int, _Complaint] = {}
+        self._penalties: dict[int, _Penalty] = {}
         self._lines: dict[int, Line] = {}
         self._lines_up: dict[int, Line] = {}
 
@@ -78,7 +78,7 @@ class Directory:
         """Return the flow-control state for uploads to a server, which includes its disk latency."""
         line = self._lines_up.get(server)
         if line is None:
-            line = self._lines_up[server] = Line(_DISK_PATIENCE_S)
+            line = self._lines_up[server] = Line(_DISK_TIMEOUT_S)
         return line
 
     @property
@@ -95,22 +95,22 @@ class Directory:
             in_use = {number for number, line in lines if line.users}
             kept = [server for server in self.servers.values() if server.number in in_use]
             self.servers = {server.number: server for server in (*kept, *located.servers)}
-            for locations in self._remembered() if self.place else ():
+            for locations in self._caches() if self.place else ():
                 locations.nearness = {s.number: nearness(s.place, self.place) for s in located.servers}
 
-    def _remembered(self) -> list[Locations]:
+    def _caches(self) -> list[Locations]:
         leased = self.lease.locations if self.lease is not None else None
         return [each for each in (self.locations, leased) if each is not None]
 
     def complain(self, server: int, now: float) -> None:
-        last = self._complaints.get(server)
-        if last is None or now >= last.until + _COMPLAINT_MAX_S:
-            self._complaints[server] = _Complaint(now + _COMPLAINT_S, _COMPLAINT_S)
+        last = self._penalties.get(server)
+        if last is None or now >= last.until + _PENALTY_MAX_S:
+            self._penalties[server] = _Penalty(now + _PENALTY_S, _PENALTY_S)
         elif now >= last.until:
             # Only a failure after the penalty has ended doubles it, so concurrent failures count once.
-            last.length_s = min(_COMPLAINT_MAX_S, 2 * last.length_s)
+            last.length_s = min(_PENALTY_MAX_S, 2 * last.length_s)
             last.until = now + last.length_s
-        for locations in self._remembered():
+        for locations in self._caches():
             locations.failed(server)
 
     def changed(self, names: Iterable[str]) -> None:
@@ -118,7 +118,7 @@ class Directory:
         if self.locations is not None:
             self.locations.forget(names)
 
-    def told(self, request: Any, answer: Any) -> None:
+    def observe_reply(self, request: Any, answer: Any) -> None:
         """Evict cached locations whose version differs from the one in a stat, listing or why reply."""
         if self.locations is None:
             return
@@ -132,9 +132,9 @@ class Directory:
                 self.locations.saw({name: answer.version})
 
     def avoid(self, now: float) -> list[int]:
-        if not self._complaints:
+        if not self._penalties:
             return []
-        return [server for server, complaint in self._complaints.items() if complaint.until > now]
+        return [server for server, penalty in self._penalties.items() if penalty.until > now]
 
     def name(self, server: int) -> str:
         known = self.servers.get(server)
@@ -143,9 +143,9 @@ class Directory:
 
 def timed_out(names: list[str], directory: Directory, servers: Iterable[int]) -> TimedOut:
     """Return the error for a read of these pages that timed out. `servers` are those that did not reply."""
-    others = f" and {len(names) - 1:,} more were" if len(names) > 1 else " was"
+    others = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
     silent = ", ".join(dict.fromkeys(map(directory.name, servers)))
-    text = f"the deadline passed while {names[0] if names else 'the table of servers'}{others} read"
+    text = f"timed out reading {names[0] if names else 'the server list'}{others}"
     return TimedOut(f"{text}: no answer from {silent}" if silent else text)
 
 
@@ -213,13 +213,13 @@ class Operation:
     def leaderless(self) -> TimedOut | None:
         """Return the timeout error to report if the cluster has no leader, otherwise None."""
         is_leaderless = self._heard_balancer and self._why_leaderless
-        return TimedOut(f"not in time: {self._why_leaderless}") if is_leaderless else None
+        return TimedOut(f"timed out: {self._why_leaderless}") if is_leaderless else None
 
     def late(self) -> DwsError:
         """Return the error to report if the deadline passes in the current state."""
         if not self._heard_balancer or self._asked_balancer:
             return Unreachable("the balancer did not answer")
-        return TimedOut("the deadline passed")
+        return TimedOut("the operation timed out")
 
     def check(self) -> None:
         """Assert the operation's invariants. Used by tests and the simulator."""
@@ -249,8 +249,8 @@ class Operation:
         """Build a balancer request. Its timeout grows with `names`, the page count of request or reply."""
         self._asked_balancer = True
         if not self.directory.epoch:
-            timeout_s += _FIRST_S
-        return Send(0, message, tag, timeout_s + names * _NAME_S)
+            timeout_s += _CONNECT_S
+        return Send(0, message, tag, timeout_s + names * _PER_NAME_S)
 
 
 class Call(Operation):
@@ -269,7 +269,7 @@ class Call(Operation):
 
     def late(self) -> DwsError:
         if self._why and self._heard_balancer:
-            return TimedOut(f"not in time: {self._why}")
+            return TimedOut(f"timed out: {self._why}")
         if not self._server:
             return super().late()
         return TimedOut(f"{self.directory.name(self._server)} did not answer")
@@ -282,7 +282,7 @@ class Call(Operation):
                 return self.pause(now, message.retry_s)
             self.fail(from_code(message.code, message.text))
         else:
-            self.directory.told(self._message, message)
+            self.directory.observe_reply(self._message, message)
             self.finish(message)
         return []
 

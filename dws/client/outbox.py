@@ -12,7 +12,7 @@ from dws.messages import ANY, StagePart
 from patterns.line import Share
 
 
-class Source(Protocol):
+class PageSource(Protocol):
     """The source of a page's bytes during an upload."""
 
     rereadable: bool
@@ -68,7 +68,7 @@ class Outbox:
         self._unsent = deque(index for index in self._wanted if index not in spans)
         self._offset = 0
         """The number of bytes already sent of the first page in `_unsent`."""
-        self._again: deque[int] = deque()
+        self._resend: deque[int] = deque()
         self._sent: dict[int, _Sent] = {}
         self._acknowledged: dict[int, int] = {}  # page index → bytes that the server has acknowledged
         self._serial = 0
@@ -77,7 +77,7 @@ class Outbox:
 
     @property
     def all_sent(self) -> bool:
-        return not (self._unsent or self._again)
+        return not (self._unsent or self._resend)
 
     @property
     def all_acknowledged(self) -> bool:
@@ -105,9 +105,9 @@ class Outbox:
         messages = []
         self.started = True
         self.is_starved = False
-        while not self.all_sent and share.room() > 0:
-            if self._again:
-                serial = self._again.popleft()
+        while not self.all_sent and share.free_bytes() > 0:
+            if self._resend:
+                serial = self._resend.popleft()
             else:
                 try:
                     sent = self._next_message(share.line.piece_bytes if self._in_pieces else CHUNK_BYTES)
@@ -128,7 +128,7 @@ class Outbox:
         """Build a message from part of a page, or several small pages. It is empty at a stream's end."""
         parts: list[StagePart] = []
         bodies: list[bytes] = []
-        room = piece_bytes
+        free_bytes = piece_bytes
         while self._unsent and len(parts) < BATCH_MAX_PAGES:
             index, offset = self._unsent[0], self._offset
             size = self._items[index].size
@@ -137,9 +137,9 @@ class Outbox:
                 left = min(left, size - offset)
             # A page's continuation is sent alone: it can arrive out of order, and the reply covers only the
             # last page of a message.
-            if parts and (parts[-1].offset or offset or left > room):
+            if parts and (parts[-1].offset or offset or left > free_bytes):
                 break
-            data, is_last = self._read(index, offset, min(left, room))
+            data, is_last = self._read(index, offset, min(left, free_bytes))
             if is_last:
                 self._unsent.popleft()
                 self._offset = 0
@@ -148,7 +148,7 @@ class Outbox:
             if data or not offset:
                 parts.append(StagePart(index, offset, len(data)))
                 bodies.append(data)
-                room -= len(data)
+                free_bytes -= len(data)
         return _Sent(parts, bodies[0] if len(bodies) == 1 else b"".join(bodies))
 
     def whole(self) -> bytes:
@@ -166,7 +166,7 @@ class Outbox:
             # Read one extra byte at the end, to detect a source that has grown.
             data = item.source.read(offset, length + is_last)
             if len(data) != length:
-                raise OSError(f"{item.name} has changed its size while it was read")
+                raise OSError(f"{item.name} changed size while it was being read")
         if not item.digest:
             if not offset:
                 self._hashes[index] = blake3()
@@ -176,12 +176,12 @@ class Outbox:
 
     def failed(self, serial: int) -> None:
         """Queue a message for resending, because it timed out or the server asked for a retry."""
-        if serial in self._sent and serial not in self._again:
-            self._again.append(serial)
+        if serial in self._sent and serial not in self._resend:
+            self._resend.append(serial)
 
     def lost(self) -> None:
         """Queue all in-flight messages for resending, because their replies will not arrive."""
-        self._again = deque(self._sent)
+        self._resend = deque(self._sent)
 
     def is_lost(self, serial: int, have: int) -> bool:
         """Return True if the server has lost acknowledged bytes of the message's last page."""
@@ -201,13 +201,13 @@ class Outbox:
             self.failed(serial)
             return False
         del self._sent[serial]
-        if serial in self._again:
-            self._again.remove(serial)
+        if serial in self._resend:
+            self._resend.remove(serial)
         self._acknowledged[last.page] = max(self._acknowledged.get(last.page, 0), last.offset + last.length)
         self.bytes_done += len(sent.data)
         return True
 
     def check(self) -> None:
         """Assert that the resend queue holds only unacknowledged messages, each once."""
-        assert set(self._again) <= set(self._sent)
-        assert len(set(self._again)) == len(self._again)
+        assert set(self._resend) <= set(self._sent)
+        assert len(set(self._resend)) == len(self._resend)

@@ -14,13 +14,13 @@ from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, Stale, T
 from dws.messages import Abort, Await, Error, Outcome, Ping, Pong
 
 NEWS_S: Final = 1.0
-_AGAIN_S: Final = 0.05
+_RETRY_S: Final = 0.05
 #: An unreachable copy count, so that Await returns only the final outcome. Progress costs extra round trips.
-_NO_NEWS: Final = 1 << 16
+_FINAL_OUTCOME_ONLY: Final = 1 << 16
 #: How long after its deadline an operation keeps asking the balancer for the outcome of its batch.
 LAST_WORD_S: Final = 2.0
-NOT_DECIDED: Final = "the batch was not decided by the deadline"
-NOT_ASKED: Final = "the balancer could not be asked whether the batch took effect; ask again with stat"
+NOT_DECIDED: Final = "timed out before the batch was committed"
+NOT_ASKED: Final = "no reply from the balancer, so the write may or may not have taken effect; check with stat"
 
 
 class Decided(Operation):
@@ -66,7 +66,7 @@ class Decided(Operation):
     def late(self) -> DwsError:
         if not self._heard_balancer or not self._why:
             return super().late()
-        return TimedOut(f"not in time: {self._why}")
+        return TimedOut(f"timed out: {self._why}")
 
     def start(self, now: float) -> list[Send]:
         self._moved_at = min(self._moved_at, now)
@@ -135,16 +135,16 @@ class Decided(Operation):
         return True
 
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
-        what, attempt = tag[0], tag[1]
-        if self.is_of_balancer(what):
+        kind, attempt = tag[0], tag[1]
+        if self.is_of_balancer(kind):
             self.heard_balancer(message)
         if attempt != self._attempt or self.finished:
             return []
         if self._brings_on(message):
             self._moved_at = now
         if self._giving_up is not None:
-            return self._take_last_word(self._giving_up, message, now) if what == "abort" else []
-        match what:
+            return self._take_abort_reply(self._giving_up, message, now) if kind == "abort" else []
+        match kind:
             case "ping":
                 return self._take_pong(message, now)
             case "which epoch":
@@ -163,21 +163,21 @@ class Decided(Operation):
         return not isinstance(answer, Error)
 
     def unanswered(self, tag: Any, now: float) -> list[Send]:
-        what, attempt = tag[0], tag[1]
+        kind, attempt = tag[0], tag[1]
         if attempt != self._attempt or self.finished:
             return []
-        if self.is_of_balancer(what):
+        if self.is_of_balancer(kind):
             self._heard_balancer = False
         if self._giving_up is not None:
-            return self.abort() if what == "abort" else []
-        if what in ("ping", "which epoch"):
+            return self.abort() if kind == "abort" else []
+        if kind in ("ping", "which epoch"):
             return [self.to_balancer(Ping(), tag)]
-        if what == "await":
+        if kind == "await":
             self._awaiting = 0
             return self.await_()
         return self.missed(tag, now)
 
-    def is_of_balancer(self, what: str) -> bool:
+    def is_of_balancer(self, kind: str) -> bool:
         return True
 
     def _take_pong(self, message: Any, now: float) -> list[Send]:
@@ -205,12 +205,12 @@ class Decided(Operation):
         return []
 
     def unwanted(self, now: float) -> list[Send]:
-        return self.give_up(NeverStored("nobody waits for it any more"), now)
+        return self.give_up(NeverStored("the write was cancelled by its caller"), now)
 
     def refused(self, error: Any, now: float) -> list[Send]:
         """Handle an error reply, or an unexpected reply, to a request about the batch."""
         if not isinstance(error, Error):
-            return self.give_up(DwsError(f"an unexpected answer: {type(error).__name__}"), now)
+            return self.give_up(DwsError(f"unexpected reply to a write: {type(error).__name__}"), now)
         if error.retry_s:
             self._why = error.text
             return self.pause(now, error.retry_s)
@@ -227,7 +227,7 @@ class Decided(Operation):
         if self._awaiting == self._attempt:
             return []
         self._awaiting = self._attempt
-        request = Await(self._batch, _NO_NEWS, NEWS_S, self._asked)
+        request = Await(self._batch, _FINAL_OUTCOME_ONLY, NEWS_S, self._asked)
         return [self.to_balancer(request, ("await", self._attempt), NEWS_S + BALANCER_TIMEOUT_S)]
 
     def _was_never(self, text: str) -> list[Send]:
@@ -269,13 +269,13 @@ class Decided(Operation):
         """Return the requests that abort the batch."""
         return [self.to_balancer(Abort(self._batch), ("abort", self._attempt))] if self._epoch else []
 
-    def _take_last_word(self, error: DwsError, message: Any, now: float) -> list[Send]:
+    def _take_abort_reply(self, error: DwsError, message: Any, now: float) -> list[Send]:
         if isinstance(message, Outcome) and message.state in ("conflict", "never"):
             # NeverStored tells the caller more than TimedOut: the batch will never take effect.
-            text = f"{message.text}; last refused since {self._why}" if self._why else message.text
+            text = f"{message.text}; last error: {self._why}" if self._why else message.text
             self.fail(NeverStored(text) if isinstance(error, TimedOut) else error)
         elif isinstance(message, Outcome) and message.state == "visible":
             self.settled(message)
         else:
-            return self.pause(now, _AGAIN_S)
+            return self.pause(now, _RETRY_S)
         return []

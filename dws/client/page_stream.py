@@ -48,15 +48,15 @@ class StreamPage(LocatePages):
         """The number of bytes received, including those of incomplete chunks."""
         self._span = span
         self._ready_max = ready_max
-        self._is_held = False
+        self._is_paused = False
         self._patience_s = patience_s
         self._reading: PageReading | None = None
         self.share: Share | None = None
         """This read's share of the send window to the current replica, the first in `page.holders`."""
         self._since_round = 0  # requests of earlier rounds were for another version
-        self._liars: set[int] = set()
+        self._ignored: set[int] = set()
         """Replicas that sent corrupt data. Their further replies are ignored."""
-        self._doubted: set[int] = set()
+        self._suspects: set[int] = set()
         """Replicas that ever sent corrupt data. Their replies count as progress only once verified."""
 
     @property
@@ -73,7 +73,7 @@ class StreamPage(LocatePages):
         page = pages[0]
         if self._reading is not None and self.page is not None and page.version != self.page.version:
             if self._reading.has_begun or self._span is not None:
-                text = "was replaced while it was read, and no server has the old version"
+                text = "was replaced while it was being read, and no server has the old version"
                 self.fail(Unavailable(f"{page.name} {text}"))
                 return []
             self._reading, self.digests, self._since_round = None, b"", self._round
@@ -85,17 +85,17 @@ class StreamPage(LocatePages):
 
     @property
     def waits_for_caller(self) -> bool:
-        return self._is_held
+        return self._is_paused
 
     def tick(self, now: float) -> list[Send]:
-        was_held = self._is_held
-        if was_held:
+        was_paused = self._is_paused
+        if was_paused:
             self.deadline = now + self._patience_s
-            self._is_held = len(self.ready) >= self._ready_max
+            self._is_paused = len(self.ready) >= self._ready_max
         sends = super().tick(now)
-        if self._reading is not None and self.share is not None and (was_held or self.share.is_wanting):
+        if self._reading is not None and self.share is not None and (was_paused or self.share.is_wanting):
             # Other transfers have freed part of the window, or the caller has consumed chunks.
-            sends += self._read_on(self._reading, self.share, now)
+            sends += self._request_more(self._reading, self.share, now)
         return sends
 
     def check(self) -> None:
@@ -112,21 +112,21 @@ class StreamPage(LocatePages):
         reading.lost()
         self.let_go()
         # After a new lookup, a replica that sent corrupt data may be the only one left.
-        self._liars.discard(holder)
+        self._ignored.discard(holder)
         self.share = share = Share(self.directory.line(holder))
         request = reading.digests_request
         if request is None:
-            return self._read_on(reading, share, now)
+            return self._request_more(reading, share, now)
         first = Send(holder, request, ("digests", self._round, holder, share, now), share.line.patience_s)
-        return [first, *self._read_on(reading, share, now)]
+        return [first, *self._request_more(reading, share, now)]
 
-    def _read_on(self, reading: PageReading, share: Share, now: float) -> list[Send]:
+    def _request_more(self, reading: PageReading, share: Share, now: float) -> list[Send]:
         assert self.page is not None
         if reading.done:
             self.finish(self.page)
             return []
-        self._is_held = len(reading.ready) >= self._ready_max
-        if self._is_held:
+        self._is_paused = len(reading.ready) >= self._ready_max
+        if self._is_paused:
             return []
         holder, patience_s = self.page.holders[0], share.line.patience_s
         return [
@@ -138,7 +138,7 @@ class StreamPage(LocatePages):
         if tag[0] == "located":
             return super().answered(tag, message, data, now)
         _, round_, holder, share, asked_at, *read = tag
-        if round_ < self._since_round or holder in self._liars:
+        if round_ < self._since_round or holder in self._ignored:
             return []
         reading, page = self._reading, self.page
         assert reading is not None and page is not None
@@ -147,10 +147,10 @@ class StreamPage(LocatePages):
         if not isinstance(message, ReadData | DigestList):
             if share is not self.share:
                 return []
-            return self.outdated(now) if self._is_remembered else self._leave(holder, now, "not held")
-        if holder not in self._doubted:
+            return self.outdated(now) if self._is_remembered else self._abandon_server(holder, now, "no copy")
+        if holder not in self._suspects:
             self.deadline = now + self._patience_s
-        doubts: list[Send] = []
+        reports: list[Send] = []
         ready = len(reading.ready)
         try:
             if read:
@@ -160,16 +160,16 @@ class StreamPage(LocatePages):
                 reading.take_digests(bytes(data), holder)
                 self.digests = reading.digests
         except WrongBytes as wrong:
-            doubts = doubt(wrong.source, [page] if wrong.source else [])
-            self._liars.add(wrong.source)
-            self._doubted.add(wrong.source)
+            reports = doubt(wrong.source, [page] if wrong.source else [])
+            self._ignored.add(wrong.source)
+            self._suspects.add(wrong.source)
             if self.share is not None and wrong.source == page.holders[0]:
-                return doubts + self._leave(wrong.source, now, str(wrong))
+                return reports + self._abandon_server(wrong.source, now, str(wrong))
         if len(reading.ready) > ready:
             self.deadline = now + self._patience_s
             self.sources[holder] = self.sources.get(holder, 0) + len(reading.ready) - ready
         # `share` is None if no replica is left and a new lookup is pending.
-        return doubts + (self._read_on(reading, self.share, now) if self.share is not None else [])
+        return reports + (self._request_more(reading, self.share, now) if self.share is not None else [])
 
     def hoped_until(self, tag: Any) -> float:
         if tag[0] not in ("digests", "read"):
@@ -186,12 +186,12 @@ class StreamPage(LocatePages):
             return []
         share.line.reset()
         self._silent[holder] = None
-        return self._leave(holder, now, "no answer")
+        return self._abandon_server(holder, now, "no answer")
 
     def _waits_for(self) -> list[int]:
         return self.page.holders[:1] if self.page is not None else []
 
-    def _leave(self, holder: int, now: float, why: str) -> list[Send]:
+    def _abandon_server(self, holder: int, now: float, why: str) -> list[Send]:
         """Give up on this replica and resume from the next, or repeat the lookup if none is left."""
         assert self.page is not None and self._reading is not None
         self.let_go()

@@ -29,9 +29,9 @@ from dws.errors import (
 from dws.messages import Reserved
 
 #: Errors that fail a whole batch but may be caused by only some of its callers.
-_OF_SOME: Final = (BadName, BadRequest, Full, NeverStored, OverBound, Refused)
+_CALLER_SPECIFIC_ERRORS: Final = (BadName, BadRequest, Full, NeverStored, OverBound, Refused)
 #: A caller with less time left gets the batch's error, because a retry would only report a timeout.
-_AGAIN_LEAST_S: Final = 0.1
+_RETRY_MIN_S: Final = 0.1
 
 
 class Writer(Caller):
@@ -113,8 +113,8 @@ class SharedPut(Shared[Writer], PutBatch):
 
     def fail(self, error: DwsError) -> None:
         self._end()
-        if type(error) in _OF_SOME and len(self.writers) > 1:
-            soon = self._moved_at + _AGAIN_LEAST_S
+        if type(error) in _CALLER_SPECIFIC_ERRORS and len(self.writers) > 1:
+            soon = self._moved_at + _RETRY_MIN_S
             rest = [writer for writer in self.callers if writer.waits and writer.deadline > soon]
             half = len(rest) // 2 if len(rest) == len(self.writers) else 0
             for some in filter(None, (rest[:half], rest[half:])):

@@ -88,7 +88,7 @@ class SharedRead(Shared[Reader], ReadPages):
                 reader.why = NOT_IN_SYNC
                 waiting.append(reader)
         if waiting:
-            apart = self._apart(waiting)
+            apart = self._split_off(waiting)
             apart.pause(now, max(each.retry_s for each in message.later))
             if apart is self:
                 return []
@@ -112,13 +112,13 @@ class SharedRead(Shared[Reader], ReadPages):
         return super().located(sorted(pages, key=attrgetter("size")), now)
 
     def _go_on(self, now: float) -> list[Send]:
-        self._hand_out()
+        self._deliver_pages()
         if self.callers:
             return super()._go_on(now)
         self.finish(None)
         return []
 
-    def _hand_out(self) -> None:
+    def _deliver_pages(self) -> None:
         if self.sources:
             self._served(self.sources)
             self.sources = {}
@@ -144,14 +144,14 @@ class SharedRead(Shared[Reader], ReadPages):
             reader.why = why
 
     def _elsewhere(self, server: int, pages: list[Page], now: float, why: str) -> list[Send]:
-        self._hand_out()
+        self._deliver_pages()
         lost = {page.name: page for page in pages if set(page.holders) <= {server}}
         stranded = {reader: page for page in lost.values() for reader in self._readers_of(page)}
         for reader, page in stranded.items():
             if not reader.why.startswith("wrong"):
                 reader.why = f"{why} for {page.name}"
         if stranded:
-            apart = self._apart(list(stranded))
+            apart = self._split_off(list(stranded))
             apart.again(now, "")
             if apart is self:
                 self.directory.complain(server, now)
@@ -162,7 +162,7 @@ class SharedRead(Shared[Reader], ReadPages):
             source.pages = deque(page for page in source.pages if page.name not in lost)
         return super()._elsewhere(server, [page for page in pages if page.name not in lost], now, why)
 
-    def _apart(self, readers: list[Reader]) -> "SharedRead":
+    def _split_off(self, readers: list[Reader]) -> "SharedRead":
         """Move these readers to a new operation and return it. Return `self` if they are the only ones."""
         if len(readers) == len(self.callers):
             return self
@@ -198,7 +198,7 @@ class SharedStat(Shared[Reader], Call):
 
     def finish(self, result: Any) -> None:
         if not isinstance(result, Stated) or len(result.pages) != len(self._names):
-            self.fail(BadRequest("the balancer answered a question about pages with something else"))
+            self.fail(BadRequest("the balancer sent an unexpected reply to a stat request"))
             return
         super().finish(result)
         pages = dict(zip(self._names, result.pages, strict=True))

@@ -37,7 +37,7 @@ class SpanOutbox:
         self.parts = list(islice(self._unsent, ASSEMBLE_MAX_PARTS))
         """The parts to request until the server has staged them. Empty once all parts are staged."""
 
-    def told(self, answer: Assembled) -> None:
+    def record_progress(self, answer: Assembled) -> None:
         self.bytes_done = self._before_bytes + answer.done_bytes
         if answer.digests:
             self.digests.update(answer.digests)

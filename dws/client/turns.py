@@ -13,37 +13,37 @@ from math import inf
 from dws.client.caller import Caller
 
 #: Called with the current time when a queued put may start.
-Go = Callable[[float], None]
+Start = Callable[[float], None]
 
 
 class Turns:
     def __init__(self) -> None:
-        self._lines: dict[str, dict[Caller, None]] = {}
+        self._queues: dict[str, dict[Caller, None]] = {}
         """Maps a page name to its running and queued puts, in arrival order."""
-        self._waiting: dict[Caller, Go] = {}
+        self._waiting: dict[Caller, Start] = {}
         self._due: list[tuple[float, int, Caller]] = []
         self._serial = count()
 
-    def enter(self, caller: Caller, go: Go, now: float) -> None:
-        line = self._lines.setdefault(caller.names[0], {})
-        line[caller] = None
-        if len(line) == 1:
-            go(now)
+    def enter(self, caller: Caller, start: Start, now: float) -> None:
+        queue = self._queues.setdefault(caller.names[0], {})
+        queue[caller] = None
+        if len(queue) == 1:
+            start(now)
         else:
-            self._waiting[caller] = go
+            self._waiting[caller] = start
             wait_s = min(caller.patience_s, caller.deadline - now) / 2
             heappush(self._due, (now + wait_s, next(self._serial), caller))
 
     def leave(self, caller: Caller) -> None:
         """Remove a finished or cancelled put, and schedule the next put of the same page."""
-        line = self._lines[caller.names[0]]
-        del line[caller]
+        queue = self._queues[caller.names[0]]
+        del queue[caller]
         self._waiting.pop(caller, None)
-        if line:
-            first = next(iter(line))
+        if queue:
+            first = next(iter(queue))
             heappush(self._due, (first.began, next(self._serial), first))
         else:
-            del self._lines[caller.names[0]]
+            del self._queues[caller.names[0]]
 
     def wake_at(self) -> float:
         while self._due and self._due[0][2] not in self._waiting:

@@ -38,17 +38,17 @@ _COMMIT_TIMEOUT_S: Final = 5.0
 #: The primary server replies to an Assemble within half a second, unless its disk stalls.
 _ASSEMBLE_TIMEOUT_S: Final = 3.0
 #: The timeout of a request to discard staged data. The operation does not wait for the reply.
-_UNSTAGE_S: Final = 1.0
+_UNSTAGE_TIMEOUT_S: Final = 1.0
 #: After this many timeouts in a row without progress, the client requests a different primary server.
 _TRIES_MAX: Final = 2
 #: A batch up to this size is sent directly to all its servers, even on a slow link.
 _DIRECT_BYTES: Final = 16 * KIB
-_AGAIN_S: Final = 0.05
+_RETRY_S: Final = 0.05
 #: The maximum length of the `avoid` list in a Reserve request.
 _AVOID_MAX: Final = 64
 #: A server is penalized if it has not acknowledged a small batch for this long and others stored the batch
 #: instead. This is slightly less than the time after which the balancer assigns those other servers.
-_OWING_S: Final = 0.9
+_SLOW_COMMIT_S: Final = 0.9
 
 
 class Stored(Struct):
@@ -103,7 +103,7 @@ class PutBatch(Decided):
         self._direct = direct and not self._span_sources
         self._with_bytes = False
         """True if the Commit request in flight carries the page data."""
-        self._owing: dict[int, float] = {}
+        self._unacknowledged: dict[int, float] = {}
         """The send time of each unacknowledged Commit with data, by server."""
         self._seen = 0
         """The number of copies last reported to `on_stored`."""
@@ -141,7 +141,7 @@ class PutBatch(Decided):
     def resume(self, now: float) -> list[Send]:
         if self._giving_up is not None or self._outbox is None:
             return super().resume(now)
-        sends = self._stage_on(now)
+        sends = self._stage_more(now)
         return sends + self.await_() if self._committed and not self.finished else sends
 
     @property
@@ -151,15 +151,15 @@ class PutBatch(Decided):
 
     def tick(self, now: float) -> list[Send]:
         has_waited = self.waits_for_caller
-        sends = self._stage_on(now) if has_waited else []
+        sends = self._stage_more(now) if has_waited else []
         if has_waited or self._has_read:
             # Time spent waiting for a slow source does not count toward the idle timeout.
             self._has_read = False
             self._moved_at = now
         return sends + super().tick(now)
 
-    def is_of_balancer(self, what: str) -> bool:
-        return what not in ("staged", "assembled", "committed", "backed")
+    def is_of_balancer(self, kind: str) -> bool:
+        return kind not in ("staged", "assembled", "committed", "backed")
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
         if tag[0] == "reserved":
@@ -168,11 +168,11 @@ class PutBatch(Decided):
         if self._outbox is None or tag[2] != self._placement:
             return []
         if tag[0] in ("committed", "backed"):
-            self._owing.pop(tag[3], None)
+            self._unacknowledged.pop(tag[3], None)
         if tag[0] == "backed":
             return []
         if tag[0] == "news":
-            return self._take_news(message, now)
+            return self._take_progress(message, now)
         if tag[0] == "which primary":
             return self._take_primary(message, now)
         if tag[0] == "staged":
@@ -187,12 +187,12 @@ class PutBatch(Decided):
         if self._outbox is None or tag[2] != self._placement or tag[0] in ("backed", "which primary"):
             return []
         if tag[0] == "news":
-            return self._ask_for_news()
+            return self._request_progress()
         if tag[0] == "staged" and tag[3] is not self._share:
             return []
         if tag[0] == "assembled":
             self._outbox.spans.is_asked = False
-        return self._primary_silent(self._outbox, tag, now)
+        return self._on_primary_timeout(self._outbox, tag, now)
 
     def hoped_until(self, tag: Any) -> float:
         if tag[0] != "staged" or tag[3] is not self._share:
@@ -207,8 +207,8 @@ class PutBatch(Decided):
 
     def give_up(self, error: DwsError, now: float) -> list[Send]:
         # If no Commit was sent, fail at once, and send Abort and Unstage without waiting for replies.
-        farewell = [] if self._may_be_decided or self._outbox is None else self.abort()
-        return super().give_up(error, now) + farewell
+        cleanup = [] if self._may_be_decided or self._outbox is None else self.abort()
+        return super().give_up(error, now) + cleanup
 
     def abort(self) -> list[Send]:
         return super().abort() + self._unstage()
@@ -220,7 +220,7 @@ class PutBatch(Decided):
         if primary is None or self._outbox is None or self._may_be_decided:
             return []
         tag = ("unstaged", self._attempt, self._placement)
-        return [Send(primary.number, Unstage(self._batch), tag, _UNSTAGE_S)]
+        return [Send(primary.number, Unstage(self._batch), tag, _UNSTAGE_TIMEOUT_S)]
 
     def conflicted(self, text: str, names: list[str], now: float) -> list[Send]:
         """Handle a conflict. Retry if it only concerns pages that were skipped as unchanged and have changed
@@ -237,8 +237,8 @@ class PutBatch(Decided):
     def _take_reserved(self, message: Any, now: float) -> list[Send]:
         if not isinstance(message, Reserved):
             return self.refused(message, now)
-        if lack := self._lack(message):
-            return self.give_up(Refused(f"{lack}: update it first"), now) or self.abort()
+        if unsupported := self._unsupported_feature(message):
+            return self.give_up(Refused(f"{unsupported}; upgrade it first"), now) or self.abort()
         if self._reserved is None and message.absent is not None:
             # Use only the first reply: by a later one, this batch itself may have created the pages.
             self._new = [self._items[index].name for index in message.absent]
@@ -256,23 +256,23 @@ class PutBatch(Decided):
         self._share = Share(self.directory.line_up(message.primary.number))
         if message.backups:
             return self._commit_direct(self._outbox, message.primary, message.backups, now)
-        return self._stage_on(now)
+        return self._stage_more(now)
 
-    def _lack(self, reserved: Reserved) -> str:
+    def _unsupported_feature(self, reserved: Reserved) -> str:
         """Describe the node that is too old for a feature of this batch, or return "" if there is none."""
         items, primary = self._items, reserved.primary
         if not reserved.knows_ends and (self._keep_s or any(item.expires for item in items)):
-            return "the balancer is of an earlier release, in which no page expires"
+            return "the balancer runs an older dws version without page expiry"
         if reserved.level < EXTRA_LEVEL and any(item.packed_extra or item.has_late_extra for item in items):
-            return "the balancer is of an earlier release, in which no page has an extra"
+            return "the balancer runs an older dws version without extras (user metadata)"
         if primary is not None and primary.level < EXTRA_LEVEL and any(item.has_late_extra for item in items):
-            return f"web server {primary.name} is of an earlier release, in which no page has an extra"
+            return f"web server {primary.name} runs an older dws version without extras (user metadata)"
         if self._span_sources and primary is not None and min(reserved.level, primary.level) < SPANS_LEVEL:
             node = "the balancer" if reserved.level < SPANS_LEVEL else f"web server {primary.name}"
-            return f"{node} is of an earlier release, in which no page is made of spans"
+            return f"{node} runs an older dws version without server-side copies (spans)"
         return ""
 
-    def _stage_on(self, now: float) -> list[Send]:
+    def _stage_more(self, now: float) -> list[Send]:
         outbox, primary, share = self._outbox, self._primary, self._share
         assert outbox is not None and primary is not None and share is not None
         sends = []
@@ -283,7 +283,7 @@ class PutBatch(Decided):
                 tag = "staged", self._attempt, self._placement, share, now, serial, len(data)
                 sends.append(Send(primary.number, request, tag, share.line.patience_s, data))
         except OSError as error:
-            return self.give_up(DwsError(f"cannot read what is to be put: {error}"), now)
+            return self.give_up(DwsError(f"cannot read the upload's source: {error}"), now)
         self._has_read |= outbox.made > made
         if outbox.spans.parts:
             return sends + self._assemble(outbox, primary)
@@ -299,16 +299,16 @@ class PutBatch(Decided):
             if message.code == TryAgain.code:
                 outbox.failed(serial)
                 self._committed = False
-                return self.pause(now, message.retry_s or _AGAIN_S)
+                return self.pause(now, message.retry_s or _RETRY_S)
             return self._restage(message, now)
         if isinstance(message, Staged):
             self._tries = 0
             if outbox.is_lost(serial, message.have):
-                return self._restage(Error(NotHeld.code, "the primary lost what was staged"), now)
+                return self._restage(Error(NotHeld.code, "the primary server lost the uploaded data"), now)
             if not outbox.acknowledged(serial, message.have):
                 self._committed = False
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
-        return self._stage_on(now)
+        return self._stage_more(now)
 
     def _assemble(self, outbox: Outbox, primary: ServerRef) -> list[Send]:
         if outbox.spans.is_asked:
@@ -326,7 +326,7 @@ class PutBatch(Decided):
         if isinstance(message, Assembled):
             outbox.spans.told(message)
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
-            return self._stage_on(now)
+            return self._stage_more(now)
         if not isinstance(message, Error) or message.code not in (TryAgain.code, Unreachable.code):
             return self._restage(message, now)
         if message.code == Unreachable.code and not self._met_unreachable:
@@ -335,12 +335,12 @@ class PutBatch(Decided):
             self.directory.complain(self._primary.number, now)
             return self.place(now)
         self._why = message.text
-        return self.pause(now, message.retry_s or _AGAIN_S)
+        return self.pause(now, message.retry_s or _RETRY_S)
 
     def _restage(self, error: Any, now: float) -> list[Send]:
         """Handle an error from the primary server: restart the upload if possible, otherwise fail."""
         if not isinstance(error, Error):
-            return self.give_up(DwsError(f"an unexpected answer: {type(error).__name__}"), now)
+            return self.give_up(DwsError(f"unexpected reply to an upload: {type(error).__name__}"), now)
         if error.code == Full.code and not self._met_full and self.can_repeat():
             # The disk filled up after its last report to the balancer. Try one other server, then fail.
             self._met_full = True
@@ -351,7 +351,7 @@ class PutBatch(Decided):
             text = f"the upload was lost ({error.text}) and its source cannot be read again"
             return self.give_up(NeverStored(text), now)
         self._outbox = None
-        return self.pause(now, _AGAIN_S)
+        return self.pause(now, _RETRY_S)
 
     def can_repeat(self) -> bool:
         untouched = self._outbox is None or not self._outbox.started
@@ -363,7 +363,7 @@ class PutBatch(Decided):
         self._avoid.add(primary.number)
         return self._unstage() + self.place(now)
 
-    def _primary_silent(self, outbox: Outbox, tag: Any, now: float) -> list[Send]:
+    def _on_primary_timeout(self, outbox: Outbox, tag: Any, now: float) -> list[Send]:
         primary = self._primary
         assert primary is not None
         self._tries += 1
@@ -380,7 +380,7 @@ class PutBatch(Decided):
         self._share = Share(line)
         outbox.lost()
         self._committed = False
-        sends = self._stage_on(now)
+        sends = self._stage_more(now)
         if self._tries >= _TRIES_MAX and not self._may_be_decided and not self.finished:
             # A stream cannot restart on another server. Keep waiting, but check that the primary is alive.
             sends.append(self.to_balancer(self._reserve, ("which primary", self._attempt, self._placement)))
@@ -408,7 +408,7 @@ class PutBatch(Decided):
         if not self.is_wanted():
             return self.unwanted(now)
         sends = [self._commit_to(primary, "committed", outbox)]
-        return sends + (self.await_() + self._ask_for_news() if with_await else [])
+        return sends + (self.await_() + self._request_progress() if with_await else [])
 
     def _commit_direct(
         self, outbox: Outbox, primary: ServerRef, backups: list[ServerRef], now: float
@@ -423,15 +423,15 @@ class PutBatch(Decided):
         try:
             data = outbox.whole()
         except OSError as error:
-            return self.give_up(DwsError(f"cannot read what is to be put: {error}"), now)
+            return self.give_up(DwsError(f"cannot read the upload's source: {error}"), now)
         self.directory.servers.update((backup.number, backup) for backup in backups)
         self._committed = self._with_bytes = True
-        self._owing = {server.number: now for server in (primary, *backups)}
+        self._unacknowledged = {server.number: now for server in (primary, *backups)}
         sends = [self._commit_to(primary, "committed", outbox, data)]
         sends += [self._commit_to(backup, "backed", outbox, data) for backup in backups]
-        return sends + self.await_() + self._ask_for_news()
+        return sends + self.await_() + self._request_progress()
 
-    def _ask_for_news(self) -> list[Send]:
+    def _request_progress(self) -> list[Send]:
         """Return a request for replication progress. A separate Await gets the outcome without delay."""
         if self._on_stored is None:
             return []
@@ -439,16 +439,16 @@ class PutBatch(Decided):
         tag = "news", self._attempt, self._placement
         return [self.to_balancer(request, tag, NEWS_S + BALANCER_TIMEOUT_S)]
 
-    def _take_news(self, message: Any, now: float) -> list[Send]:
+    def _take_progress(self, message: Any, now: float) -> list[Send]:
         if not isinstance(message, Outcome) or message.state != "open":
             return []
         self._asked = message.asked
         if message.stored > self._seen and self._on_stored is not None:
             self._seen = message.stored
             self._on_stored(message.stored, message.copies)
-        return self._ask_for_news()
+        return self._request_progress()
 
-    def _commit_to(self, server: ServerRef, what: str, outbox: Outbox, data: bytes | None = None) -> Send:
+    def _commit_to(self, server: ServerRef, kind: str, outbox: Outbox, data: bytes | None = None) -> Send:
         self._may_be_decided = True
         pages = [
             CommitPage(index, item.name, size, digest, item.content_type, item.modified, item.packed_extra)
@@ -456,7 +456,7 @@ class PutBatch(Decided):
         ]
         with_bytes = data is not None
         request = Commit(self._batch, outbox.version, server.incarnation, pages, with_bytes, self._copies)
-        tag = (what, self._attempt, self._placement, server.number)
+        tag = (kind, self._attempt, self._placement, server.number)
         return Send(server.number, request, tag, _COMMIT_TIMEOUT_S, data)
 
     def _take_committed(self, outbox: Outbox, message: Any, now: float) -> list[Send]:
@@ -468,21 +468,21 @@ class PutBatch(Decided):
         if isinstance(message, Error) and with_bytes and message.code in (NotHeld.code, TryAgain.code):
             # Fall back to staging the data first. The server ignores bytes that it already has.
             self._committed = False
-            return self.pause(now, message.retry_s or _AGAIN_S)
+            return self.pause(now, message.retry_s or _RETRY_S)
         if isinstance(message, Error) and message.code == NotHeld.code and not outbox.all_acknowledged:
             # The Commit overtook data that the primary had deferred. It is resent after that data.
             self._committed = False
             return []
         if isinstance(message, Error) and message.code == TryAgain.code:
             self._committed = False
-            return self.pause(now, message.retry_s or _AGAIN_S)
+            return self.pause(now, message.retry_s or _RETRY_S)
         return self._restage(message, now)
 
     def take_outcome(self, message: Any, now: float) -> list[Send]:
         sends = super().take_outcome(message, now)
         if self.finished:
-            for server, since in self._owing.items():
-                if now - since >= _OWING_S:
+            for server, since in self._unacknowledged.items():
+                if now - since >= _SLOW_COMMIT_S:
                     self.directory.complain(server, now)
         return sends
 
@@ -490,7 +490,7 @@ class PutBatch(Decided):
         if not outcome.lost:
             return self.await_()
         if not self.can_repeat():
-            text = "the primary died and the upload's source cannot be read again"
+            text = "the primary server failed and the upload's source cannot be read again"
             return self.give_up(NeverStored(text), now)
         return self.place(now)
 
