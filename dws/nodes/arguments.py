@@ -1,8 +1,4 @@
-"""What callers of the client hand over, checked before anything is sent.
-
-What lives here: a TypeError that names the argument and what is expected, and a DwsError for a value that
-cannot be. What must not: the rules of names, keys and places, which their modules know.
-"""
+"""Validates the arguments of client calls. A wrong type raises TypeError, a bad value a DwsError."""
 
 import io
 from collections.abc import AsyncIterable, Callable, Container, Iterable, Mapping, Sequence
@@ -45,7 +41,7 @@ def check_is_name(name: Any) -> None:
 
 
 def checked_names(names: Iterable[str]) -> list[str]:
-    """The names as a list. One name is an iterable of letters, and never what was meant."""
+    """Return the page names as a list. A single string is rejected, although it is iterable."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
         raise TypeError(f"names: expected several page names, such as a list of str, not {_kind(names)}")
     listed = list(names)
@@ -55,7 +51,7 @@ def checked_names(names: Iterable[str]) -> list[str]:
 
 
 def check_pages(pages: Any, *, can_await: bool) -> None:
-    """What `put` takes: name → bytes, Path, spans or binary stream; on an event loop also an async one."""
+    """Validate the `pages` argument of `put`. Async sources are allowed only if `can_await` is True."""
     if not isinstance(pages, Mapping):
         raise TypeError(f"pages: expected a mapping of page names to sources, not {_kind(pages)}")
     for name, source in pages.items():
@@ -65,7 +61,6 @@ def check_pages(pages: Any, *, can_await: bool) -> None:
         if isinstance(source, Span | list | tuple):
             _check_spans(f"pages[{name!r}]", [source] if isinstance(source, Span) else source)
             continue
-        # What a sized stream holds is a stream, too.
         stream = source.stream if isinstance(source, SizedStream) else source
         read = getattr(stream, "read", None)
         if iscoroutinefunction(read) or (read is None and isinstance(stream, AsyncIterable)):
@@ -155,7 +150,7 @@ def check_is_directory_path(directory: Any) -> None:
 
 
 def check_exclude(patterns: Any) -> None:
-    """One pattern is an iterable of letters, of which `*` would exclude everything."""
+    """Validate `exclude`. A single string is rejected: its character `*` would exclude everything."""
     if isinstance(patterns, str | bytes) or not isinstance(patterns, Iterable):
         raise TypeError(f"exclude: expected several patterns, such as a list of str, not {_kind(patterns)}")
 

@@ -1,8 +1,4 @@
-"""The client for asyncio: every call of the blocking one, to be awaited.
-
-What lives here: connecting and closing, and what is iterated over. What must not: what the calls do
-(client_calls.py).
-"""
+"""The asyncio client, with the same methods as the blocking client."""
 
 import asyncio
 import random
@@ -37,7 +33,10 @@ def connect_async(
     max_stale_s: float = 0.0,
     place: str = "",
 ) -> "AsyncClient":
-    """As `dws.connect`, for all tasks of the running event loop. Connecting happens on first use."""
+    """Return an asyncio client for the running event loop. The arguments are those of `dws.connect`.
+
+    The connection is opened on first use. Raises RuntimeError if no event loop is running.
+    """
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
@@ -54,7 +53,11 @@ def connect_async(
 
 
 class AsyncClient(ClientCalls):
-    """Calls end with their result or a dws.errors.DwsError. One that is cancelled takes no other along."""
+    """An asyncio client of a dws cluster. Create it with `dws.connect_async`.
+
+    All tasks of one event loop can share it, and cancelling a call does not affect other calls. Cluster
+    failures raise a subclass of `dws.DwsError`.
+    """
 
     async def __aenter__(self) -> Self:
         return self
@@ -63,15 +66,15 @@ class AsyncClient(ClientCalls):
         await self.close()
 
     async def close(self) -> None:
-        """Calls that are under way raise DwsError."""
+        """Close the client's connections. Calls that are in progress raise DwsError."""
         self._runner.close()
 
     async def open(self, name: str) -> "AsyncOpenPage":
-        """The chunks of a page of any size, in constant memory, digests checked."""
+        """Open a page of any size as an async iterator of verified chunks. Raises NotFound."""
         return AsyncOpenPage(self, await self._open(name))
 
     async def list(self, prefix: str = "/") -> AsyncIterator[Record]:
-        """Records of all pages whose name starts with `prefix`, in order."""
+        """Yield the record of every page whose name starts with `prefix`, sorted by name."""
         listing = None
         while listing := await self._list_on(prefix, listing):
             for record in listing.records:
@@ -79,10 +82,10 @@ class AsyncClient(ClientCalls):
 
 
 class AsyncOpenPage:
-    """A page as an async iterator of bytes. One that is left before its end is to be closed."""
+    """An async iterator over the chunks of a page. Close it if you stop before the end."""
 
     def __init__(self, client: AsyncClient, reader: PageReader) -> None:
-        self._client = client  # which would be closed if it were dropped
+        self._client = client  # keeps the client from being garbage-collected and closed
         self._reader = reader
         _close_if_dropped(self, f"page {reader.page.name}", lambda: reader.is_under_way, reader.close)
 
@@ -111,14 +114,14 @@ class AsyncOpenPage:
 def _close_if_dropped(
     owner: object, what: str, is_open: Callable[[], bool], close: Callable[[], None]
 ) -> None:
-    """With a ResourceWarning, as files and sockets are."""
+    """Call `close` and emit a ResourceWarning if `owner` is garbage-collected while it is still open."""
     loop = asyncio.get_running_loop()
 
     def dropped() -> None:
         if not is_open():
             return
         if loop.is_running():
-            # The garbage collector comes in any thread, and in the midst of anything.
+            # The garbage collector can run in any thread and at any point.
             loop.call_soon_threadsafe(close)
         else:
             close()

@@ -1,8 +1,4 @@
-"""The blocking client: connect, put, get and the rest, from any thread.
-
-What lives here: connecting and closing, and the blocking form of each call. What must not: what the calls do
-(client_calls.py), and how threads share sockets (runner.py).
-"""
+"""The blocking, thread-safe client, and `dws.connect`, which creates it."""
 
 import io
 import random
@@ -45,21 +41,22 @@ def connect(
     max_stale_s: float = 0.0,
     place: str = "",
 ) -> "Client":
-    """A client of the cluster behind this balancer. Connecting happens on first use.
+    """Return a blocking client of a dws cluster. The connection is opened on first use.
 
-    balancer: of several, all that are known, with commas: "tcp://a:5600,tcp://b:5600".
-    timeout_s: how long a call may take without progress before it raises.
-    seed: makes request ids and batch ids repeatable, for tests.
-    observer: told of every message as it is sent or received; `dws trace` is one.
-    on_silence: called once, with the seconds a call may take, if nothing has answered for the first two.
-    key: what `dws keys show ROLE` prints, if the cluster has keys. Without the right one calls raise
-        NotAllowed.
-    max_stale_s: reads may give pages as they were up to so long before the call. Then a page that was read a
-        moment ago is read again without asking the balancer where it is. What this client has seen or written
-        itself it never sees older.
-    place: where this program runs, such as "north/room-2": it reads the nearest copy.
-    Raises ConfigError if `balancer` is no endpoint of the form tcp://HOST:PORT, `key` is no key,
-    `max_stale_s` no time, or `place` no place.
+    Args:
+        balancer: The balancer's endpoint, or several separated by commas: "tcp://a:5600,tcp://b:5600".
+        timeout_s: How long a read or query may go without progress. Writes take their own timeout.
+        context: The ZeroMQ context to use. By default, the client creates its own.
+        seed: Makes request ids and batch ids reproducible, for tests.
+        observer: Notified of every message that is sent or received, as in `dws trace`.
+        on_silence: Called once, with the call's timeout, if the cluster has not replied after two seconds.
+        key: The output of `dws keys show ROLE`, if the cluster uses keys. A wrong key raises NotAllowed.
+        max_stale_s: Allow reads to be this many seconds out of date, so that page locations can be cached.
+            The client never reads a version older than one that it has already seen or written.
+        place: The location of this program, such as "north/room-2". Reads prefer the nearest copy.
+
+    Raises:
+        ConfigError: `balancer` is not of the form tcp://HOST:PORT, or another argument is invalid.
     """
     return Client(
         balancer,
@@ -85,9 +82,10 @@ def _blocking(
 
 
 class Client(ClientState):
-    """Calls block until they are done or raise a dws.errors.DwsError.
+    """A blocking client of a dws cluster. Create it with `dws.connect`.
 
-    All threads of a process may share one; a process that is forked makes its own.
+    All threads of a process can share it, but a forked process must create its own. Cluster failures raise a
+    subclass of `dws.DwsError`.
     """
 
     def __init__(
@@ -115,7 +113,7 @@ class Client(ClientState):
         self.close()
 
     def close(self) -> None:
-        """Calls of other threads that are under way raise DwsError."""
+        """Close the client's connections. Calls in progress in other threads raise DwsError."""
         self._runner.close()
 
     @property
@@ -146,23 +144,23 @@ class Client(ClientState):
     ping = _blocking(ClientCalls.ping)
 
     def open(self, name: str) -> "OpenPage":
-        """A readable stream of a page of any size, in constant memory, digests checked."""
+        """Open a page of any size as a binary stream, with its digests verified. Raises NotFound."""
         return OpenPage(complete(self._calls._open(name)))
 
     def list(self, prefix: str = "/") -> Iterator[messages.Record]:
-        """Records of all pages whose name starts with `prefix`, in order."""
+        """Yield the record of every page whose name starts with `prefix`, sorted by name."""
         listing = None
         while listing := complete(self._calls._list_on(prefix, listing)):
             yield from listing.records
 
 
 def calls_of(client: Client) -> ClientCalls:
-    """For code of dws that is written once for both kinds of client; `complete` runs it."""
+    """Return the client's methods as coroutines, for internal code. Run them with `complete`."""
     return client._calls
 
 
 class OpenPage(io.RawIOBase):
-    """A page as a readable stream, for one thread at a time."""
+    """A readable binary stream of a page's content. It cannot seek, and is not thread-safe."""
 
     def __init__(self, reader: PageReader) -> None:
         self._reader = reader
@@ -199,7 +197,7 @@ class OpenPage(io.RawIOBase):
     def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
         if not self.closed and not is_ending():
             try:
-                # Without `source`: whoever records warnings would keep the client, too, open by it.
+                # Omit `source`: a recorded warning would keep this page, and so its client, alive.
                 warnings.warn(f"unclosed page {self.page.name}", ResourceWarning, stacklevel=2)
             finally:
                 self.close()

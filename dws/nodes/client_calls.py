@@ -1,10 +1,7 @@
-"""What each call of a client does, once for `dws.connect` and `dws.connect_async`.
+"""The public client methods, shared by the blocking client and the asyncio client.
 
-The calls are coroutines that await only their runner. That of an event loop suspends them; that of threads
-blocks, and needs no loop.
-
-What lives here: checks, cutting into batches, which calls share messages, results. What must not: asyncio and
-sockets; retries, failover and gathering, which are the business of dws/client.
+The methods are coroutines that await only their runner. The asyncio runner suspends them. The thread runner
+blocks instead, and needs no event loop.
 """
 
 import secrets
@@ -78,7 +75,7 @@ from dws.nodes.transfers import (
 from dws.nodes.trees import scan_tree
 from dws.nodes.write_order import removal_order, storing_stages
 
-#: As many copies as the cluster is set to.
+#: 0 selects the cluster's configured number of copies.
 _DEFAULT_COPIES: Final = 0
 _UPLOAD_WINDOW: Final = 4
 _UPLOAD_BATCH_BYTES: Final = 8 * MIB
@@ -89,26 +86,25 @@ IsWanted = Callable[[], bool] | None
 
 
 class ClientState:
-    """What both kinds of client tell without asking. timeout_s: how long a call may take without progress."""
+    """The attributes that the blocking client and the asyncio client have in common."""
 
     def __init__(self, runner: Dispatcher, *, timeout_s: float = 10.0) -> None:
         self.balancer = runner.balancers.given
         self.place = runner.directory.place
         self.timeout_s = timeout_s
         self.served = runner.served
-        """Web server → pages (or chunks of large pages) that it delivered to this client."""
+        """The number of pages (or chunks of large pages) that each web server delivered to this client."""
         self._runner = runner
         self._directory = runner.directory
 
     @property
     def leader(self) -> str:
-        """Of several balancers, the endpoint of the one that leads, as far as is known."""
+        """The endpoint of the balancer that this client believes to be the leader."""
         return self._runner.balancers.endpoint
 
     @property
     def relay(self) -> str:
-        """Of another balancer, which passes on what the one that leads is asked, since that cannot be reached
-        from here; else empty."""
+        """The endpoint of the balancer that relays requests to an unreachable leader, or "" if none."""
         return self._runner.balancers.relay
 
 
@@ -116,7 +112,10 @@ class ClientCalls(ClientState):
     # -- reading -------------------------------------------------------------------------
 
     async def get(self, name: str) -> bytes:
-        """The page's bytes, up to 64 MiB; NotFound if there is no such page."""
+        """Return the content of a page.
+
+        Raises NotFound if the page does not exist, and OverBound if it exceeds 64 MiB (use `download` then).
+        """
         check_is_name(name)
         try:
             return (await self._get_some([name], None))[name]
@@ -125,7 +124,11 @@ class ClientCalls(ClientState):
             raise
 
     async def get_many(self, names: Sequence[str], on_progress: OnProgress = None) -> dict[str, bytes]:
-        """Pages by name. Up to 1,000 names are one lookup, so one moment of the catalog."""
+        """Return the content of several pages by name. Each group of 1,000 names is a consistent snapshot.
+
+        `on_progress` is called with a Progress as data arrives. Raises NotFound if any page does not exist,
+        and OverBound if one exceeds 64 MiB.
+        """
         names = checked_names(names)
         pages: dict[str, bytes] = {}
         try:
@@ -133,7 +136,7 @@ class ClientCalls(ClientState):
                 some = list(dict.fromkeys(names[start : start + LOCATE_MAX_NAMES]))
                 pages |= await self._get_some(some, on_progress)
         except NotFound:
-            # Looked at only now, so that names that are right cost nothing.
+            # Validate names only after a failure, so that successful reads do not pay for it.
             for name in names:
                 check_name(name)
             raise
@@ -196,8 +199,11 @@ class ClientCalls(ClientState):
         return reader
 
     async def download(self, name: str, target: Path | BinaryIO, on_progress: OnProgress = None) -> Page:
-        """Write a page of any size to a file or stream. A file appears whole or not at all; a stream's
-        `write` is given bytes or memoryviews of them."""
+        """Write a page of any size to a file or binary stream, and return its name, version and size.
+
+        A file is replaced atomically. A stream's `write` receives bytes or memoryviews. `on_progress` is
+        called with a Progress as data arrives. Raises NotFound if the page does not exist.
+        """
         check_is_name(name)
         check_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
@@ -209,10 +215,10 @@ class ClientCalls(ClientState):
 
     async def _download_file(self, name: str, path: Path, on_progress: OnProgress) -> Page:
         if path.exists() and not path.is_file():
-            # A device or a pipe is written to; to rename over it would put a file in its place.
+            # Write directly to a device or pipe. A rename would replace it with a regular file.
             with await self._runner.offload(lambda: path.open("wb")) as file:
                 return await self.download(name, file, on_progress)
-        # Not longer than the file's own name may be.
+        # The temporary name omits the target's name, which may already have the maximum length.
         part = path.with_name(f".{secrets.token_hex(4)}.part")
         try:
             with part.open("wb") as file:
@@ -221,8 +227,6 @@ class ClientCalls(ClientState):
         finally:
             part.unlink(missing_ok=True)
         return page
-
-    # -- writing ----------------------------------------------------------------------------
 
     async def put(
         self,
@@ -239,24 +243,34 @@ class ClientCalls(ClientState):
         on_progress: OnProgress = None,
         is_wanted: IsWanted = None,
     ) -> PutResult:
-        """Store pages, all or none, and return once `copies` servers have them on disk.
+        """Store pages atomically, and return once every required copy is on disk.
 
-        One call is one batch: at most 1,000 pages and 64 MiB, or one page of any
-        size. conditions: name → messages.ABSENT, or the version it must have.
-        keep_s: the pages are removed so long after they were stored; None: never, whatever end they had.
-        expires: name → its end in seconds since 1970, in place of that.
-        extras: name → up to 4 KiB of names and texts, which its record tells as `extra`; or a function that
-        returns them, which for a stream is called at its end.
-        is_wanted: for a caller that puts them for visitors, who may leave: asked before they
-        can become visible. If it says no, nothing is stored, and NeverStored is raised.
+        One call is one batch: at most 1,000 pages and 64 MiB, or a single page of any size.
 
-        Raises ConfigError if `conditions`, `expires` or `extras` has a name that is not in `pages`.
+        Args:
+            pages: Maps each name to bytes, a Path, a binary stream, or `dws.Span` ranges of stored pages.
+            copies: The number of replicas. The default is the cluster's setting.
+            conditions: Maps a name to the version that the page must have. 0 means that it must not exist.
+            content_types: Maps a name to its media type. The default is guessed from the name's suffix.
+            modified: Maps a name to its modification time in seconds since 1970. The default is now.
+            keep_s: Delete the pages after this many seconds. None removes any earlier expiry.
+            expires: Maps a name to its expiry time in seconds since 1970, and overrides `keep_s`.
+            extras: Maps a name to its user metadata: a dict of strings of up to 4 KiB, or a function that
+                returns one. For a stream, the function is called at the stream's end.
+            timeout_s: How long the call may go without progress.
+            on_progress: Called with a Progress as bytes are sent and copies are stored.
+            is_wanted: Called before the batch commits. Return False to abort the put with NeverStored.
+
+        Raises:
+            Conflict: A condition failed. Nothing was stored.
+            ConfigError: `conditions`, `expires` or `extras` has a name that is not in `pages`.
+            OutcomeUnknown: The balancer stopped replying, so the put may or may not have taken effect.
         """
         runner = self._runner
         check_pages(pages, can_await=runner.can_await)
         check_batch(pages)
         check_copies(copies)
-        # `content_types` and `modified` promise nothing about other pages, so puts may share one table.
+        # `content_types` and `modified` may have unused names, so that several puts can share one table.
         check_per_page(pages, conditions=conditions, expires=expires, extras=extras)
         check_ends(keep_s, expires or {})
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
@@ -297,14 +311,18 @@ class ClientCalls(ClientState):
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
     ) -> UploadResult:
-        """Put every file below a directory; its contents go under the prefix `to`.
+        """Store every file below `directory` as a page under the prefix `to`.
 
-        Cut into batches: atomic a batch, not a tree. Files whose page has the same
-        bytes already are skipped. Symbolic links, unless they are followed, and file
-        names that are not UTF-8 are listed in the error, before anything is sent.
-        `_headers` files are stored before the other files, and expire after them.
+        Each batch of files is atomic, but the whole tree is not. Unchanged files are skipped. `_headers`
+        files are stored first and expire last. See `put` for the arguments that are not listed here.
 
-        exclude: what is left out, each as a line of a .gitignore file in `directory`.
+        Args:
+            follow_links: Store the targets of symbolic links. By default, a link is an error.
+            exclude: Patterns in .gitignore syntax, relative to `directory`, for files to leave out.
+            if_absent: Raise Conflict instead of replacing a page that already exists.
+
+        Raises:
+            BadName: Some files cannot be stored. The error lists them all, and nothing was sent.
         """
         check_is_directory_path(directory)
         check_exclude(exclude)
@@ -325,7 +343,7 @@ class ClientCalls(ClientState):
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
     ) -> UploadResult:
-        """As `upload`, of (page name, file, size) given one by one; several batches at a time."""
+        """Store files given as (page name, path, size) tuples, with the same behavior as `upload`."""
         check_copies(copies)
         check_ends(keep_s, {})
         size_bytes = sum(size for _, _, size in files)
@@ -392,7 +410,7 @@ class ClientCalls(ClientState):
                     if await writer.attend():
                         running.pop(writer).close()
                         on_stored(writer.items, writer.operation.result)
-                # Of batches that are under way, too: one may be a page of many GiB.
+                # Include unfinished batches, because one of them may be a page of many GiB.
                 on_sent(sum(writer.progress.bytes_done for writer in running))
         finally:
             for held in running.values():
@@ -421,10 +439,11 @@ class ClientCalls(ClientState):
         timeout_s: float = 30.0,
         is_wanted: IsWanted = None,
     ) -> RemoveResult:
-        """Take pages out of the catalog; up to 1,000 names are one decision. Missing ones are no error.
-        `_headers` files are removed last. is_wanted: as of `put`.
+        """Remove pages, and return the number that existed. A missing page is not an error.
 
-        Raises ConfigError if `conditions` has a name that is not in `names`.
+        Each group of 1,000 names is removed atomically, and `_headers` files are removed last. `conditions`,
+        `timeout_s` and `is_wanted` work as in `put`. Raises Conflict if a condition fails, and ConfigError if
+        `conditions` has a name that is not in `names`.
         """
         removed = 0
         unique = removal_order(dict.fromkeys(checked_names(names)))
@@ -440,15 +459,13 @@ class ClientCalls(ClientState):
                 removed += await self._runner.result(operation)
         return RemoveResult(removed)
 
-    # -- asking ----------------------------------------------------------------------------
-
     async def listing(
         self, prefix: str = "/", *, after: str = "", delimiter: str = "", limit: int = LIST_MAX_ENTRIES
     ) -> messages.Listing:
-        """One part of a listing, by one question: up to `limit` records and folders that start with `prefix`
-        and come after `after`, in UTF-8 byte order. If it has `more`, go on after its `last`.
+        """Return up to `limit` records and folders whose names start with `prefix`, in UTF-8 byte order.
 
-        delimiter: names that have it behind the prefix are told as their folder, which ends with it.
+        If the result's `more` is True, call again with its `last` as `after`. Names that contain `delimiter`
+        after the prefix are grouped into `folders`, each of which ends with the delimiter.
         """
         check_listing(limit, prefix=prefix, after=after, delimiter=delimiter)
         listing: messages.Listing = await self._call(List(prefix, after, limit, delimiter))
@@ -457,13 +474,13 @@ class ClientCalls(ClientState):
         return listing
 
     async def _list_on(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
-        """The part of a listing that follows `before`, or its first; None at its end."""
+        """Return the part of a listing after `before` (the first part if None), or None at the end."""
         if before is None:
             return await self.listing(prefix)
         return await self.listing(prefix, after=before.last) if before.more else None
 
     async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
-        """Record and holders of each page, None where there is no such page."""
+        """Return each page's metadata (`record`) and servers (`holders`), or None for a missing page."""
         wanted = checked_names(names)
         stats: list[messages.PageStat | None] = []
         for start in range(0, len(wanted), LOCATE_MAX_NAMES):
@@ -476,31 +493,38 @@ class ClientCalls(ClientState):
         return stats
 
     async def status(self) -> messages.ClusterStatus:
+        """Return the status of the cluster and its servers, as shown by `dws status`."""
         status: messages.ClusterStatus = await self._call(Status())
         return status
 
     async def drain(self, server: str, number: int = 0) -> messages.Maintained:
-        """Have everything copied off a web server; `status` tells how much is left to move. number: of its
-        namesakes, this one. An app of that name gets no new requests. Raises Refused, TooFewServers."""
+        """Start copying all pages off a web server, or stop sending new requests to an app of that name.
+
+        `number` selects among servers with the same name. `status` reports how much is left to move. Raises
+        Refused or TooFewServers if the server cannot be drained.
+        """
         return await self._maintain(Drain(server, number))
 
     async def pause(self, server: str, number: int = 0, *, for_s: float = 600.0) -> messages.Maintained:
-        """A web server will be away for a while: for so long nothing is copied elsewhere for it. Raises
-        Refused."""
+        """Suspend re-replication of a web server's pages for `for_s` seconds of planned downtime.
+
+        `number` selects among servers with the same name. Raises Refused if the balancer rejects the request.
+        """
         return await self._maintain(Pause(server, number, for_s))
 
     async def resume(self, server: str, number: int = 0) -> messages.Maintained:
-        """Take a drain back, or a pause. Raises Refused."""
+        """Cancel the drain or pause of a server. Raises Refused if the balancer rejects the request."""
         return await self._maintain(Resume(server, number))
 
     async def forget(self, server: str, number: int = 0, *, force: bool = False) -> messages.Maintained:
-        """A dead web server will not come back, or a balancer that is away. force: though a page's last copy
-        may lie there. Raises Refused."""
+        """Permanently remove a dead web server, or an absent balancer, from the cluster.
+
+        Raises Refused if that is unsafe. With `force`, a server is removed even if it has a page's last copy.
+        """
         return await self._maintain(Forget(server, number, force))
 
     async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
-        """Have pages spread until the servers hold about as much each, or stop that. It goes on by itself;
-        `status` tells how far it is."""
+        """Start evening out the data stored per server, or `stop` doing so. `status` shows the progress."""
         told: messages.Rebalancing = await self._call(Rebalance(stop))
         return told.status
 
@@ -509,6 +533,7 @@ class ClientCalls(ClientState):
         return maintained
 
     async def why(self, name: str) -> messages.Because:
+        """Return which server a read of this page would use, and why. Raises NotFound."""
         check_is_name(name)
         because: messages.Because = await self._call(Why(name, self.place))
         if not because.version:
@@ -516,8 +541,11 @@ class ClientCalls(ClientState):
         return because
 
     async def node_stats(self, server: str, top: int = 20, number: int = 0) -> messages.NodeStatsAre:
-        """A web server's own counters and its most visited pages. number: of its namesakes, this one; else
-        the one that came last."""
+        """Return a web server's counters and its `top` most visited pages.
+
+        `number` selects among servers with the same name, by default the newest. Raises NotFound if none
+        matches.
+        """
         await self._runner.result(ReadPages(self._directory, self._deadline(), []))
         with self._runner.lock:
             same = [each for each, known in self._directory.servers.items() if known.name == server]
@@ -527,7 +555,7 @@ class ClientCalls(ClientState):
         return stats
 
     async def ping(self) -> int:
-        """The balancer's epoch."""
+        """Check that the balancer replies, and return its current epoch."""
         epoch: int = (await self._call(Ping())).epoch
         return epoch
 
@@ -539,8 +567,10 @@ class ClientCalls(ClientState):
 
 
 class _Wish:
-    """Guards an `is_wanted`, which is asked in the midst of others' calls: what it raises counts as no, and
-    is raised to its own caller."""
+    """A context manager that wraps an `is_wanted` callback, which can run in another caller's thread.
+
+    An exception from the callback counts as False, and is raised to the callback's own caller on exit.
+    """
 
     def __init__(self, is_wanted: IsWanted) -> None:
         self._is_wanted = is_wanted
@@ -570,7 +600,7 @@ def _add_batch(result: UploadResult, items: list[PutItem], stored: Stored) -> No
 
 
 def _cut(files: Sequence[tuple[str, Path, int]]) -> Iterator["list[tuple[str, Path, int]]"]:
-    """Files in batches; a large one is a batch by itself."""
+    """Split the files into batches. A file larger than one chunk gets a batch of its own."""
     batch: list[tuple[str, Path, int]] = []
     size_bytes = 0
     for file in files:

@@ -1,7 +1,7 @@
-"""What a page's name says of its content.
+"""Guesses a page's media type from its name.
 
-What lives here: the guess that puts make where nobody says better. What must not: anything that depends
-on the machine, such as its mime.types. A compressed file is what it is, not what is in it.
+The result does not depend on the host's mime.types. A compressed file gets the type of its compression
+format.
 """
 
 import mimetypes
@@ -10,8 +10,8 @@ from typing import Final
 
 UNKNOWN_TYPE: Final = "application/octet-stream"
 
-# What sites hold and Python's own table lacks, has otherwise, or has in some versions only. Registered names
-# where browsers know them. Modules and scripts run as JavaScript alone, whatever their suffix.
+# Types that Python's table lacks, gets wrong, or has only in some versions. Registered names are used where
+# browsers support them. Browsers run scripts and modules only with a JavaScript type, whatever their suffix.
 _OF_SITES: Final = {
     "text/html": "html htm shtml",
     "text/javascript": "js mjs cjs jsx",
@@ -116,25 +116,25 @@ _TYPES: Final = mimetypes.MimeTypes().types_map[True] | {
     "." + suffix: kind for kind, suffixes in _OF_SITES.items() for suffix in suffixes.split()
 }
 
-# Of what is not text/*: it is read by people or parsers, and its charset may be told.
+# Textual types outside text/*, which may carry a charset parameter.
 _TEXT_TYPES: Final = frozenset(
     {"application/json", "application/xml", "application/javascript", "application/x-javascript"}
 )
 
 
 def content_type(name: str) -> str:
-    """The media type by the name's suffix, in whatever case."""
+    """Return the media type for the suffix of `name`, ignoring case."""
     if name.rpartition("/")[2] == "apple-app-site-association":
-        return "application/json"  # Apple wants this type, and allows no suffix
+        return "application/json"  # Apple requires this type and does not allow a suffix
     return _TYPES.get(splitext(name)[1].lower(), UNKNOWN_TYPE)
 
 
 def bare_type(content_type: str) -> str:
-    """`text/html` of `Text/HTML; charset=utf-8`."""
+    """Return the lowercase media type without parameters: `Text/HTML; charset=utf-8` gives `text/html`."""
     return content_type.partition(";")[0].strip().lower()
 
 
 def is_text(content_type: str) -> bool:
-    """Whether it is text, JavaScript, JSON or XML: types whose `charset` means something or does no harm."""
+    """Return True for text, JavaScript, JSON and XML types, for which a `charset` parameter is safe."""
     kind = bare_type(content_type)
     return kind.startswith("text/") or kind.endswith(("+xml", "+json")) or kind in _TEXT_TYPES

@@ -1,7 +1,6 @@
-"""A deploy, from files to a release: wait for the turn, send what the cluster lacks, publish, sweep.
+"""Runs a deploy: take the deploy lock, upload missing files, publish the release, delete unused files.
 
-Guarantees: nothing that visitors see changes before the one step that publishes. What a deploy that failed
-has sent is not sent again by the next one. What each step does is left to release_store.py.
+Visitors see no change before the atomic publish step. Files that a failed deploy uploaded are not sent again.
 """
 
 import threading
@@ -42,12 +41,12 @@ _WAIT_MAX_S: Final = 1800.0
 _PAUSE_S: Final = 0.2
 _BATCH_MIN_BYTES: Final = 256 * KIB
 _BATCH_S: Final = 3.0
-#: The manifest, its parts and the files take one each; and again if a stalled deploy has swept meanwhile.
+#: The manifest, its parts and the files take one round each, and again if a stalled deploy deleted them.
 _ROUNDS_MAX: Final = 6
 
 
 class Link(Protocol):
-    """To the ReleaseStore of one site, for all threads."""
+    """A thread-safe connection to the ReleaseStore of one site."""
 
     timeout_s: float
 
@@ -56,7 +55,7 @@ class Link(Protocol):
 
 
 class ClientLink:
-    """As a client of the cluster."""
+    """Runs deploy steps directly against the cluster, through a Client."""
 
     def __init__(self, client: Client, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
         self.timeout_s = client.timeout_s
@@ -70,12 +69,12 @@ class ClientLink:
 
 
 def take(link: Link, step: Step) -> Answer:
-    """It is tried again for the link's time-out."""
+    """Run a deploy step, retrying transient errors for up to the link's timeout."""
     return _retried(partial(link.take, step), link.timeout_s)
 
 
 class Contents:
-    """Of a release to be. It reads every file once."""
+    """The files and manifest of a release to deploy. The constructor reads every file once to hash it."""
 
     def __init__(self, site: str, plan: Sequence[PlannedFile]) -> None:
         check_count(len(plan))
@@ -97,7 +96,7 @@ class Contents:
 
 
 class Deploy:
-    """tell: is given lines for whoever deploys."""
+    """One deploy of a release. `tell` receives status messages for the user."""
 
     def __init__(
         self, link: Link, contents: Contents, tell: Callable[[str], None],
@@ -105,14 +104,14 @@ class Deploy:
     ) -> None:  # fmt: skip
         self.sent_files = 0
         self.sent_bytes = 0
-        """With those of the manifest."""
+        """The number of bytes uploaded, including the manifest."""
         self._link = link
         self._contents = contents
         self._tell = tell
         self._on_progress = on_progress
 
     def run(self, publish: Publish) -> tuple[State, State]:
-        """The states before and after. If the cluster fails, the turn is left to expire."""
+        """Deploy, and return the site's state before and after. After a cluster error, the lock expires."""
         turn = TakeTurn(publish.secret, publish.by)
         self._wait_for(turn)
         try:
@@ -156,7 +155,7 @@ class Deploy:
             yield
         finally:
             is_over.set()
-        keeper.join()  # not after a failure: it may be waiting for a cluster that is away
+        keeper.join()  # skipped after a failure, because the thread may be waiting for an unreachable cluster
 
     @contextmanager
     def _not_fatal(self, consequence: str) -> Iterator[None]:
@@ -176,7 +175,7 @@ class Deploy:
         raise Conflict("what was sent is removed again and again; no release was made")
 
     def _check_unchanged(self, lacking: Sequence[bytes]) -> None:
-        """Of files that are lacking though files were sent."""
+        """Raise Conflict if a file is still missing after its upload because it changed on disk."""
         for digest in lacking if self.sent_files else ():
             file = self._contents.sources.get(digest)
             if file and (_digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
@@ -193,7 +192,7 @@ class Deploy:
         self.sent_bytes += sum(map(self._contents.size_of, digests))
 
     def _adopt(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Those that are left to send."""
+        """Have the cluster copy blobs from identical existing pages. Return the digests left to upload."""
         files, site = self._contents.sources, self._contents.site
         rest = [each for each in digests if each not in files]
         for batch in self._with_progress([each for each in digests if each in files]):
@@ -212,8 +211,11 @@ class Deploy:
 
 
 def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[list[bytes]]:
-    """A large blob is one by itself. The others grow while each is sent quickly, since a gateway's patience
-    with a body is bounded, and one that breaks off is sent again whole."""
+    """Split blobs into upload batches. A large blob gets a batch of its own.
+
+    The batch size adapts to the upload speed, because a gateway limits how long a request body may take, and
+    an interrupted batch is resent in full.
+    """
     batch: list[bytes] = []
     batch_bytes, room_bytes = 0, _BATCH_MIN_BYTES
     for digest, size in sizes.items():

@@ -1,10 +1,7 @@
-"""A client's operations under way: each gets its replies, silence and time, and its caller is woken.
+"""Drives a client's operations: delivers replies, timeouts and ticks to them, and wakes their callers.
 
-What lives here: all that is the same for threads (runner.py) and an event loop (loop_runner.py). What must
-not: sockets and waiting, which those add; which operations there are (client_calls.py); what they do, and
-which balancer is asked (dws/client).
-
-Operations and the directory are changed under `lock` alone. Public methods take it; the others expect it.
+Subclasses add sockets and waiting, for threads or for asyncio. Operations and the directory are modified only
+under `lock`. Public methods acquire it, and private methods expect it to be held.
 """
 
 import os
@@ -33,34 +30,34 @@ from dws.nodes.keys import ClientKey
 from dws.nodes.leader_search import LeaderSearch
 
 _SILENCE_S: Final = 2.0
-#: After so long without any reply a refusal is looked for: at the first question, and later.
+#: How long to wait for a reply before checking whether the key is rejected: on first use, and later.
 _REFUSED_FIRST_S: Final = 0.3
 _REFUSED_LATER_S: Final = 2.0
 _REFUSED_WITHIN_S: Final = 0.5
-#: By so long after its deadline every call has an operation, or its end.
+#: A call that has no running operation this long after its deadline is failed.
 _LOST_S: Final = 5.0
 _CLOSED: Final = "the client is closed"
 
 Result = TypeVar("Result")
 
-#: Told once, with the seconds that an operation may take, that nothing has answered so far.
+#: Called once, with the operation's timeout in seconds, if the cluster has not replied at all yet.
 OnSilence = Callable[[float], None] | None
-#: By which to connect now, if the cluster has keys.
+#: Returns the current client key. None if the cluster does not use keys.
 Key = Callable[[], ClientKey] | None
-#: The operation that waits for a reply, its tag, and the peer asked; no operation: a look for the leader.
+#: A request in flight: (operation, tag, endpoint). The operation is None for a probe for the leader.
 Asked = tuple[Operation | None, Any, str]
-#: What a call waits for: an operation of its own, or its part in one that is shared.
+#: The object that a call waits on: its own operation, or its Caller in a shared operation.
 Work = Operation | Caller
 
 
 class _Waiters:
-    """Calls that sleep. Apart from the dispatcher, which would else be kept alive by its own operations."""
+    """The calls that are asleep. Separate from the dispatcher, so that operations do not keep it alive."""
 
     def __init__(self) -> None:
         self._of: dict[Work, tuple[Callable[[], bool], Callable[[], None]]] = {}
 
     def add(self, works: Collection[Work], is_over: Callable[[], bool], wake: Callable[[], None]) -> None:
-        """wake: may be called more than once."""
+        """Call `wake` whenever one of `works` advances and `is_over` returns True, possibly repeatedly."""
         for work in works:
             self._of[work] = is_over, wake
 
@@ -76,10 +73,10 @@ class _Waiters:
 
 
 class Dispatcher(ABC):
-    """rng: for batch ids."""
+    """The base class of the thread and asyncio runners of client operations. `rng` generates batch ids."""
 
     can_await = False
-    """Whether calls may await other things than this object, such as their callers' async streams."""
+    """True if calls may await other objects, such as the caller's async streams."""
 
     def __init__(
         self, balancers: LeaderSearch, directory: Directory, rng: random.Random, on_silence: OnSilence,
@@ -88,89 +85,86 @@ class Dispatcher(ABC):
         self.balancers = balancers
         self.directory = directory
         self.closed = False
-        # Reentrant: the garbage collector may close a page in a thread that holds it.
+        # Reentrant, because the garbage collector may close a page in a thread that holds the lock.
         self.lock = threading.RLock()
         self.served: Counter[str] = Counter()
-        # No methods of this object's: requests that wait would keep it alive.
+        # Avoid bound methods here: pending requests would keep this object alive.
         self.new_id = partial(rng.randbytes, 16)
         self._count = partial(_count, self.served, directory)
         self.gathering = Gathering(directory, self.new_id, self._count)
         self._has_gathered = False
-        """Until then `gathering` need not be asked."""
+        """False until the first coalesced call. Until then, the coalescer does not need polling."""
         self._on_silence = on_silence
         self._key = key
         self._pid = os.getpid()
         self._waiters = _Waiters()
         self._running: set[Operation] = set()
         self._wanting: set[StreamPage] = set()
-        """Those that found no room on their line."""
+        """Streaming reads that are waiting for free space in their link's window."""
         self._tick_at = inf
-        """No running operation wants a tick before."""
+        """No running operation needs a tick before this time."""
         self._heard_at = 0.0
         self._look_at = inf
-        """Then there has been silence for so long that it may be a refusal, or another balancer leads."""
+        """When to check whether the lack of replies means a rejected key or a new leader."""
         self._looked_at = 0.0
         self._refused_at = 0.0
-        """No refusal is looked for before."""
+        """The earliest time of the next check for a rejected key."""
         self._patience_s = SILENT_S if balancers.others else _REFUSED_LATER_S
-        """The silence after which it is looked into."""
-
-    # -- what threads and loops do differently -----------------------------------------------
+        """How long the client waits without any reply before it checks for the cause."""
 
     @abstractmethod
     def has_company(self) -> bool:
-        """Whether other calls may share messages with one that begins now. If not, an operation of its own
-        costs less. Either way is right."""
+        """Return True if a new call could be coalesced with others. This only affects performance."""
 
     @abstractmethod
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
-        """Wait. is_over: asked under the lock, at once and whenever one of these may have moved; it is to
-        hold when they have finished."""
+        """Wait until `is_over` returns True, which it must do once `works` have finished.
+
+        `is_over` is called under the lock, immediately and whenever one of `works` may have advanced.
+        """
 
     @abstractmethod
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
-        """Call what may block, where it holds up no other caller."""
+        """Call a blocking function without delaying other callers."""
 
     @abstractmethod
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:
-        """Await a step that is of no use once the operation has finished, and may be cancelled then."""
+        """Await `step`, which may be cancelled as soon as `operation` finishes."""
 
     @abstractmethod
     def close(self) -> None:
-        """Calls that are under way raise DwsError."""
+        """Close the connections. Calls that are in progress raise DwsError."""
 
     @abstractmethod
     def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
-        """Send it; later `_replied` or `_unanswered` is called. May raise ZMQError if it is no endpoint."""
+        """Send a request; `_replied` or `_unanswered` follows. A bad endpoint may raise ZMQError."""
 
     @abstractmethod
     def _hasten(self, endpoint: str) -> None:
-        """What this peer was asked is unanswered now."""
+        """Make all pending requests to this endpoint time out now."""
 
     @abstractmethod
     def _drop(self, endpoint: str) -> None:
-        """Close the connection."""
+        """Close the connection to this endpoint."""
 
     @abstractmethod
     def _reschedule(self) -> None:
-        """`_wake_at` may be sooner than it was."""
+        """Update the wake-up timer, because `_wake_at` may now return an earlier time."""
 
     @abstractmethod
     def _look_for_refusal(self, look: Callable[[], NotAllowed | None]) -> None:
-        """Hand `_refused` the result of `look`, which blocks."""
-
-    # -- for callers -------------------------------------------------------------------------
+        """Run the blocking `look` check for a rejected key, and pass its result to `_refused`."""
 
     def check_usable(self) -> None:
-        """Raises WrongThread in a process that was forked: there libzmq's own threads are missing, and
-        nothing would ever come. DwsError once it is closed."""
+        """Raise DwsError if the client is closed, or WrongThread after a fork (libzmq's threads are gone)."""
         if os.getpid() != self._pid:
             raise WrongThread("a client belongs to the process that made it: connect again after a fork")
         if self.closed:
             raise DwsError(_CLOSED)
 
     async def result(self, operation: Operation, tell: Callable[[], None] | None = None) -> Any:
-        """Run it to its end; raises its error. tell: called under the lock whenever it may have moved."""
+        """Run an operation and return its result, or raise its error. `on_step` is called under the lock
+        whenever the operation may have advanced."""
 
         def is_over() -> bool:
             if tell is not None:
@@ -187,8 +181,7 @@ class Dispatcher(ABC):
         return operation.result
 
     async def gathered(self, join: Callable[..., Caller], *arguments: Any) -> Any:
-        """The same of a call that shares messages. join: a method of `gathering`, with its arguments before
-        the time."""
+        """Run a call through `join`, a method of the coalescer, and return its result or raise its error."""
         self.check_usable()
         with self.lock:
             if self.closed:
@@ -216,15 +209,14 @@ class Dispatcher(ABC):
             self._reschedule()
 
     def nudge(self, operation: Operation) -> None:
-        """Its caller is back, and may have brought bytes or taken some."""
+        """Resume an operation after its caller has supplied or consumed data."""
         with self.lock:
             if operation in self._running:
                 self._go_on(operation, ())
                 self._reschedule()
 
     def forget(self, operation: Operation) -> None:
-        """Run it no further; what comes for it is dropped. Of a batch the balancer is told that nobody waits
-        for it any more; its answer is not waited for."""
+        """Cancel an operation and ignore its replies. A put is aborted without waiting for confirmation."""
         if operation not in self._running or os.getpid() != self._pid:
             return
         with self.lock:
@@ -232,7 +224,7 @@ class Dispatcher(ABC):
             self._go_on(operation, ())
 
     def count(self, sources: dict[int, int]) -> None:
-        """These servers have delivered so many pages, or chunks."""
+        """Add the number of pages or chunks that each server delivered to the `served` statistics."""
         with self.lock:
             self._count(sources)
 
@@ -243,8 +235,6 @@ class Dispatcher(ABC):
             raise Unreachable(self.balancers.no_answer(time.monotonic() - work.began))
         raise work.error
 
-    # -- operations --------------------------------------------------------------------------
-
     def _begin(self, operation: Operation, now: float) -> None:
         operation.began = now
         if not self._running:
@@ -253,8 +243,7 @@ class Dispatcher(ABC):
         self._go_on(operation, operation.start(now))
 
     def _go_on(self, operation: Operation, sends: Sequence[Send]) -> None:
-        """Send what it wants sent, and let it know the time after that. The others need not know before
-        they want to."""
+        """Send an operation's requests, tick it, and wake its caller. Other operations are not ticked."""
         if sends:
             self._send(operation, sends)
         if not operation.finished:
@@ -293,7 +282,7 @@ class Dispatcher(ABC):
                     return
                 self._send(operation, operation.unanswered(send.tag, time.monotonic()))
             except Exception as error:
-                # Such as an argument that cannot be encoded: for its caller, not whoever serves the sockets.
+                # For example, an unencodable argument. Raise it in its caller, not in the socket thread.
                 self._give_up(operation, error)
                 return
 
@@ -324,7 +313,7 @@ class Dispatcher(ABC):
         share = operation.share if type(operation) is StreamPage else None
         self._go_on(operation, operation.answered(tag, message, b"" if frame is None else frame.buffer, now))
         if share is not None:
-            # There may be room for others now.
+            # The reply may have freed window space for other reads on the same link.
             for other in list(self._wanting):
                 if other is not operation and other.share in share.line.wanting:
                     self._go_on(other, ())
@@ -337,7 +326,7 @@ class Dispatcher(ABC):
             self._go_on(operation, operation.unanswered(tag, now))
 
     def hoped_until(self, asked: Asked) -> float:
-        """As of Operation; for the table of requests."""
+        """Return the extended deadline of a timed-out request, or 0 if it has none."""
         operation, tag, _ = asked
         return operation.hoped_until(tag) if operation in self._running else 0.0
 
@@ -347,8 +336,10 @@ class Dispatcher(ABC):
             self._go_on(operation, ())
 
     def _fail_if_lost(self, caller: Caller) -> bool:
-        """A KeyboardInterrupt in the thread that was about to begin its operation leaves a caller without
-        one, and so without a deadline."""
+        """Fail an overdue call that has no running operation, and return True if it did.
+
+        This happens if a KeyboardInterrupt hits the thread that was about to start the operation.
+        """
         is_lost = caller.operation not in self._running and time.monotonic() > caller.deadline + _LOST_S
         if is_lost:
             caller.fail(TimedOut("the deadline passed before the call could begin"))
@@ -361,10 +352,8 @@ class Dispatcher(ABC):
             self._give_up(operation, DwsError(_CLOSED))
             self._go_on(operation, ())
 
-    # -- time --------------------------------------------------------------------------------
-
     def _wake_at(self) -> float:
-        """When `_mind_time` or `_begin_gathered` has something to do."""
+        """Return the next time at which a timer is due or coalesced calls must start."""
         return min(self._tick_at, self._look_at, self.gathering.wake_at())
 
     def _begin_gathered(self, now: float) -> None:
@@ -382,11 +371,11 @@ class Dispatcher(ABC):
     def _tick_all(self) -> None:
         self._tick_at = inf
         try:
-            # A copy: an open page that the garbage collector takes meanwhile leaves the set.
+            # Iterate over a copy, because the garbage collector may close a page and modify the set.
             for operation in list(self._running):
                 self._go_on(operation, ())
         except BaseException:
-            # Those that had not their turn yet still want it.
+            # The remaining operations still need their tick.
             self._tick_at = 0.0
             raise
 
@@ -397,26 +386,24 @@ class Dispatcher(ABC):
                 tell(operation.ends_at - operation.began)
                 return
 
-    # -- the leader, and refusals ------------------------------------------------------------
-
     def _late(self, now: float) -> None:
-        """The balancer has left a request unanswered, whichever other peer was heard."""
+        """Handle a timed-out balancer request by probing for the leader, even if other peers replied."""
         balancers = self.balancers
         balancers.late()
         if balancers.others or balancers.addresses.named:
-            # At once: the next reply for another caller would put it off.
+            # Probe immediately, because the next reply to another caller would postpone the check.
             self._look(balancers.search(-inf, now))
             self._look_at = min(self._look_at, now)
 
     def _look_into_silence(self, now: float) -> None:
-        """Another balancer may lead, or this key may be refused: libzmq tells of neither."""
+        """Check whether the leader changed or the key is rejected. libzmq reports neither."""
         if all(operation.waits_for_caller for operation in list(self._running)):
             self._look_at = now + self._patience_s if self._running else inf
             return
         balancers = self.balancers
         self._look(balancers.search(self._heard_at, now))
         others = balancers.others
-        # A client with others to ask hears first what they say.
+        # If other balancers are known, wait for their replies before suspecting the key.
         is_alone = not others or self._heard_at < self._looked_at
         self._looked_at = now
         if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._refused_at:
@@ -436,15 +423,15 @@ class Dispatcher(ABC):
     def _told_of_leader(self, endpoint: str, answer: Any, look: Any, now: float) -> None:
         if left := self.balancers.told(endpoint, answer, look, now):
             self._hasten(left)
-        # Also of a client that was given one balancer alone, which is another one.
+        # Even a client with one configured balancer may now know of a second one, the leader.
         self._patience_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
 
     def _refused(self, error: NotAllowed | None) -> None:
-        """An operation that has heard of the balancer already may have taken effect, and goes on until its
-        deadline."""
+        """Fail operations because the key is rejected. An operation that was running at the last reply may
+        have taken effect, so it continues until its deadline."""
         if error is not None:
             for endpoint in (self.balancers.endpoint, *self.balancers.others):
-                # Its socket may have given up.
+                # The socket may have stopped reconnecting.
                 self._drop(endpoint)
             self._fail([each for each in list(self._running) if each.began >= self._heard_at], error)
 

@@ -1,16 +1,12 @@
-"""What a put leaves out, by patterns.
+"""Patterns that exclude files from an upload, in .gitignore syntax, relative to the uploaded directory.
 
-What lives here: what a pattern means. That is what a line of a .gitignore file
-means, which pathspec knows, in the directory that is put:
+    *.bak       any file or directory with a matching name, at any depth
+    /drafts     only at the top level; any slash except a trailing one anchors a pattern
+    build/      directories only
+    a/**/z      any number of directories in between
+    !keep.bak   include this file, although an earlier pattern excluded it
 
-    *.bak       every file and directory of such a name, at any depth
-    /drafts     that of the directory itself alone; so does any slash but the last
-    build/      directories alone
-    a/**/z      any number of directories between
-    !keep.bak   not that one, though a pattern before said so
-
-But that a pattern may begin with `#`. What lies below a directory that is left out
-is left out, whatever else is said of it. What must not: looking at any file.
+Unlike in .gitignore, a pattern may start with `#`. Nothing below an excluded directory can be included again.
 """
 
 from collections.abc import Sequence
@@ -19,13 +15,13 @@ from dws.errors import ConfigError
 
 
 class Excluded:
-    """patterns: the later ones win. Raises ConfigError for one that could never mean anything."""
+    """A list of exclude patterns, in which later ones win. Raises ConfigError for an invalid pattern."""
 
     def __init__(self, patterns: Sequence[str] = ()) -> None:
         self._spec = None
         if not patterns:
             return
-        from pathspec import GitIgnoreSpec  # not loaded for those who exclude nothing
+        from pathspec import GitIgnoreSpec  # imported lazily, because most uploads exclude nothing
 
         lines = [f"\\{pattern}" if pattern.startswith("#") else pattern for pattern in patterns]
         for pattern, line in zip(patterns, lines, strict=True):
@@ -38,11 +34,11 @@ class Excluded:
         self._spec = GitIgnoreSpec.from_lines(lines)
 
     def names(self, path: str, *, is_directory: bool = False) -> bool:
-        """Whether this path, relative to what is put, is itself named by the patterns."""
+        """Return True if the patterns match this relative path itself, ignoring its parent directories."""
         return self._spec is not None and self._spec.match_file(f"{path}/" if is_directory else path)
 
     def covers(self, path: str) -> bool:
-        """Whether this file is named, or a directory that it lies in."""
+        """Return True if the patterns match this file or one of its parent directories."""
         if self._spec is None:
             return False
         ends = [end for end, letter in enumerate(path) if letter == "/"]

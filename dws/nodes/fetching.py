@@ -1,11 +1,8 @@
-"""Pages from the web servers that hold them, read on an event loop.
+"""Reads pages from web servers on an event loop, with read-ahead and a small shared chunk cache.
 
-Each chunk is fetched once for all readers of the page at about the same time, checked, and kept for
-a moment. A reader holds one chunk, and one more is on its way to it: so a slow one costs little, and
-slows its source. Only a quick reader of a server that is far away has as many on the way as the line holds.
-
-What lives here: which chunks are on their way, and those that were read of late.
-What must not: how a chunk is read and which holder is next (page_stream.py), HTTP.
+Each chunk is fetched and verified once for all concurrent readers of a page. A reader holds one chunk and has
+one more in flight, so a slow reader uses little memory and slows down its source. Only a fast reader of a
+distant server gets enough read-ahead to fill the link.
 """
 
 import asyncio
@@ -22,30 +19,30 @@ from dws.limits import CHUNK_BYTES, KIB, MIB
 from dws.nodes.loop_runner import LoopRunner
 from patterns.pieces import Chunk
 
-#: As many as their bytes, or a little more.
+#: The size of the chunk cache that concurrent readers share. The oldest chunk is evicted first.
 _KEPT_CHUNKS: Final = 64 * MIB // CHUNK_BYTES
-#: Pages whose holders and digests are remembered.
+#: The number of pages whose replicas and chunk digests are cached.
 _KNOWN_MAX: Final = 1024
-#: The longest time without a byte from any holder: one that hangs is left sooner, and another one asked.
+#: A read fails after this long without data from any replica. A single stalled replica is replaced sooner.
 _PATIENCE_S: Final = 8.0
-#: Chunks on their way to one reader at the most.
+#: The maximum read-ahead per reader, in chunks.
 _AHEAD_MAX: Final = 32
-#: Where a line holds less than this it is near.
+#: A link with a smaller bandwidth-delay product needs no extra read-ahead.
 _FAR_BYTES: Final = 256 * KIB
 
 _Key = tuple[str, int, int]
 
 
 class _Known(Struct):
-    """Of a page that is read: its holders as of the last chunk, and its chunks' digests."""
+    """The cached replica list and chunk digests of a page that is being read."""
 
     page: Page
     digests: bytes = b""
 
 
 class _Coming(Struct):
-    """A chunk on its way. is_asked: all of it is, so that the next one may be asked for behind it.
-    wanted_until: how far the readers that need this chunk want the page."""
+    """A chunk in flight. `is_asked` is True once all of it is requested, so that the next chunk can follow.
+    `wanted_until` is the page offset up to which its readers want to read ahead."""
 
     task: "asyncio.Task[Chunk]"
     is_asked: bool = False
@@ -62,31 +59,31 @@ class Fetching:
         self._coming: dict[_Key, _Coming] = {}
 
     def open(self, page: Page, start: int, end: int) -> "Reader":
-        """The bytes start … end-1 of exactly this version."""
+        """Return a reader for the bytes from `start` to `end` (exclusive) of exactly this page version."""
         key = (page.name, page.version)
         known = self._known.pop(key, None)
-        # The holders are those of the newest lookup.
+        # Keep the cached digests, but use the replicas of the newest lookup.
         self._known[key] = _Known(page, known.digests if known is not None else b"")
         if len(self._known) > _KNOWN_MAX:
             self._known.popitem(last=False)
         return Reader(self, page, start, end)
 
     async def whole(self, page: Page) -> bytes:
-        """All of a page that is worth holding in memory. Raises DwsError."""
+        """Return the whole content of a page that is small enough to hold in memory. Raises DwsError."""
         reader, parts = self.open(page, 0, page.size), []
         while part := await reader.next():
             parts.append(part)
         return b"".join(parts)
 
     async def chunk(self, page: Page, offset: int) -> Chunk:
-        """The page's chunk at `offset`, checked. Raises DwsError where no holder has it."""
+        """Return the verified chunk at `offset`. Raises DwsError if no replica can deliver it."""
         key = (page.name, page.version, offset)
         kept = self._kept.get(key)
-        # A client that hangs up must not take the chunk from the others.
+        # Shielded, so that one client's disconnect does not cancel the fetch for the other readers.
         return kept if kept is not None else await asyncio.shield(self.begin(page, offset))
 
     def begin(self, page: Page, offset: int) -> "asyncio.Task[Chunk]":
-        """Have a chunk come that is not kept."""
+        """Return the task that fetches an uncached chunk, starting it if necessary."""
         key = (page.name, page.version, offset)
         coming = self._coming.get(key)
         if coming is None:
@@ -99,8 +96,7 @@ class Fetching:
         return (page.name, page.version, offset) in self._kept
 
     def want(self, page: Page, offset: int, until: int) -> None:
-        """Have chunks from `offset` on come, one behind the other, so that the line is never idle between
-        them."""
+        """Prefetch the chunks from `offset` to `until` back to back, so that the link is never idle."""
         for each in range(offset, until, CHUNK_BYTES):
             if not self.is_kept(page, each):
                 self.begin(page, each)
@@ -110,20 +106,20 @@ class Fetching:
                 return
 
     def _asked(self, page: Page, offset: int) -> None:
-        """All of this chunk is under way."""
+        """Record that a chunk is fully requested, and start to prefetch the next one."""
         coming = self._coming.get((page.name, page.version, offset))
         if coming is not None and not coming.is_asked:
             coming.is_asked = True
             self.want(page, offset + CHUNK_BYTES, coming.wanted_until)
 
     def ahead(self, page: Page) -> int:
-        """How many chunks of it should be on the way to a reader."""
+        """Return the number of chunks of this page that one reader should have in flight."""
         known = self._known.get((page.name, page.version))
         holders = known.page.holders if known is not None else page.holders
         line = self._directory.line(holders[0]) if holders else None
         if line is None or line.far_bytes < _FAR_BYTES:
             return 1
-        # One is being put together, and one handed on.
+        # Add one chunk that is being assembled and one that is being delivered.
         return min(_AHEAD_MAX, 2 + line.window_bytes // CHUNK_BYTES)
 
     def _came(self, key: _Key, done: "asyncio.Task[Chunk]") -> None:
@@ -153,7 +149,7 @@ class Fetching:
 
 
 class Reader:
-    """What `Fetching.open` returns: `next` gives the bytes in order, and none at the end."""
+    """Reads a byte range of a page. `next` returns the bytes in order, and b"" at the end."""
 
     def __init__(self, fetching: Fetching, page: Page, start: int, end: int) -> None:
         self._fetching = fetching
@@ -169,7 +165,7 @@ class Reader:
         offset = position - position % CHUNK_BYTES
         following = offset + CHUNK_BYTES
         if not self._fetching.is_kept(self._page, offset):
-            # It waits: on a long line more should be on the way.
+            # The reader has to wait for this chunk, so increase its read-ahead.
             self._ahead = min(2 * self._ahead, self._fetching.ahead(self._page))
         self._fetching.want(self._page, offset, min(end, following + self._ahead * CHUNK_BYTES))
         chunk = await self._fetching.chunk(self._page, offset)

@@ -1,7 +1,7 @@
-"""The steps of a deploy, sent to a gateway by HTTP or HTTPS. dws/http/deploys.py answers them.
+"""An HTTP client that sends deploy steps to a gateway.
 
-Guarantees: the token goes to that gateway alone, since no redirect is followed, and is in no error's text.
-Certificates are checked by the system's authorities, or those of SSL_CERT_FILE.
+Redirects are not followed, so the token reaches only that gateway. The token never appears in an error.
+Certificates are verified against the system's certificate authorities, or those in SSL_CERT_FILE.
 """
 
 import ssl
@@ -19,15 +19,15 @@ from dws.limits import MIB
 from dws.nodes.release_store import Answer, Step
 from dws.releases import DEPLOY
 
-#: Has the code of a DwsError.
+#: The response header that carries the code of a DwsError.
 ERROR_FIELD: Final = "dws-error"
-#: Longer than a put may take.
+#: The response timeout. It is longer than the timeout of a put in the gateway.
 _ANSWER_S: Final = 120.0
 _ANSWER_MAX_BYTES: Final = 16 * MIB
 
 
 class GatewayLink:
-    """url: scheme, host and port. token: empty where the cluster has no keys."""
+    """Runs deploy steps through the gateway at `url`. `token` is empty if the cluster has no keys."""
 
     def __init__(self, url: str, site: str, token: str, timeout_s: float) -> None:
         if not (token.isascii() and token.isprintable()):

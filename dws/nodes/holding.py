@@ -1,7 +1,6 @@
-"""A serving process's lease: held while it has visitors, and given back at its end.
+"""Keeps the read lease of an HTTP process alive while it has visitors, and releases it on shutdown.
 
-What lives here: the clock and the messages of dws/client/lease.py, which decides everything. Each change is
-confirmed in the same turn of the loop in which it is heard, since a writer waits for that.
+Each invalidation is confirmed in the same event loop iteration, because a writer is waiting for it.
 """
 
 import os
@@ -17,13 +16,16 @@ from dws.errors import Unreachable
 from dws.messages import Held, Located
 from dws.nodes.leader_calls import LeaderCalls
 
-#: Goes on while the machine sleeps, as the balancer's time does.
+#: A clock that keeps running while the host is suspended, as the balancer's time does.
 lease_clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Holding:
-    """balancer: its clients' endpoint. changed: told which pages change; None: any may. What `find` gave
-    stays visible until then, or `until`. Belongs to the loop's thread."""
+    """Renews a read lease at the balancer. Use it only from the event loop's thread.
+
+    `changed` is called with the names of invalidated pages, or with None if any page may have changed. A
+    result of `find` stays valid until that call, or until the time `until`.
+    """
 
     def __init__(
         self, calls: LeaderCalls, balancer: str, changed: Callable[[list[str] | None], None]
@@ -32,7 +34,7 @@ class Holding:
         self._balancer = balancer
         self._changed = changed
         self._lease = calls.directory.lease = Lease(os.urandom(16))
-        # Where pages may be old, no writer is to wait for this process.
+        # A process that allows stale reads takes no lease, so writers never wait for it.
         self._is_wanted = calls.directory.locations is None
 
     @property
@@ -40,7 +42,7 @@ class Holding:
         return self._lease.until
 
     def find(self, names: Sequence[str]) -> list[Found | None] | None:
-        """What a lookup would say of these pages now; None: it takes one."""
+        """Return the current location of each page (None if missing), or None if a lookup is needed."""
         pages = self._lease.find(names, lease_clock())
         if pages is None:
             self._poll()
@@ -50,16 +52,16 @@ class Holding:
         self._lease.learn(names, located, lease_clock())
 
     def forget(self, name: str) -> None:
-        """It was not to be had where it is remembered."""
+        """Invalidate a page because its cached location turned out to be wrong."""
         self._lease.forget((name,))
         self._changed([name])
 
     def release(self) -> None:
-        """For good."""
+        """Release the lease permanently."""
         self._is_wanted = False
         self._changed(None)
         if (hold := self._lease.release()) is not None:
-            # Then the balancer waits until the lease is over.
+            # If this cannot be sent, the balancer waits until the lease expires.
             with suppress(Unreachable):
                 self._calls.call(self._balancer, hold, HOLD_TIMEOUT_S, lambda _: None)
 

@@ -1,9 +1,4 @@
-"""An event loop's requests, of which those to the balancer go to the one that leads.
-
-What lives here: what an event loop adds to leader_search.py: a question that is kept until the
-leader has answered it, or its time is over. What must not: which balancer is asked next, and what the
-questions are.
-"""
+"""Requests from an event loop, with balancer requests retried until the leader replies or they time out."""
 
 import asyncio
 import random
@@ -23,17 +18,17 @@ from dws.nodes.loop_calls import LoopCalls, Replied
 from dws.nodes.observed import Observer
 from patterns.zeromq.curve import Secure
 
-#: The second byte of an encoded Error, and of few other messages: the length of its tag.
+#: The second byte (the tag length) of an encoded Error. Few other replies share it, so few need decoding.
 _MAYBE_ERROR: Final = messages.encode(Error("", ""))[1]
-#: Before a question is repeated, at least.
+#: The minimum delay before a request is retried.
 _PAUSE_S: Final = 0.01
-#: How long an answer is awaited, and how long if it may have to come from another balancer.
+#: The reply timeout with a single balancer, and with several, where it must cover a failover.
 BALANCER_WITHIN_S: Final = 2.0
 TAKEOVER_WITHIN_S: Final = 5.0
 
 
 class _Question:
-    """One to the balancer. It is called with its reply, as any `Replied`."""
+    """A pending balancer request, which is also the `Replied` callback for its reply."""
 
     __slots__ = ("_calls", "endpoint", "ends_at", "message", "replied")
 
@@ -57,10 +52,10 @@ class _Question:
 
 
 class LeaderCalls(LoopCalls):
-    """As LoopCalls. balancer: its clients' endpoint; of several, with commas. What is sent to just this text
-    goes to the one that leads.
+    """A LoopCalls that sends each request addressed to `balancer` to the current leader.
 
-    directory: what the whole process knows of the cluster. max_stale_s, place: as there.
+    `balancer` is one endpoint, or several separated by commas. `max_stale_s` and `place` configure
+    `directory`, the view of the cluster that the whole process shares.
     """
 
     def __init__(
@@ -75,26 +70,26 @@ class LeaderCalls(LoopCalls):
         rng: random.Random | None = None,
         observer: Observer | None = None,
     ) -> None:
-        # First: what these refuse leaves no context behind.
+        # Validate the arguments first, so that an error does not leak a ZeroMQ context.
         self.directory = Directory(max_stale_s, place)
         self.balancers = LeaderSearch(balancer, self.directory)
         super().__init__(loop, context, secure=secure, rng=rng, observer=observer)
         self._balancer = balancer
         self.waiting = 0
-        """Questions that have no answer yet."""
+        """The number of balancer requests that have no reply yet."""
         self.is_heard = False
-        """Whether the balancer has answered since that was looked at last."""
+        """True if the balancer has replied since the last timer check."""
         self._heard_at = 0.0
         self._closed = False
 
     @property
     def balancer(self) -> str:
-        """The one that is asked now."""
+        """The endpoint that balancer requests currently go to."""
         return self.balancers.asked
 
     @property
     def patience_s(self) -> float:
-        """For what a visitor waits for: another balancer may be about to lead."""
+        """The timeout for balancer requests. With several balancers, it allows time for a failover."""
         return TAKEOVER_WITHIN_S if self.balancers.others else BALANCER_WITHIN_S
 
     def send(
@@ -107,15 +102,15 @@ class LeaderCalls(LoopCalls):
         question = _Question(self, self.balancers.asked, message, now + timeout_s, replied)
         self._ask(question, now)
         if not self.waiting:
-            # So far there was nothing to hear.
+            # No reply was expected until now, so measure the balancer's silence from here.
             self.is_heard = True
         self.waiting += 1
 
-    #: To just that endpoint, and never again: for operations, which know what is safe to repeat.
+    #: Sends to exactly the given endpoint and never retries. Operations decide themselves what to retry.
     send_once = LoopCalls.send
 
     def hasten(self, endpoint: str) -> None:
-        """This balancer will not answer. Meant are requests whose `Replied` names it as its `endpoint`."""
+        """Make pending requests time out now if their callback's `endpoint` is this balancer."""
         self._calls.requester.hasten(lambda replied: getattr(replied, "endpoint", "") == endpoint)
 
     def _silence_text(self, endpoint: str, waited_s: float) -> str:
@@ -130,14 +125,12 @@ class LeaderCalls(LoopCalls):
         self._closed = True
         super().close()
 
-    # -- questions ---------------------------------------------------------------------------------
-
     def asks_again(self, question: _Question, body: "memoryview | None") -> bool:
-        """Whether a question goes on: it got no reply, or one that may be an error."""
+        """Retry a request that got no reply or a possible error, if appropriate. Return True if retried."""
         now = time.monotonic()
         if body is None:
             if now < question.ends_at:
-                # Another one leads since.
+                # The request expired early because the leader changed.
                 self._ask_again(question)
                 return True
             self.balancers.late()
@@ -165,8 +158,6 @@ class LeaderCalls(LoopCalls):
         message = self.balancers.wrapped(question.message, left_s)
         super().send(question.endpoint, message, left_s, question)
 
-    # -- the leader ----------------------------------------------------------------------------------
-
     def _expire(self) -> None:
         now = time.monotonic()
         if self.is_heard:
@@ -182,12 +173,12 @@ class LeaderCalls(LoopCalls):
             if body is not None:
                 self._told(endpoint, body, look)
 
-        # Over the bound of requests there are too many questions already.
+        # Skip the probe if the limit on pending requests has been reached.
         with suppress(Unreachable):
             super().send(endpoint, look, PING_S, answered)
 
     def _told(self, endpoint: str, body: memoryview, look: Ping | Relay | None = None) -> float:
-        """Take in which balancer is said to lead. Returns when to ask again, if a better answer is near."""
+        """Update the known leader from a reply. Return the retry delay, or 0 if a retry would not help."""
         try:
             answer = messages.decode_reply(body)
         except messages.MalformedMessage:
@@ -197,6 +188,6 @@ class LeaderCalls(LoopCalls):
         if type(answer) is not Error:
             return 0.0
         if answer.leader is None:
-            # One that has begun to lead a moment ago may have to wait for web servers.
+            # A newly elected leader may still be waiting for the web servers to register.
             return answer.retry_s if self.balancers.others else 0.0
         return max(_PAUSE_S, answer.retry_s)

@@ -1,7 +1,4 @@
-"""The search for the balancer that leads, by names too: the same for clients and HTTP processes.
-
-What lives here: what host names and the time add to dws/client/balancers.py. What must not: sockets.
-"""
+"""Leader discovery for clients and HTTP processes: adds DNS resolution and probe timing to the tracker."""
 
 from math import inf
 from typing import Any, Final
@@ -12,12 +9,12 @@ from dws.messages import Error, Ping, Relay
 from dws.nodes.endpoints import endpoints_of
 from dws.nodes.host_names import Addresses
 
-#: After so long without a reply balancers' names are looked up.
+#: The balancers' host names are resolved again after this long without a reply.
 _NAMES_S: Final = 1.0
 
 
 class LeaderSearch(Balancers):
-    """given: the balancer's endpoint; of several, with commas. Raises ConfigError if it is none."""
+    """Finds the leader among the comma-separated endpoints in `given`. Raises ConfigError if invalid."""
 
     def __init__(self, given: str, directory: Directory) -> None:
         endpoints = endpoints_of(given)
@@ -27,7 +24,7 @@ class LeaderSearch(Balancers):
         self._search_at = -inf
 
     def search(self, heard_at: float, now: float) -> list[tuple[str, Ping | Relay]]:
-        """Which to ask what, since nothing has come after `heard_at`. None if they have just been asked."""
+        """Return the probes to send if no reply came since `heard_at`, or none if probes were just sent."""
         if now < self._search_at:
             return []
         self._search_at = now + AGAIN_S
@@ -36,14 +33,14 @@ class LeaderSearch(Balancers):
         return self.looks()
 
     def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
-        """As `answered`. Returns the endpoint that was left, whose requests are to be repeated; or ""."""
+        """Process a reply. After a switch, return the old endpoint, whose requests need resending, or ""."""
         if type(answer) is Error and answer.leader == "":
             self.know(self.addresses.look_up(now))
         silent = self.asked
         return silent if self.answered(endpoint, answer, look) else ""
 
     def no_answer(self, tried_s: float) -> str:
-        """For the user of a client."""
+        """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
         if self.others_stand_by:
             said = self.why_leaderless
             text = f"no balancer leads at {self.given}, or it gives no answer: tried for {tried_s:.0f} s"

@@ -1,10 +1,7 @@
-"""A serving process's questions to the balancer, gathered.
+"""Batches the page lookups of an HTTP process into Locate requests, and caches the cluster status.
 
-What lives here: one Locate for all names that wait, the table of the servers
-that its answers keep up to date, and a Status that is asked for at
-most once a second. What must not: HTTP. Each lookup is the balancer's own choice,
-counted there as an assignment. Its answer is used again under a lease (holding.py),
-or where an operator allows pages to be old (`remembered`).
+The balancer chooses a server for each lookup and counts it as assigned load. So a reply is reused only under
+a read lease, or if the operator allows stale reads.
 """
 
 import asyncio
@@ -19,23 +16,23 @@ from dws.messages import ClusterStatus, Locate, Located, Status
 from dws.nodes.holding import Holding
 from dws.nodes.leader_calls import LeaderCalls
 
-#: Locates on the way at once. What comes meanwhile waits and goes together: the busier, the larger.
+#: The maximum number of Locate requests in flight. Further lookups queue up, so batches grow with the load.
 _ON_THE_WAY: Final = 2
-#: Names that one asker may bring beside its own.
+#: The maximum number of additional names that one lookup may include.
 BESIDE_MAX: Final = 32
-#: Leaves room for all that one more asker brings.
+#: A batch is closed at this size, which leaves space for the additional names of its last lookup.
 _FULL_NAMES: Final = LOCATE_MAX_NAMES - BESIDE_MAX
 _STATUS_AGE_S: Final = 1.0
 _PRIVATE_AGE_S: Final = 2.0
 
 
-#: Called with the requests, in order; the names that were looked up behind theirs; and the answer of
-#: their Locate, or the error instead.
+#: Called with the waiting requests in order, the additional names that follow theirs in the Locate, and the
+#: reply or error.
 Answered = Callable[[list[Any], list[str], "Located | DwsError"], None]
 
 
 class _Batch:
-    """Names of one Locate, and the requests that wait for each."""
+    """The names of one Locate request, and the HTTP request that waits for each."""
 
     __slots__ = ("askers", "beside", "names")
 
@@ -46,7 +43,7 @@ class _Batch:
 
 
 class Lookups:
-    """balancer: its clients' endpoint. Belongs to the loop's thread."""
+    """Combines concurrent page lookups into few balancer requests. Use it only from the loop's thread."""
 
     def __init__(
         self,
@@ -63,7 +60,7 @@ class Lookups:
         self._holding = holding
         self._answered = answered
         self.private: tuple[str, ...] | None = None
-        """Prefixes below which pages are private; None: nobody has said it yet."""
+        """The prefixes of private pages, or None until the balancer has reported them."""
         self._private_at = 0.0
         self._http: dict[int, str] = {}
         self._http_table = -1
@@ -76,8 +73,10 @@ class Lookups:
         self._asked_status: asyncio.Future[Any] | None = None
 
     def locate(self, name: str, asker: Any, beside: tuple[str, ...] = ()) -> None:
-        """Look the name up together with all others that wait; `answered` is told the asker, later.
-        beside: up to BESIDE_MAX names to be looked up in the same moment, once for all requests."""
+        """Queue a lookup of `name`. The `answered` callback later receives `asker` with the reply.
+
+        `beside` holds up to BESIDE_MAX additional names for the same Locate, deduplicated across requests.
+        """
         batch = self._batch
         if batch is None:
             batch = self._batch = _Batch()
@@ -92,7 +91,7 @@ class Lookups:
             self._batch = None
 
     def remembered(self, name: str) -> Found | None:
-        """A page as it was a moment ago, if it may be so old; None: look it up."""
+        """Return a page's cached, possibly stale location, or None if a lookup is needed."""
         locations = self.directory.locations
         found = locations.find((name,), time.monotonic()) if locations is not None else None
         return found[0] if found is not None else None
@@ -111,7 +110,7 @@ class Lookups:
         return found is not None and found[0] == version
 
     async def locate_together(self, names: list[str]) -> Located:
-        """A Locate of its own, for names that must be answered together; none if the lease has them all."""
+        """Look up pages as one consistent snapshot, from the lease's cache or with a separate Locate."""
         if names and (pages := self._holding.find(names)) is not None:
             return Located(self.directory.epoch, self.directory.table, None, pages)
         request, asked = self._request(names), self._begin()
@@ -121,8 +120,7 @@ class Lookups:
         return checked
 
     async def learn_private(self) -> None:
-        """Have `private` known, and as the balancer says it now, for requests that look up no page. While
-        it is away what it said before holds."""
+        """Refresh `private` if it is old. If the balancer is unreachable, the previous value stays."""
         now = self._loop.time()
         if self.private is not None and now - self._private_at < _PRIVATE_AGE_S:
             return
@@ -134,23 +132,23 @@ class Lookups:
                 raise
 
     async def ask(self, message: Any) -> Any:
-        """Anything else that the balancer answers."""
+        """Send any other request to the balancer and return its reply."""
         return await self._calls.ask(self._balancer, message, self._calls.patience_s)
 
     async def status(self) -> ClusterStatus:
-        """At most a second old; concurrent callers share one answer."""
+        """Return the cluster status, cached for up to a second. Concurrent callers share one request."""
         if self._status is not None and self._loop.time() - self._status_at < _STATUS_AGE_S:
             return self._status
         if self._asked_status is None:
             self._asked_status = self._calls.ask(self._balancer, Status(), self._calls.patience_s)
             self._asked_status.add_done_callback(self._keep_status)
-        # Shielded: one caller may be cancelled, and the others still want the answer.
+        # Shielded, so that cancelling one caller does not cancel the request for the others.
         status: ClusterStatus = await asyncio.shield(self._asked_status)
         return status
 
     @property
     def http(self) -> dict[int, str]:
-        """Server number → its HTTP endpoint, for those that have one."""
+        """The HTTP endpoint of each server that has one, by server number."""
         directory = self.directory
         if self._http_table != directory.table:
             self._http_table = directory.table
@@ -160,8 +158,6 @@ class Lookups:
     def _request(self, names: list[str]) -> Locate:
         directory = self.directory
         return Locate(names, directory.table, directory.avoid(time.monotonic()), directory.place)
-
-    # -- sending, and what comes back ---------------------------------------------------------------
 
     def _flush(self) -> None:
         self._scheduled = False
@@ -181,7 +177,7 @@ class Lookups:
 
         def answered(answer: Any) -> None:
             self._on_the_way -= 1
-            # The next lookup is sent first: the balancer works while these are answered.
+            # Send the next lookup first, so that the balancer works while these requests are served.
             if self._batch is not None or self._full:
                 self._flush()
             try:
@@ -197,7 +193,7 @@ class Lookups:
             request = self._request(names)
             self._calls.call(self._balancer, request, self._calls.patience_s, answered)
         except DwsError as error:
-            # Told later, as any answer is: the caller has not begun to wait yet.
+            # Report the error asynchronously like any reply, because the caller is not waiting yet.
             self._loop.call_soon(answered, error)
 
     def _begin(self) -> Asked | None:
@@ -205,7 +201,7 @@ class Lookups:
         return locations.begin(time.monotonic()) if locations is not None else None
 
     def _check(self, located: Any, names: list[str], asked: Asked | None) -> None:
-        """Take in what the answer says of servers and pages; raise if it is no answer to this question."""
+        """Update the server table and the caches from a lookup reply. Raises Unreachable if it is invalid."""
         if not isinstance(located, Located) or len(located.pages) != len(names):
             raise Unreachable("the balancer answered a lookup with something else")
         self.directory.learn(located)

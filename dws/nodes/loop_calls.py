@@ -1,10 +1,7 @@
-"""Requests to balancer and servers from an asyncio loop.
+"""Request/reply over ZeroMQ sockets from an asyncio event loop.
 
-What lives here: the bridge between the request/reply pattern's sockets and the
-loop of a client or HTTP process. What must not: what is asked, and HTTP. The loop's
-thread owns the sockets. No receive is ever wrapped in a cancellation: replies are
-taken off the sockets when they are readable, and a caller that no longer waits for one
-is passed over.
+The loop's thread owns the sockets. Replies are read when a socket becomes readable, so a receive is never
+cancelled. A reply is dropped if its caller has stopped waiting.
 """
 
 import asyncio
@@ -24,20 +21,23 @@ from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.sockets import is_readable, make_context
 
-#: Called once: with the reply, or with what became of the request instead.
+#: Called once, with the decoded reply or a DwsError.
 Answered = Callable[[Any], None]
-#: Called once: with the reply's message, still encoded, and its data frame; (None, None): no reply came. If
-#: it has a method `hoped_until`, that is asked for a new deadline first.
+#: Called once, with the encoded reply and its data frame, or with (None, None) after a timeout. If the
+#: callback has a `hoped_until` method, that method can extend the deadline first.
 Replied = Callable[["memoryview | None", "zmq.Frame | None"], None]
 
 _ROUND_ANSWERS: Final = 256
-#: Deadlines are looked at this often while requests are pending; a deadline is late by no more.
+#: The interval between timeout checks while requests are pending. A timeout fires at most this late.
 _EXPIRE_EVERY_S: Final = 0.05
 
 
 class LoopCalls:
-    """Strict request/reply for one event loop. `context` is made and terminated here if none is given.
-    secure: as in Calls. rng: for request ids. observer: told of every message."""
+    """Sends requests from one event loop, and delivers exactly one reply or timeout for each.
+
+    Without a `context`, it creates and owns one. `secure` configures each socket's encryption, `rng`
+    generates request ids, and `observer` is notified of every message.
+    """
 
     def __init__(
         self,
@@ -57,16 +57,15 @@ class LoopCalls:
             self._context, first_id, self._socket_changed, observer, secure, pending_max=pending_max
         )
         self.expired = 0
-        """Requests that were not answered."""
+        """The number of requests that timed out."""
         self._scheduled: set[zmq.Socket[bytes]] = set()
         self._receiving: zmq.Socket[bytes] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def call(self, endpoint: str, message: Any, timeout_s: float, answered: Answered) -> None:
-        """Send `message`; `answered` gets the reply message, or a DwsError: the one that an Error reply
-        tells, or Unreachable after `timeout_s`. Never called before this returns.
+        """Send `message`, and later call `answered` with the reply or a DwsError (Unreachable on timeout).
 
-        Raises Unreachable if the endpoint is none, or too many requests are pending already.
+        Raises Unreachable if the endpoint is invalid or too many requests are pending.
         """
 
         def replied(body: "memoryview | None", _: "zmq.Frame | None") -> None:
@@ -83,7 +82,7 @@ class LoopCalls:
     def send(
         self, endpoint: str, message: Any, timeout_s: float, replied: Replied, data: bytes | None = None
     ) -> None:
-        """As `call`, for a caller that wants the reply as it came, or its data frame, or sends one."""
+        """Send a request with an optional data frame, and pass the undecoded reply to `replied`."""
         try:
             self._calls.call(endpoint, encode(message), replied, time.monotonic() + timeout_s, data)
             socket = self._calls.link(endpoint)
@@ -91,15 +90,15 @@ class LoopCalls:
             raise Unreachable(f"{endpoint!r} cannot be connected to: {error}") from None
         except LocalError:
             raise Unreachable(f"{endpoint} has too many requests to answer already") from None
-        # The descriptor tells of a new event once; a send may have consumed the news of a reply. So it is
-        # looked, once for all that is sent in a row.
+        # The socket's descriptor is edge-triggered, and a send can consume the event of a reply. So schedule
+        # one check for replies after a series of sends.
         if socket is not self._receiving:
             self._schedule(socket)
         if self._timer is None:
             self._timer = self.loop.call_later(_EXPIRE_EVERY_S, self._expire)
 
     def ask(self, endpoint: str, message: Any, timeout_s: float) -> "asyncio.Future[Any]":
-        """The reply, to be awaited; raises what `call` would hand over."""
+        """Send a request and return a future for its reply. An error reply or timeout raises a DwsError."""
         future: asyncio.Future[Any] = self.loop.create_future()
 
         def answered(answer: Any) -> None:
@@ -114,19 +113,17 @@ class LoopCalls:
         return future
 
     def drop(self, endpoint: str) -> None:
-        """Close the connection to an endpoint that is gone."""
+        """Close the connection to an endpoint that no longer exists."""
         self._calls.drop(endpoint)
 
     def close(self) -> None:
-        """Close all sockets; what is still pending is never answered."""
+        """Close all sockets. The callbacks of pending requests are never called."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self._calls.close()
         if self._owns_context:
             self._context.term()
-
-    # -- the loop's callbacks ------------------------------------------------------------------
 
     def _socket_changed(self, socket: "zmq.Socket[bytes]", added: bool) -> None:
         descriptor = int(socket.getsockopt(zmq.FD))
@@ -161,7 +158,7 @@ class LoopCalls:
                 replied(body, frame)
         finally:
             self._receiving = None
-            # Also if a callback has raised: the descriptor does not tell again of replies that are left.
+            # Even if a callback raised: the descriptor will not signal the remaining replies again.
             if not socket.closed and is_readable(socket):
                 self._schedule(socket)
 
@@ -173,14 +170,14 @@ class LoopCalls:
             try:
                 replied(None, None)
             except Exception as error:
-                # The others have left the table, and would never be told.
+                # Keep going: the other expired requests are already removed and would never be notified.
                 self.loop.call_exception_handler({"message": f"{replied!r} failed", "exception": error})
         if len(requester) and self._timer is None:
             self._timer = self.loop.call_later(_EXPIRE_EVERY_S, self._expire)
 
 
 def _hoped_until(replied: Replied) -> float:
-    """A caller that knows that an answer may still come has a method for it."""
+    """Return the extended deadline from the callback's `hoped_until` method, or 0 if it has none."""
     hoped_until = getattr(replied, "hoped_until", None)
     return hoped_until() if hoped_until is not None else 0.0
 

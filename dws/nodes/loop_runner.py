@@ -1,7 +1,6 @@
-"""A client's operations on an asyncio loop, with no task of their own and one timer for all.
+"""Runs client operations on an asyncio event loop, with one shared timer and no tasks.
 
-What lives here: the loop's callbacks, and waiting. What must not: sockets (loop_calls.py), and what becomes
-of replies and silence (dispatcher.py). Only the loop's thread comes here, so its callbacks take no lock.
+Only the loop's thread calls this code, so its callbacks take no lock.
 """
 
 import asyncio
@@ -18,14 +17,14 @@ from dws.errors import NotAllowed, Unreachable, WrongThread
 from dws.nodes.dispatcher import Asked, Dispatcher, Key, OnSilence, Result, Work
 from dws.nodes.leader_calls import LeaderCalls
 
-#: A request that could not be sent is unanswered after so long: at once, it would be repeated without end.
+#: A request that cannot be sent times out after this delay. Without a delay, it would be retried in a loop.
 _UNSENT_S: Final = 0.05
-#: uvloop rounds a shorter delay to none, and would spin until the time has come.
+#: uvloop rounds a shorter delay down to zero, which would cause a busy loop.
 _DELAY_MIN_S: Final = 0.001
 
 
 class _Reply:
-    """Called with the reply to one request, as any `Replied`."""
+    """The `Replied` callback of one request."""
 
     __slots__ = ("_asked", "_runner", "endpoint")
 
@@ -42,8 +41,11 @@ class _Reply:
 
 
 class LoopRunner(Dispatcher):
-    """calls: the process's sockets, directory and leader; `close` closes them. key: the one by which they
-    connect, to tell why it is refused. rng: for batch ids."""
+    """Runs client operations on the event loop of `calls`, and closes `calls` when it is closed.
+
+    `key` returns the key of the connections, and is used to diagnose a rejected key. `rng` generates batch
+    ids.
+    """
 
     can_await = True
 
@@ -71,10 +73,8 @@ class LoopRunner(Dispatcher):
         if asyncio.get_running_loop() is not self.loop:
             raise WrongThread("this client belongs to another event loop: call dws.connect_async in yours")
 
-    # -- waiting -----------------------------------------------------------------------------
-
     def has_company(self) -> bool:
-        # Tasks that are ready in this turn of the loop cannot be seen.
+        # Other tasks may be about to make calls in this loop iteration, and there is no way to check.
         return True
 
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
@@ -91,7 +91,7 @@ class LoopRunner(Dispatcher):
         return await asyncio.to_thread(function, *arguments)
 
     async def during(self, operation: Operation, step: Awaitable[None]) -> None:
-        # A time-out as a cancel scope: the step stays in its caller's task, as async generators expect.
+        # Use a timeout as a cancel scope, so that the step stays in its task, as async generators require.
         scope = asyncio.timeout(None)
 
         def cancel() -> None:
@@ -107,8 +107,6 @@ class LoopRunner(Dispatcher):
                 raise
         finally:
             self._waiters.remove((operation,))
-
-    # -- the loop's callbacks ----------------------------------------------------------------
 
     def came(self, asked: Asked, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
         if body is None:
@@ -130,14 +128,12 @@ class LoopRunner(Dispatcher):
         self._timer, self._timer_at = None, inf
         self._reschedule()
 
-    # -- for the dispatcher ------------------------------------------------------------------
-
     def _reschedule(self) -> None:
         if self._soon is not None or self.closed:
             return
         wake_at, now = self._wake_at(), time.monotonic()
         if wake_at <= now:
-            # After the tasks that are ready now: what they ask goes together.
+            # Run after the tasks that are ready now, so that their calls are coalesced.
             self._soon = self.loop.call_soon(self._turn)
         elif wake_at < self._timer_at:
             if self._timer is not None:

@@ -1,9 +1,4 @@
-"""A client's calls with somebody watching: every request, reply and silence is told as it happens.
-
-What lives here: Calls and Requester that tell an Observer what crosses their sockets,
-and when. What must not: what it means (trace.py). A client without an observer uses
-the plain ones, so that watching costs nothing when nobody does.
-"""
+"""Tracing hooks that report every request, reply and timeout of a client. Unused, they cost nothing."""
 
 import time
 from collections.abc import Callable
@@ -19,31 +14,31 @@ from patterns.zeromq.readiness import nobody_to_tell
 
 Tag = TypeVar("Tag")
 
-#: Requests of one client that await their replies.
+#: The maximum number of pending requests per client.
 PENDING_MAX: Final = 65_536
 
 
 class Observer(Protocol):
-    """Called by one thread at a time, while the message is in its hands. Times are time.monotonic()'s."""
+    """Receives a client's message events, from one thread at a time. Times are from time.monotonic()."""
 
     def sent(
         self, now: float, request_id: int, endpoint: str, body: bytes, data_bytes: int, patience_s: float,
         *, is_on_the_way: bool,
     ) -> None:  # fmt: skip
-        """is_on_the_way: False if the socket's queue was full, so that the request will expire."""
+        """Report a sent request. `is_on_the_way` is False if a full queue dropped it, so it will expire."""
 
     def received(self, now: float, request_id: int, body: memoryview, data_bytes: int) -> None:
-        """A reply that was awaited."""
+        """Report the reply to a pending request."""
 
     def expired(self, now: float, request_id: int) -> None:
-        """No reply came by the request's deadline."""
+        """Report that a request got no reply by its deadline."""
 
     def late(self, now: float, request_id: int, endpoint: str, body: memoryview) -> None:
-        """A reply that nobody awaits."""
+        """Report a reply whose request is no longer pending."""
 
 
 class _Awaited(Requester[Tag]):
-    """Keeps the ids that Calls does not hand on."""
+    """A Requester that reports timeouts and late replies, and records the id of the last reply."""
 
     def __init__(self, first_id: int, observer: Observer, pending_max: int) -> None:
         super().__init__(first_id, pending_max=pending_max, learn_realm=True)
@@ -70,7 +65,7 @@ class _Awaited(Requester[Tag]):
 
 
 class ObservedCalls(Calls[Tag]):
-    """As Calls, of which it takes the arguments, but for the requester: that is made here."""
+    """A Calls that reports every request and reply to an Observer."""
 
     def __init__(
         self,
@@ -121,7 +116,7 @@ def make_calls(
     used: "Callable[[zmq.Socket[bytes]], None]" = nobody_to_tell,
     pending_max: int = PENDING_MAX,
 ) -> Calls[Tag]:
-    """A client's calls: observed ones only if somebody watches."""
+    """Create a client's Calls object, with tracing hooks only if there is an observer."""
     if observer is not None:
         return ObservedCalls(
             observer, context, first_id, on_socket, frame_max_bytes=FRAME_MAX_BYTES, used=used, secure=secure,

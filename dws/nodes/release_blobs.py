@@ -1,8 +1,7 @@
-"""The blobs of one site's releases: storing them, and telling which are lacking and which are left over.
+"""Stores the blobs of a site's releases, and finds the missing and the unused ones.
 
-Guarantees: a blob counts only if it has the bytes that its name says. Checking a release takes work for what
-differs from the shown one, not for the whole site. What must not live here: when a blob may go, and the state
-(release_store.py).
+A blob counts as present only if its content matches the digest in its name. The cost of checking a release
+depends on how much it differs from the active release, not on the size of the site.
 """
 
 from collections.abc import AsyncIterator, Iterable, Mapping
@@ -20,12 +19,12 @@ from dws.nodes.client_calls import ClientCalls
 from dws.nodes.sources import SizedStream
 from dws.releases import File, Release, blob_name
 
-#: In a gateway, visitors wait while so many are decoded.
+#: Manifest parts that are decoded in one go. In a gateway, visitors wait during that time.
 _PARTS_AT_ONCE: Final = 32
 
 
 class Checked(NamedTuple):
-    """lacking: as far as the blobs that are there tell. The figures count only if none is."""
+    """The result of checking a release: the blobs known to be missing, and its totals if none is."""
 
     lacking: set[bytes]
     files: int = 0
@@ -33,7 +32,7 @@ class Checked(NamedTuple):
 
 
 class ReleaseBlobs:
-    """known: manifests and parts that the caller has at hand, by digest."""
+    """The blob store of one site. `known` holds manifests and parts that need no fetching, by digest."""
 
     def __init__(self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None) -> None:
         self._client = client
@@ -44,7 +43,7 @@ class ReleaseBlobs:
         await self._client.put({self._name(blake3(blob).digest()): blob for blob in blobs})
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
-        """Its bytes may turn out to be others, so it replaces no sound blob. Raises Conflict."""
+        """Store a blob unless a valid copy exists, as `source` may not match `digest`. Raises Conflict."""
         name = self._name(digest)
         [there] = await self._client.stat([name])
         if not (there and _delivers(there, digest)):
@@ -52,7 +51,7 @@ class ReleaseBlobs:
             await self._client.put({name: source}, conditions={name: version})
 
     async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
-        """Have the web servers copy the ordinary pages of these paths and digests. Returns the rest."""
+        """Create blobs by server-side copy from pages with these paths and digests. Return the others."""
         for path in digests:
             check_path(self._site, path)
         pages = await self._client.stat([self._site + path for path in digests])
@@ -69,16 +68,17 @@ class ReleaseBlobs:
         return [digest for digest in digests.values() if self._name(digest) not in spans]
 
     async def check(self, manifest: bytes, shown: Release | None) -> Checked:
-        """What the shown release has is taken to be there, unless the cluster has pages without a copy."""
+        """Find a release's missing blobs. Blobs of the active release `shown` are assumed to be present,
+        unless the cluster has pages without any copy."""
         if shown is None or not shown.manifest or (await self._client.status()).page_copies[0]:
             return await self._check(manifest, None)
         try:
             return await self._check(manifest, shown)
-        except NotFound:  # the shown one lacks a part of its manifest
+        except NotFound:  # a part of the active release's manifest is missing
             return await self._check(manifest, None)
 
     async def survey(self, manifests: set[bytes]) -> tuple[list[str], list[bytes]]:
-        """The names of the blobs that none of these needs, and the digests of those that they lack."""
+        """Return the names of the blobs that these manifests do not use, and the digests of missing blobs."""
         parts = await self._parts(*manifests)
         files = {file.digest async for _, file in self._files(parts)}
         unseen = {self._name(digest): digest for digest in manifests | parts | files}
@@ -108,14 +108,14 @@ class ReleaseBlobs:
         return Checked({file.digest for file in new - there}, files, size_bytes)
 
     async def _lacking_lists(self, digests: set[bytes]) -> set[bytes]:
-        """Of manifests and their parts, which are read whole."""
+        """Return which of these manifests or parts are missing. Raises OverBound if one is too large."""
         there = await self._there(digests)
         if any(each.size > releases.PART_MAX_BYTES for each in there):
             raise OverBound(f"a manifest, and each part of it, has at most {releases.PART_MAX_BYTES:,} bytes")
         return digests - {each.digest for each in there}
 
     async def _there(self, digests: Iterable[bytes]) -> set[File]:
-        """`stat` would cut them up too, but hold the records of all at once."""
+        """Return which of these blobs exist. They are queried in groups to limit memory use."""
         wanted, there = list(digests), set[File]()
         for start in range(0, len(wanted), LOCATE_MAX_NAMES):
             some = wanted[start : start + LOCATE_MAX_NAMES]
@@ -128,7 +128,7 @@ class ReleaseBlobs:
         return {part async for data in self._read(manifests) for part in releases.read_manifest(data).parts}
 
     async def _files(self, parts: Iterable[bytes]) -> AsyncIterator[tuple[str, File]]:
-        """With their paths."""
+        """Yield (path, file) for every file in these manifest parts."""
         async for data in self._read(parts):
             for entry in releases.read_part(data).items():
                 yield entry

@@ -1,10 +1,10 @@
-"""The steps that read and change a site's releases, for the command line and gateways alike.
+"""The deploy steps that read and change a site's releases, used by the command line and by gateways.
 
-Guarantees: a release is added only when its blobs are stored. Each step may be repeated, or cut off anywhere.
+A release is added only once all its blobs are stored. Any step can safely be repeated or interrupted.
 
-Whoever adds a release or removes blobs first puts the page `fence` anew, then looks, and then acts on the
-condition that the fence is still that one. So no blob goes between being found and being named, however long
-a process stalls. The page `turn` only has deployers wait for each other: nothing is lost if it expires early.
+A step that adds a release or deletes blobs first rewrites the `fence` page, then checks, and then writes on
+condition that the fence is unchanged. So no blob is deleted between its check and its use, however long a
+process stalls. The `turn` page (the deploy lock) only queues deploys; nothing is lost if it expires early.
 """
 
 import secrets
@@ -27,7 +27,7 @@ from dws.nodes.release_blobs import ReleaseBlobs, records
 from dws.nodes.sources import SizedStream
 from dws.releases import Digest, Release, State, state_name
 
-#: A turn that is not taken again ends after so long.
+#: The deploy lock expires after this long unless it is renewed.
 TURN_S: Final = 10.0
 STORE_MAX_BYTES: Final = 8 * MIB
 BY_MAX_CHARS: Final = 100
@@ -38,15 +38,15 @@ _By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
 
 
 class _Step(Struct, frozen=True, tag=True):
-    """Gateways take steps as MessagePack, so their names and fields stay."""
+    """The base class of deploy steps. Class and field names are sent to gateways and must not change."""
 
 
 class Look(_Step, frozen=True):
-    """Tell the state."""
+    """A deploy step that returns the site's release state."""
 
 
 class TakeTurn(_Step, frozen=True):
-    """Or keep it. secret: the deploy's."""
+    """A deploy step that acquires or renews the deploy lock. `secret` identifies the deploy."""
 
     secret: _Secret
     by: _By
@@ -57,13 +57,13 @@ class Store(_Step, frozen=True):
 
 
 class Adopt(_Step, frozen=True):
-    """Make blobs of the ordinary pages that have these paths and digests, and tell the rest."""
+    """A deploy step that copies existing pages with these paths and digests into blobs, where possible."""
 
     digests: Annotated[dict[str, Digest], Meta(max_length=BATCH_MAX_PAGES)]
 
 
 class Publish(_Step, frozen=True):
-    """Add a release, or tell which blobs it lacks. keep, grace_s: None leaves them as they are."""
+    """A deploy step that adds a release, or reports its missing blobs. None leaves a setting unchanged."""
 
     secret: _Secret
     by: _By
@@ -74,7 +74,7 @@ class Publish(_Step, frozen=True):
 
 
 class Show(_Step, frozen=True):
-    """grace_s: the most that replaced releases have left; it is not remembered."""
+    """A deploy step that activates a release. `grace_s` caps the current grace periods and is not saved."""
 
     number: int
     is_rollback: bool = False
@@ -82,7 +82,7 @@ class Show(_Step, frozen=True):
 
 
 class Sweep(_Step, frozen=True):
-    """Remove the blobs that no release names, and tell those that somebody else has removed."""
+    """A deploy step that deletes unused blobs, and reports blobs that a release needs but are missing."""
 
 
 class EndTurn(_Step, frozen=True):
@@ -93,8 +93,11 @@ Step = Look | TakeTurn | Store | Adopt | Publish | Show | Sweep | EndTurn
 
 
 class Answer(Struct, frozen=True):
-    """other: who has the turn, or at its end who waits for it. may_adopt: the site shows ordinary pages,
-    which may have what is lacking."""
+    """The result of a deploy step.
+
+    `other` names the holder of the deploy lock or, after EndTurn, a deploy that waits for it. `may_adopt` is
+    True if the site serves ordinary pages, from which the missing blobs (`lacking`) might be copied.
+    """
 
     state: State = State()
     lacking: list[bytes] = []
@@ -103,7 +106,7 @@ class Answer(Struct, frozen=True):
 
 
 class ReleaseStore:
-    """known: as of ReleaseBlobs. is_wanted: called before the site's state changes, as in `put`."""
+    """Runs deploy steps for one site. `is_wanted` can abort a change of the site's state, as in `put`."""
 
     def __init__(
         self, client: ClientCalls, site: str, known: Mapping[bytes, bytes] | None = None,
@@ -116,7 +119,7 @@ class ReleaseStore:
         self._turn, self._next, self._fence = (site + each for each in releases.LOCKS)
 
     async def take(self, step: Step) -> Answer:
-        """Raises TryAgain if somebody else came between."""
+        """Run one deploy step. Raises TryAgain if a concurrent deploy interfered."""
         try:
             match step:
                 case Look():
@@ -145,8 +148,6 @@ class ReleaseStore:
         except Conflict:
             raise self._busy() from None
 
-    # -- turns -----------------------------------------------------------------------------------
-
     async def _take_turn(self, step: TakeTurn) -> str:
         held = await self._record(self._turn)
         other = _other_deployer(held, step.secret)
@@ -163,8 +164,6 @@ class ReleaseStore:
         if held is not None and _is_of(held, step.secret):
             await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
         return _other_deployer(waiting, step.secret)
-
-    # -- adding, showing and removing ------------------------------------------------------------
 
     async def _publish(self, step: Publish) -> Answer:
         fence = await self._new_fence()
@@ -200,11 +199,11 @@ class ReleaseStore:
         return await self._change(shown)
 
     async def _has_pages(self) -> bool:
-        """Beside the folder of its releases."""
+        """Return True if the site has any pages outside its releases folder."""
         return (await self._client.listing(f"{self._site}/", delimiter=RELEASES_FOLDER[1:], limit=1)).more
 
     async def _ordinary_pages(self, now: float) -> Release | None:
-        """As a release, if there are any."""
+        """Return a release that stands for the site's ordinary pages, or None if it has none."""
         files = size_bytes = 0
         async for record in records(self._client, f"{self._site}/", delimiter=RELEASES_FOLDER[1:]):
             if not site_name_fault(record.name):
@@ -214,7 +213,7 @@ class ReleaseStore:
     async def _sweep(self) -> list[bytes]:
         state, _ = await self._state()
         garbage, lacking = await self._blobs.survey(state.manifests)
-        at_once = BATCH_MAX_PAGES - 1  # in one decision with the fence
+        at_once = BATCH_MAX_PAGES - 1  # leave space for the fence in the same atomic batch
         for start in range(0, len(garbage), at_once):
             fence = await self._new_fence()
             if (await self._state())[0].manifests - state.manifests:
@@ -223,13 +222,14 @@ class ReleaseStore:
         return lacking[: releases.FILES_MAX]
 
     async def _new_fence(self) -> dict[str, int]:
-        """The condition that it still stands."""
+        """Rewrite the fence page, and return a write condition that holds while it is unchanged."""
         return {self._fence: (await self._client.put({self._fence: secrets.token_bytes(16)})).version}
 
-    # -- pages -----------------------------------------------------------------------------------
-
     async def _state(self) -> tuple[State, int]:
-        """With a version that is no newer. After the stat it is fresh, also where reads may be stale."""
+        """Return the site's state, and a page version that is not newer than that state.
+
+        The stat evicts an outdated cached location, so the state is current even if stale reads are allowed.
+        """
         record = await self._record(state_name(self._site))
         if record is None:
             return State(), ABSENT

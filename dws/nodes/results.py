@@ -1,4 +1,4 @@
-"""What a client's calls return, and tell on their way."""
+"""The result and progress types of client calls."""
 
 from collections.abc import Callable
 
@@ -6,8 +6,7 @@ from msgspec import Struct
 
 
 class Progress(Struct):
-    """How far a long call has got. `bytes` is None where the total is not known; `copies` is 0 until
-    the balancer has told how many it will be."""
+    """The progress of a transfer. `bytes` is None if the total is unknown, and `copies` is 0 until known."""
 
     pages_done: int
     pages: int
@@ -19,16 +18,20 @@ class Progress(Struct):
 
 
 class PutResult(Struct):
+    """The result of `put`. `skipped` lists the pages whose content was unchanged and was not sent."""
+
     version: int
     pages: int
     bytes: int
     skipped: list[str]
     copies: int
     new: list[str] | None = None
-    """Pages that were absent when their batch began; None: the balancer did not say."""
+    """The pages that did not exist before the put, or None if the balancer did not report them."""
 
 
 class UploadResult(Struct):
+    """The result of `upload`. `pages` and `bytes` include the `skipped` files, which were unchanged."""
+
     pages: int
     bytes: int
     skipped: int

@@ -1,11 +1,9 @@
-"""A blocking client's sockets, which any number of threads may share.
+"""Runs the operations of a blocking client on sockets that any number of threads can share.
 
-It has no thread of its own, and keeps nothing for a thread between calls. Of the threads that wait, one
-serves the sockets for all; the others sleep until their calls are done, or it leaves (leader and followers).
-So a lone caller hands nothing over. Sockets are touched under the lock alone, which is free during waits.
-The exception is a client with a `RotatingKey`: a daemon thread keeps its sockets' keys current between calls.
-
-What lives here: sockets and waiting. What must not: what becomes of replies and silence (dispatcher.py).
+This is the leader/followers pattern: one waiting thread polls the sockets for all, and the others sleep until
+their calls finish or the polling thread leaves. A single caller therefore needs no thread switch. Sockets are
+used only under the lock, which is released while waiting. No per-thread state is kept between calls. There is
+no background thread, except that a client with a `RotatingKey` has one to keep its sockets' keys current.
 """
 
 import os
@@ -39,18 +37,16 @@ from patterns.zeromq.sockets import is_readable, make_context
 __all__ = ["Key", "Runner", "complete"]
 
 _LONGEST_WAIT_S: Final = 0.5
-#: Replies taken from one socket before callers may use what they brought.
+#: The number of replies read from one socket before callers get a chance to consume them.
 _REPLIES_A_ROUND: Final = 8
 
-#: Contexts of open runners, and their sockets by way of their Readiness. What is in here the garbage
-#: collector leaves alone. It takes the parts of a client that was dropped in any order, and a context that is
-#: ended before its sockets are closed waits for them for ever.
+#: Keeps the contexts and sockets of open runners from being garbage-collected. The collector finalizes a
+#: dropped client's parts in any order, and terminating a context before its sockets are closed hangs forever.
 _held: Final[set[tuple[Any, Readiness]]] = set()
 
 
 def complete(call: Coroutine[Any, Any, Result]) -> Result:
-    """The result of a coroutine that awaits only a Runner. That blocks where a loop would suspend, so one
-    step is all of it."""
+    """Run a coroutine that awaits only a Runner, which blocks and never suspends, and return its result."""
     try:
         call.send(None)
     except StopIteration as end:
@@ -61,13 +57,12 @@ def complete(call: Coroutine[Any, Any, Result]) -> Result:
 
 
 class Runner(Dispatcher):
-    """balancer: its clients' endpoint; of several, with commas. rng: for ids. observer: told of every
-    message. max_stale_s, place: as of Directory.
+    """Owns a blocking client's sockets and runs its operations. See `dws.connect` for the arguments.
 
-    One that is dropped without `close` is closed then, with a ResourceWarning, as files and sockets are.
+    If it is garbage-collected without `close`, it closes itself and emits a ResourceWarning.
     """
 
-    closed = True  # until there is something to close
+    closed = True  # stays True if __init__ fails early
 
     def __init__(
         self,
@@ -86,24 +81,24 @@ class Runner(Dispatcher):
         self._context = context or make_context()
         self._readiness = readiness = Readiness()
         self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        """Wakes the thread that waits on the sockets."""
+        """An eventfd that wakes the polling thread."""
         readiness.add(self._bell)
         secure: Secure | None = None if key is None else lambda socket: key().secure(socket)
         if isinstance(key, RotatingKey):
             secure = key.secure
-        # Nothing in there knows this object: it would live until the garbage collector comes.
+        # Calls must not reference this object: a cycle would keep it alive until garbage collection.
         self._calls: Calls[Asked] = make_calls(
             self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
             secure, readiness.used,
         )  # fmt: skip
         self._owed: Counter[str] = Counter()
-        """Endpoint → replies that are awaited of it."""
+        """The number of outstanding replies per endpoint."""
         self._serving: int | None = None
-        """The thread that serves the sockets."""
+        """The id of the thread that polls the sockets."""
         self._sleeps_until = -inf
-        """Of that one, unless it is awake or the bell has rung."""
+        """The polling thread's wake-up time, or -inf if it is awake or has been signalled."""
         self._followers: dict[SimpleQueue[None], None] = {}
-        """What each of the others sleeps on, the latest last."""
+        """The queue that each other waiting thread sleeps on, in arrival order."""
         _held.add((self._context, readiness))
         self._closing = threading.Event()
         super().__init__(balancers, directory, rng, on_silence, key)
@@ -112,7 +107,7 @@ class Runner(Dispatcher):
             threading.Thread(target=_drain_monitors, args=arguments, name="dws-rekey", daemon=True).start()
 
     def __del__(self, is_ending: Callable[[], bool] = sys.is_finalizing) -> None:
-        # With the process all is freed, and this module's names may be gone by then.
+        # At interpreter exit, everything is freed anyway and this module's globals may be gone.
         if not self.closed and not is_ending():
             try:
                 text = f"unclosed client of {self.balancers.given}"
@@ -123,7 +118,7 @@ class Runner(Dispatcher):
     def close(self) -> None:
         is_forked = os.getpid() != self._pid
         if is_forked:
-            # The parent's other threads are not here, and one of them may have held it.
+            # A thread of the parent process may have held the lock at the time of the fork.
             self.lock, self._serving = threading.RLock(), None
         with self.lock:
             if self.closed:
@@ -139,13 +134,11 @@ class Runner(Dispatcher):
             self._close_descriptors()
 
     def _close_descriptors(self) -> None:
-        """Not while a thread may wait on them: then it does this as it leaves."""
+        """Close the polling descriptors, unless a thread is polling. That thread closes them on leaving."""
         if self._serving is None and (self._context, self._readiness) in _held:
             _held.remove((self._context, self._readiness))
             self._readiness.close()
             os.close(self._bell)
-
-    # -- waiting -----------------------------------------------------------------------------
 
     def run(self, operation: Operation) -> Any:
         return complete(self.result(operation))
@@ -161,7 +154,7 @@ class Runner(Dispatcher):
 
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
         thread = threading.get_ident()
-        # The call of a signal handler, in the midst of another one.
+        # True if a signal handler makes a call during another call in the same thread.
         is_nested = self._serving == thread
         try:
             while True:
@@ -177,7 +170,7 @@ class Runner(Dispatcher):
                 else:
                     self._follow(works, is_over)
         finally:
-            # Before the wait for the lock, which Ctrl-C may end.
+            # Do this before waiting for the lock, because Ctrl-C can interrupt that wait.
             if is_nested:
                 os.eventfd_write(self._bell, 1)
             elif self._serving == thread:
@@ -188,17 +181,17 @@ class Runner(Dispatcher):
                 self._hand_over()
 
     def _leaves_it_to_others(self) -> bool:
-        """The main thread does if it can: a KeyboardInterrupt there would lose their replies."""
+        """Return True in the main thread if others can poll, as Ctrl-C here would lose their replies."""
         return bool(self._followers) and threading.current_thread() is threading.main_thread()
 
     def _hand_over(self) -> None:
         if self._serving is None and (followers := list(self._followers)):
-            # The latest is likely to stay longest.
+            # The newest waiter will probably stay the longest.
             followers[-1].put(None)
 
     def _follow(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
-        """Sleep until it is over, or no thread serves the sockets. Not for long: a KeyboardInterrupt may have
-        kept the other thread from telling."""
+        """Sleep until the call finishes or no thread is polling. The sleep has a timeout, because a
+        KeyboardInterrupt may keep the polling thread from waking this one."""
         woken: SimpleQueue[None] = SimpleQueue()
         try:
             with self.lock:
@@ -210,22 +203,23 @@ class Runner(Dispatcher):
             with suppress(Empty):
                 woken.get(timeout=_LONGEST_WAIT_S)
         finally:
-            # Without the lock, the wait for which Ctrl-C may end.
+            # Do not take the lock here, because Ctrl-C can interrupt the wait for it.
             self._followers.pop(woken, None)
             self._waiters.remove(works)
 
     def pump(self) -> None:
-        """Wait for something to happen, and let the operations know. By one thread at a time."""
+        """Poll the sockets once, and deliver replies and timeouts. Only one thread at a time may call this.
+        """
         with self.lock:
             if self.closed:
                 return
             now = time.monotonic()
             if now > self._look_at + _LONGEST_WAIT_S:
-                # The caller was elsewhere, and nobody listened: that was no silence.
+                # No thread was polling, so that time does not count as silence from the cluster.
                 self._look_at = now + self._patience_s
             gather_at = self.gathering.wake_at() if self._has_gathered else inf
             if now >= gather_at:
-                # No wait yet: that may have been the end of this thread's own call.
+                # Return without polling, because starting the operations may finish this thread's call.
                 self._begin_gathered(now)
                 return
             expiry = self._calls.requester.wake_at()
@@ -248,16 +242,18 @@ class Runner(Dispatcher):
             else:
                 is_drained &= self._receive(source)
         now = time.monotonic()
-        # Replies first, then silence: what waits in a queue is no silence.
+        # Expire requests only once all queues are drained, because a queued reply is not a timeout.
         for _, asked in self._calls.requester.expire(now, self.hoped_until) if is_drained else ():
             self._owed[asked[2]] -= 1
             self._unanswered(asked, now)
         self._mind_time(now)
 
     def _receive(self, socket: Any) -> bool:
-        """Take some replies; whether none is left. Each may ask for more, which may be here as soon: so
-        callers must get their turn to take what arrived."""
-        # Until it is seen empty. Also after many replies that nobody awaits, or a KeyboardInterrupt.
+        """Process a limited number of replies, and return True if the socket is drained.
+
+        Each reply can trigger further requests, so without a limit callers might never get to consume data.
+        """
+        # Keep checking the socket until it is seen empty, even after stale replies or a KeyboardInterrupt.
         self._readiness.used(socket)
         for _ in range(_REPLIES_A_ROUND):
             received = self._calls.receive(socket)
@@ -266,7 +262,7 @@ class Runner(Dispatcher):
             endpoint = received[0][2]
             self._owed[endpoint] -= 1
             self._replied(*received)
-            # A socket that owes nothing need not be asked before its next request: two system calls less.
+            # Skip the readability check if no reply is outstanding, which saves two system calls.
             if not self._owed[endpoint] or not is_readable(socket):
                 self._readiness.seen_empty(socket)
                 return True
@@ -277,8 +273,6 @@ class Runner(Dispatcher):
             self._sleeps_until = -inf
             os.eventfd_write(self._bell, 1)
 
-    # -- for the dispatcher ------------------------------------------------------------------
-
     def _reschedule(self) -> None:
         if self._serving is not None and self._wake_at() < self._sleeps_until:
             self._ring()
@@ -286,7 +280,7 @@ class Runner(Dispatcher):
     def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
         self._owed[asked[2]] += 1
         self._calls.call(asked[2], encode(message), asked, time.monotonic() + timeout_s, data)
-        # A send may take along the news of a reply, for which another thread waits.
+        # A send can consume the edge-triggered event of a reply that the polling thread is waiting for.
         self._ring()
 
     def _hasten(self, endpoint: str) -> None:
@@ -296,7 +290,7 @@ class Runner(Dispatcher):
         self._calls.drop(endpoint)
 
     def _look_for_refusal(self, look: Callable[[], NotAllowed | None]) -> None:
-        # Under the lock: nothing has come for any thread for seconds.
+        # Blocking under the lock is acceptable here, because no thread has had a reply for seconds.
         self._refused(look())
 
 

@@ -1,7 +1,6 @@
-"""Where the bytes of a put come from: memory, a file, a stream, an async iterable.
+"""Sources of upload data: memory, files, streams and async iterables.
 
-What lives here: the implementations of outbox.Source. None of them blocks: what may take long is read by the
-put's own caller, when the batch wants it and no sooner, so it holds up no other call.
+`read` never blocks. The put's own caller does any slow reading, on demand, so other calls are not delayed.
 """
 
 from collections import deque
@@ -11,7 +10,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-#: (offset, length) → some bytes from there, fewer or more; none at the end.
+#: Takes (offset, length) and returns any number of bytes from that offset, or b"" at the end.
 Fetch = Callable[[int, int], Awaitable[bytes]]
 
 
@@ -20,7 +19,7 @@ class Readable(Protocol):
 
 
 class SizedStream(Struct):
-    """A stream whose size is known before it is read: room can be asked for. size -1: it is not."""
+    """A stream for `put` with its size in bytes (-1 if unknown), so that space can be reserved up front."""
 
     stream: Readable | AsyncIterable[bytes]
     size: int
@@ -39,16 +38,19 @@ class BytesSource:
 
 
 class FedSource:
-    """`read` raises BlockingIOError until `feed` has fetched what it wants. lock: held by whoever reads."""
+    """An upload source whose `read` raises BlockingIOError until `feed` has fetched the requested bytes.
+
+    Callers of `read` must hold `lock`.
+    """
 
     def __init__(self, fetch: Fetch, lock: AbstractContextManager[Any], *, rereadable: bool) -> None:
         self.rereadable = rereadable
         self.on_end: Callable[[], None] | None = None
-        """Called by `feed` when it finds the end, before `read` can."""
+        """Called by `feed` at the end of the data, before `read` can see the end."""
         self._fetch = fetch
         self._lock = lock
         self._parts: deque[bytes | memoryview] = deque()
-        self._start = self._end = 0  # of the parts, in the page
+        self._start = self._end = 0  # the range of the page that `_parts` covers
         self._wanted_end = 0
         self._has_ended = False
         self._error: OSError | None = None
@@ -58,7 +60,7 @@ class FedSource:
         return self._end < self._wanted_end and not self._has_ended and self._error is None
 
     async def feed(self) -> None:
-        """An OSError is kept for `read`: the batch knows how to end with it."""
+        """Fetch the bytes that `read` needs. An OSError is saved, and raised by `read` to fail the batch."""
         while True:
             with self._lock:
                 if not self.is_hungry:
@@ -73,7 +75,7 @@ class FedSource:
                 self.on_end()
             with self._lock:
                 if offset != self._end:
-                    continue  # the batch has begun again meanwhile
+                    continue  # the upload was restarted during the fetch
                 self._has_ended = not part
                 if part:
                     self._parts.append(part)
@@ -81,7 +83,7 @@ class FedSource:
 
     def read(self, offset: int, length: int) -> bytes:
         if self._error is not None:
-            # A plain one: a stream's own BlockingIOError is a failure.
+            # Raise a plain OSError, so that a stream's own BlockingIOError is not taken for "retry".
             raise OSError(str(self._error)) from self._error
         if offset != self._start:
             self._parts.clear()
@@ -101,7 +103,7 @@ class FedSource:
 
 
 def fetch_from(chunks: AsyncIterable[bytes], name: str) -> Fetch:
-    """The iterable belongs to the caller, which closes it."""
+    """Adapt an async iterable to a Fetch function. The caller remains responsible for closing it."""
     iterator = aiter(chunks)
 
     async def fetch(offset: int, length: int) -> bytes:

@@ -1,8 +1,6 @@
-"""Pages on their way between a caller and the cluster, at the caller's pace and in constant memory.
+"""The caller's side of uploads and large downloads, which run at the caller's pace in constant memory.
 
-What lives here: the caller's part in a put and in the reading of a large page. Files and streams are read,
-and progress is told, in its own thread or task and outside the dispatcher's lock. What must not: which calls
-there are (client_calls.py), and how it is waited (the runners).
+File I/O, stream I/O and progress callbacks run in the caller's thread or task, outside the dispatcher's lock.
 """
 
 import errno
@@ -36,16 +34,16 @@ from patterns.pieces import Chunk
 Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
 Source = bytes | Path | BinaryIO | SizedStream | AsyncIterable[bytes] | Span | Sequence[Span]
 
-#: A stream, which comes at its sender's pace, has this long on top of its time-out.
+#: Extra time for uploading a stream, whose speed depends on its sender.
 _STREAM_S: Final = 3600.0
-#: With so many chunks that the reader has not taken, no more are asked for.
+#: A download pauses when this many chunks are waiting for the reader.
 _READY_MAX: Final = 8
 
 _BYTES: Final = (bytes, bytearray, memoryview)
 
 
 class PageReader:
-    """One page, chunk by chunk, for one caller at a time. It is under way until its end, or `close`."""
+    """Reads one page chunk by chunk, for one caller at a time. Close it if you stop before the end."""
 
     def __init__(
         self, runner: Dispatcher, timeout_s: float, name: str, page: Page | None = None,
@@ -61,7 +59,7 @@ class PageReader:
 
     @property
     def page(self) -> Page:
-        """Known after `locate`, or the first chunk."""
+        """The page being read. Available after `locate` or the first chunk."""
         assert self._stream.page is not None
         return self._stream.page
 
@@ -75,7 +73,7 @@ class PageReader:
         self._runner.raise_if_failed(stream)
 
     async def next(self) -> Chunk:
-        """Empty at the end."""
+        """Return the next chunk, or b"" at the end of the page."""
         runner, stream = self._runner, self._stream
         runner.check_usable()
         while True:
@@ -139,7 +137,7 @@ def _awaitable(runner: Dispatcher, method: Callable[..., Any]) -> Callable[..., 
 
 
 class BatchWriter:
-    """A batch of one caller's: `run` it, or begin `operation` and `attend` whenever it `needs_caller`."""
+    """Uploads one caller's batch. Call `run`, or start `operation` and `attend` whenever `needs_caller`."""
 
     def __init__(
         self, runner: Dispatcher, items: list[PutItem], copies: int, keep_s: float, timeout_s: float,
@@ -155,9 +153,9 @@ class BatchWriter:
         self._told_bytes = 0
         stored: deque[tuple[int, int]] = deque()
         self._stored = stored
-        """Copies so far and wanted, each to be told."""
+        """The (stored, required) copy counts that have not been reported to the caller yet."""
 
-        # Neither knows this object, and by it the runner: requests that wait would keep that alive.
+        # These callbacks must not reference `self`, or pending requests would keep the runner alive.
         def on_staged(size_bytes: int) -> None:
             progress.bytes_done = size_bytes
 
@@ -166,12 +164,12 @@ class BatchWriter:
 
         self.operation = PutBatch(
             runner.directory, put_deadline(items, timeout_s), runner.new_id, items, copies, on_staged,
-            # Nobody watches: one answer at the end is enough.
+            # Without a progress callback, only the final outcome is needed.
             None if on_progress is None else on_stored, timeout_s, keep_s=keep_s,
         )  # fmt: skip
 
     async def run(self) -> None:
-        """All of it, for a caller that has no other batch."""
+        """Upload the batch, and return when it is stored."""
         runner, operation = self._runner, self.operation
         if self._fed is None and self._on_progress is None:
             await runner.result(operation)
@@ -188,7 +186,7 @@ class BatchWriter:
         return self.operation.finished or has_news or (self._fed is not None and self._fed.is_hungry)
 
     async def attend(self) -> bool:
-        """Whether the batch is stored, and all of its progress told. Raises its error."""
+        """Report progress and feed the source. Return True once the batch is stored, or raise its error."""
         with self._runner.lock:
             is_over = self.operation.finished
         self._tell(self._on_progress or (lambda progress: None))
@@ -198,7 +196,7 @@ class BatchWriter:
             await self._runner.during(self.operation, self._fed.feed())
             self._runner.nudge(self.operation)
         elif self._on_progress is not None:
-            # That may have taken long: a deadline is to be seen before the time counts as silence.
+            # The callback may have been slow. Check the deadline before that time counts as silence.
             self._runner.nudge(self.operation)
         return is_over
 
@@ -220,8 +218,11 @@ def put_deadline(items: list[PutItem], timeout_s: float) -> float:
 async def items_of(
     runner: Dispatcher, pages: Mapping[str, Any], files: ExitStack, *, has_end: bool
 ) -> list[PutItem]:
-    """Small sources are read at once, so that their digests are known when the batch is placed. So is that
-    of a large file with an end, which may be put only to extend it. files: closes what is opened."""
+    """Convert the `pages` of a put into PutItems. Opened files are registered with `files`.
+
+    Small sources are read at once, so that unchanged pages can be skipped by digest. A large file with an
+    expiry is also hashed first, because the put may only extend that expiry.
+    """
     sources = pages.values()
     if all(isinstance(source, _BYTES) for source in sources) and sum(map(len, sources)) <= CHUNK_BYTES:
         return _read_whole(pages)
@@ -244,7 +245,7 @@ async def items_of(
 
 
 def give_extra(item: PutItem, extra: Extra) -> None:
-    """A function is asked at the end of a stream; of any other source at once."""
+    """Set an item's user metadata. A function is called at once, or at the end of a one-time stream."""
     if not callable(extra):
         item.packed_extra = pack_extra(extra)
     elif item.source.rereadable:
@@ -252,14 +253,14 @@ def give_extra(item: PutItem, extra: Extra) -> None:
     else:
 
         def on_end() -> None:
-            item.source.on_end = None  # a cycle, which would keep the stream until the next collection
+            item.source.on_end = None  # break the reference cycle, which would keep the stream alive
             item.packed_extra = pack_extra(extra())
 
         item.has_late_extra, item.source.on_end = True, on_end
 
 
 def _fetch_of(runner: Dispatcher, name: str, stream: Any) -> Fetch:
-    # `read` first: to iterate over a stream gives lines, of any length.
+    # Prefer `read`, because iterating over a stream yields lines of unlimited length.
     read = getattr(stream, "read", None)
     if read is None:
         return fetch_from(stream, name)

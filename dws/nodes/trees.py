@@ -1,13 +1,8 @@
-"""Files and directories as a list of pages to be.
+"""Scans files and directories, and plans the page that each file becomes.
 
-What lives here: which page each file becomes, what is left out, and what is unfit
-to be a page: symbolic links, unless they are followed, special files, names that
-are not UTF-8 or no page names. All faults are listed at once, before anything is
-sent. What must not: reading or sending any file, and what a pattern means
-(excluded.py).
-
-A directory's contents go under the prefix, as with `cp -r directory/. prefix`; a
-file goes under it by its own name.
+A directory's contents go under the prefix, as with `cp -r directory/. prefix`. A single file goes under the
+prefix by its own name. Symbolic links (unless followed), special files and invalid names are all reported
+together, before anything is sent.
 """
 
 import os
@@ -23,7 +18,7 @@ from dws.nodes.excluded import Excluded
 
 
 class PlannedFile(NamedTuple):
-    """A file, and the page it becomes."""
+    """A file to upload, with its page name and its size in bytes."""
 
     name: str
     path: Path
@@ -33,7 +28,7 @@ class PlannedFile(NamedTuple):
 def scan_tree(
     directory: Path, to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = ()
 ) -> list[PlannedFile]:
-    """Every file below `directory`, in order of page name."""
+    """Return every file below `directory`, sorted by page name."""
     if not directory.is_dir():
         raise DwsError(f"{directory} is not a directory")
     return scan([f"{directory}/"], to, follow_links=follow_links, exclude=exclude)
@@ -42,11 +37,12 @@ def scan_tree(
 def scan(
     paths: Sequence[str], to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = ()
 ) -> list[PlannedFile]:
-    """The pages that these files and directories make, in order of name; BadName lists all that cannot be.
+    """Return the files at these paths, sorted by page name. Raises BadName listing all unusable files.
 
-    follow_links: a symbolic link is what it leads to. Otherwise it is a fault, but for a path in `paths` with
-        a slash at its end, which is the directory behind it.
-    exclude: patterns as in a .gitignore file of each directory in `paths`; of a file there its name counts.
+    Args:
+        follow_links: Follow symbolic links. Otherwise a link is an error, unless it is in `paths` with a
+            trailing slash.
+        exclude: Patterns in .gitignore syntax, relative to each directory. A listed file is matched by name.
     """
     prefix = to.rstrip("/")
     if prefix or not to:
@@ -61,7 +57,7 @@ def scan(
 
 
 class _Search:
-    """What was found so far."""
+    """Collects the files and the errors of a scan."""
 
     def __init__(self, follow_links: bool, excluded: Excluded) -> None:
         self.files: list[PlannedFile] = []
@@ -69,10 +65,10 @@ class _Search:
         self._follow_links = follow_links
         self._excluded = excluded
         self._above: dict[tuple[int, int], Path] = {}
-        """Device and inode of the directories that are being walked, the outermost first."""
+        """The directories currently being walked, by (device, inode). Used to detect link loops."""
 
     def add(self, path: str, prefix: str) -> None:
-        """A path that the user named: OSError if it is not there."""
+        """Scan a path that the user gave. Raises OSError if it does not exist."""
         info = os.stat(path) if self._follow_links or path.endswith("/") else os.lstat(path)
         if stat.S_ISDIR(info.st_mode):
             self._walk(Path(path), prefix, "", info)
@@ -80,9 +76,8 @@ class _Search:
             self._take(f"{prefix}/{Path(path).name}", Path(path), info)
 
     def _walk(self, directory: Path, prefix: str, inside: str, info: os.stat_result) -> None:
-        """Take every entry below the directory that is not itself a directory, hidden ones included.
-
-        inside: the way here from the directory that the user named, empty or with a slash at its end."""
+        """Add every file below `directory`, including hidden ones. `inside` is the directory's path relative
+        to the scan root: empty, or ending with a slash."""
         itself = info.st_dev, info.st_ino
         if itself in self._above:
             self._fault(
@@ -105,7 +100,7 @@ class _Search:
             except OSError as error:
                 if entry.is_symlink():
                     self._fault(path, f"is a symbolic link that leads nowhere: {error.strerror}")
-                elif not isinstance(error, FileNotFoundError):  # else it was deleted just now
+                elif not isinstance(error, FileNotFoundError):  # a file that was just deleted is skipped
                     self._fault(path, str(error.strerror))
                 continue
             if stat.S_ISDIR(found.st_mode):
@@ -129,7 +124,7 @@ class _Search:
 
 
 def _fault_of(name: str, file: Path, info: os.stat_result) -> str | None:
-    """Why this file cannot become a page, or None."""
+    """Return the reason why this file cannot be stored as a page, or None if it can."""
     if stat.S_ISLNK(info.st_mode):
         return "is a symbolic link; follow links to store what it leads to, or exclude it"
     if not stat.S_ISREG(info.st_mode):
@@ -143,7 +138,7 @@ def _fault_of(name: str, file: Path, info: os.stat_result) -> str | None:
 
 
 def _twice(files: list[PlannedFile]) -> Iterator[str]:
-    """A line for each file whose page name another file has too."""
+    """Yield an error line for each file that has the same page name as an earlier file."""
     first: dict[str, Path] = {}
     for file in files:
         before = first.setdefault(file.name, file.path)
@@ -152,6 +147,6 @@ def _twice(files: list[PlannedFile]) -> Iterator[str]:
 
 
 def _shown(path: Path) -> str:
-    """A path for people: bytes that are no UTF-8, and what is not printable, escaped."""
+    """Format a path for display, escaping invalid UTF-8 and unprintable characters."""
     text = os.fsencode(path).decode(errors="backslashreplace")
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
