@@ -65,7 +65,7 @@ def check_pages(pages: Any, *, can_await: bool) -> None:
         read = getattr(stream, "read", None)
         if iscoroutinefunction(read) or (read is None and isinstance(stream, AsyncIterable)):
             if not can_await:
-                raise TypeError(f"pages[{name!r}]: {_kind(stream)} has to be awaited: use dws.connect_async")
+                raise TypeError(f"pages[{name!r}]: {_kind(stream)} is asynchronous; use dws.connect_async")
         elif not callable(read) or isinstance(stream, io.TextIOBase):
             what = f"pages[{name!r}]: expected bytes, a pathlib.Path or a binary stream"
             raise TypeError(f"{what}, not {_kind(source)}")
@@ -73,7 +73,7 @@ def check_pages(pages: Any, *, can_await: bool) -> None:
 
 def _check_spans(what: str, spans: Sequence[Any]) -> None:
     if not 1 <= len(spans) <= SPANS_MAX:
-        raise OverBound(f"{what}: a page is made of 1 to {SPANS_MAX:,} spans, not {len(spans):,}")
+        raise OverBound(f"{what}: a page must have 1 to {SPANS_MAX:,} spans, got {len(spans):,}")
     for span in spans:
         if not isinstance(span, Span):
             raise TypeError(f"{what}: expected a list of dws.Span, not of {_kind(span)}")
@@ -82,16 +82,16 @@ def _check_spans(what: str, spans: Sequence[Any]) -> None:
         if any(type(number) is not int for number in (span.version, span.start, span.end)):
             raise TypeError(f"{what}: expected integers as version, start and end, not {span}")
         if not (0 < span.version < 1 << 64 and 0 <= span.start <= span.end <= PAGE_MAX_BYTES):
-            raise BadRequest(f"{what}: wanted are a page's version and 0 <= start <= end <= size, not {span}")
+            raise BadRequest(f"{what}: a span needs a page version and 0 <= start <= end <= size, got {span}")
     if (size := sum(span.size for span in spans)) > PAGE_MAX_BYTES:
-        raise OverBound(f"{what}: {size:,} bytes, over the bound of {PAGE_MAX_BYTES:,}")
+        raise OverBound(f"{what}: the spans total {size:,} bytes (page size limit: {PAGE_MAX_BYTES:,})")
 
 
 def check_batch(pages: Mapping[str, object]) -> None:
     if not pages:
-        raise OverBound("a batch has at least one page")
+        raise OverBound("a batch must contain at least one page")
     if len(pages) > BATCH_MAX_PAGES:
-        raise OverBound(f"a batch has at most {BATCH_MAX_PAGES:,} pages, this one {len(pages):,}")
+        raise OverBound(f"too many pages in one batch: {len(pages):,} (limit: {BATCH_MAX_PAGES:,})")
     for name in pages:
         check_name(name)
 
@@ -103,10 +103,10 @@ def check_copies(copies: object) -> None:
 
 def check_ends(keep_s: object, expires: Mapping[str, object]) -> None:
     if keep_s is not None and not (isinstance(keep_s, int | float) and 0 < keep_s <= KEEP_MAX_S):
-        raise ConfigError(f"keep_s={keep_s!r}: wanted are seconds, over 0 and up to {KEEP_MAX_S:,}, or None")
+        raise ConfigError(f"keep_s must be None or seconds in the range (0, {KEEP_MAX_S:,}], got {keep_s!r}")
     for name, end in expires.items():
         if not (isinstance(end, int | float) and 0 <= end <= TIME_MAX):
-            raise ConfigError(f"expires of {name!r}: {end!r} is no time in seconds since 1970")
+            raise ConfigError(f"expires[{name!r}] must be a time in seconds since 1970, got {end!r}")
 
 
 def check_per_page(names: Container[str], **arguments: object) -> None:
@@ -122,24 +122,25 @@ def check_per_page(names: Container[str], **arguments: object) -> None:
         for name in values:
             if name not in names:
                 raise ConfigError(
-                    f"{argument}: {name!r} is no page of this call; "
+                    f"{argument}: {name!r} is not a page of this call; "
                     "each key must be the name of a page that the call stores or removes"
                 )
 
 
 def check_listing(limit: object, **texts: object) -> None:
     if not (type(limit) is int and 1 <= limit <= LIST_MAX_ENTRIES):
-        raise ConfigError(f"limit={limit!r}: wanted is a number from 1 to {LIST_MAX_ENTRIES:,}")
+        raise ConfigError(f"limit must be an integer from 1 to {LIST_MAX_ENTRIES:,}, got {limit!r}")
     for argument, text in texts.items():
         if not isinstance(text, str):
             raise TypeError(f"{argument}: expected a str, not {_kind(text)}")
         if len(text) > NAME_MAX_BYTES or text.encode(errors="replace").decode() != text:
-            raise BadRequest(f"{argument} {text[:80]!r}: wanted is UTF-8, up to {NAME_MAX_BYTES:,} letters")
+            rule = f"valid UTF-8 with at most {NAME_MAX_BYTES:,} characters"
+            raise BadRequest(f"{argument} must be {rule}, got {text[:80]!r}")
 
 
 def check_target(target: Any, *, can_await: bool) -> None:
     if not can_await and iscoroutinefunction(getattr(target, "write", None)):
-        raise TypeError(f"target: {_kind(target)} has to be awaited: use dws.connect_async")
+        raise TypeError(f"target: {_kind(target)} is asynchronous; use dws.connect_async")
     if not (isinstance(target, Path) or callable(getattr(target, "write", None))):
         raise TypeError(f"target: expected a pathlib.Path or a binary stream, not {_kind(target)}")
 

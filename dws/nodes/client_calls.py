@@ -109,8 +109,6 @@ class ClientState:
 
 
 class ClientCalls(ClientState):
-    # -- reading -------------------------------------------------------------------------
-
     async def get(self, name: str) -> bytes:
         """Return the content of a page.
 
@@ -152,13 +150,13 @@ class ClientCalls(ClientState):
             if on_progress is None:
                 small, large = await runner.result(reading)
             else:
-                small, large = await self._watched(reading, names, on_progress)
+                small, large = await self._read_with_progress(reading, names, on_progress)
             runner.count(reading.sources)
         pages: dict[str, bytes] = small
         for page in large:
             if page.size > GET_MAX_BYTES:
                 raise OverBound(
-                    f"{page.name} has {page.size:,} bytes, get returns up to {GET_MAX_BYTES:,}: "
+                    f"{page.name} is too large for get: {page.size:,} bytes (limit: {GET_MAX_BYTES:,}); "
                     f"use download or open"
                 )
             chunks = []
@@ -168,21 +166,21 @@ class ClientCalls(ClientState):
             pages[page.name] = b"".join(chunks)
         return pages
 
-    async def _watched(
+    async def _read_with_progress(
         self, reading: ReadPages, names: list[str], on_progress: Callable[[Progress], None]
     ) -> Any:
         runner = self._runner
-        told_bytes, is_over = 0, False
+        reported_bytes, is_over = 0, False
 
-        def has_news() -> bool:
-            return reading.finished or reading.come_bytes != told_bytes
+        def has_progress() -> bool:
+            return reading.finished or reading.come_bytes != reported_bytes
 
         try:
             runner.begin(reading)
             while not is_over:
-                await runner.until((reading,), has_news)
-                is_over, told_bytes = reading.finished, reading.come_bytes
-                on_progress(Progress(0, len(names), told_bytes, None, 0, 0, names[0]))
+                await runner.until((reading,), has_progress)
+                is_over, reported_bytes = reading.finished, reading.come_bytes
+                on_progress(Progress(0, len(names), reported_bytes, None, 0, 0, names[0]))
         finally:
             runner.forget(reading)
         runner.raise_if_failed(reading)
@@ -274,7 +272,7 @@ class ClientCalls(ClientState):
         check_per_page(pages, conditions=conditions, expires=expires, extras=extras)
         check_ends(keep_s, expires or {})
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
-        with ExitStack() as held, _Wish(is_wanted) as wish:
+        with ExitStack() as held, _IsWantedGuard(is_wanted) as guard:
             items = await items_of(runner, pages, held, has_end=bool(keep_s))
             for item in items:
                 item.condition = (conditions or {}).get(item.name, ANY)
@@ -285,7 +283,7 @@ class ClientCalls(ClientState):
                     give_extra(item, extras[item.name])
             stored: Stored
             if on_progress is None and runner.has_company() and can_share(items):
-                join = partial(runner.gathering.put, is_wanted=wish)
+                join = partial(runner.gathering.put, is_wanted=guard)
                 deadline = put_deadline(items, timeout_s)
                 stored = await runner.gathered(join, items, copies, keep_s, deadline, timeout_s)
                 skipped = set(stored.skipped)
@@ -293,7 +291,7 @@ class ClientCalls(ClientState):
             else:
                 writer = BatchWriter(runner, items, copies, keep_s, timeout_s, on_progress)
                 operation = writer.operation
-                operation.is_wanted = wish or operation.is_wanted
+                operation.is_wanted = guard or operation.is_wanted
                 await writer.run()
                 stored, size_bytes = operation.result, writer.progress.bytes_done
         return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
@@ -366,7 +364,7 @@ class ClientCalls(ClientState):
                 on_progress(total)
 
         # A single batch is atomic, so it needs no order.
-        stages = ([], files) if len(list(_cut(files))) == 1 else storing_stages(lambda: files, itemgetter(0))
+        stages = ([], files) if len(list(_split_into_batches(files))) == 1 else storing_stages(lambda: files, itemgetter(0))
         headers, others = map(list, stages)
         # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
         await store(headers, keep_s=0.0, on_stored=on_stored, on_sent=on_sent)
@@ -392,7 +390,7 @@ class ClientCalls(ClientState):
             on_stored: called for each batch once it is visible.
             on_sent: called with the number of bytes sent for the batches that are not visible yet.
         """
-        waiting = deque(_cut(files))
+        waiting = deque(_split_into_batches(files))
         runner = self._runner
         running: dict[BatchWriter, ExitStack] = {}
         try:
@@ -423,7 +421,7 @@ class ClientCalls(ClientState):
         paths = {name: path for name, path, _ in files}
         if len(paths) < len(files):
             [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
-            raise BadRequest(f"a batch names a page twice: {twice}")
+            raise BadRequest(f"duplicate page name in one batch: {twice}")
         items = await items_of(self._runner, paths, held, has_end=has_end)
         for item in items:
             item.condition = conditions.get(item.name, ANY)
@@ -454,8 +452,8 @@ class ClientCalls(ClientState):
             }
             deadline = time.monotonic() + timeout_s
             operation = RemovePages(self._directory, deadline, self._runner.new_id, some)
-            with _Wish(is_wanted) as wish:
-                operation.is_wanted = wish or operation.is_wanted
+            with _IsWantedGuard(is_wanted) as guard:
+                operation.is_wanted = guard or operation.is_wanted
                 removed += await self._runner.result(operation)
         return RemoveResult(removed)
 
@@ -470,7 +468,7 @@ class ClientCalls(ClientState):
         check_listing(limit, prefix=prefix, after=after, delimiter=delimiter)
         listing: messages.Listing = await self._call(List(prefix, after, limit, delimiter))
         if listing.delimiter != delimiter:
-            raise Refused("the balancer is of an earlier release, which lists no folders: update it first")
+            raise Refused("the balancer runs an older dws version without folder listings; upgrade it first")
         return listing
 
     async def _list_on(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
@@ -525,8 +523,8 @@ class ClientCalls(ClientState):
 
     async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
         """Start evening out the data stored per server, or `stop` doing so. `status` shows the progress."""
-        told: messages.Rebalancing = await self._call(Rebalance(stop))
-        return told.status
+        reply: messages.Rebalancing = await self._call(Rebalance(stop))
+        return reply.status
 
     async def _maintain(self, request: Drain | Pause | Resume | Forget) -> messages.Maintained:
         maintained: messages.Maintained = await self._call(request)
@@ -566,7 +564,7 @@ class ClientCalls(ClientState):
         return time.monotonic() + self.timeout_s
 
 
-class _Wish:
+class _IsWantedGuard:
     """A context manager that wraps an `is_wanted` callback, which can run in another caller's thread.
 
     An exception from the callback counts as False, and is raised to the callback's own caller on exit.
@@ -599,18 +597,19 @@ def _add_batch(result: UploadResult, items: list[PutItem], stored: Stored) -> No
     result.batches += 1
 
 
-def _cut(files: Sequence[tuple[str, Path, int]]) -> Iterator["list[tuple[str, Path, int]]"]:
+def _split_into_batches(files: Sequence[tuple[str, Path, int]]) -> Iterator["list[tuple[str, Path, int]]"]:
     """Split the files into batches. A file larger than one chunk gets a batch of its own."""
     batch: list[tuple[str, Path, int]] = []
     size_bytes = 0
     for file in files:
-        if file[2] > CHUNK_BYTES:
+        _, _, size = file
+        if size > CHUNK_BYTES:
             yield [file]
             continue
-        if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + file[2] > _UPLOAD_BATCH_BYTES):
+        if batch and (len(batch) == BATCH_MAX_PAGES or size_bytes + size > _UPLOAD_BATCH_BYTES):
             yield batch
             batch, size_bytes = [], 0
         batch.append(file)
-        size_bytes += file[2]
+        size_bytes += size
     if batch:
         yield batch

@@ -12,7 +12,7 @@ UNKNOWN_TYPE: Final = "application/octet-stream"
 
 # Types that Python's table lacks, gets wrong, or has only in some versions. Registered names are used where
 # browsers support them. Browsers run scripts and modules only with a JavaScript type, whatever their suffix.
-_OF_SITES: Final = {
+_WEB_TYPES: Final = {
     "text/html": "html htm shtml",
     "text/javascript": "js mjs cjs jsx",
     "text/plain": "txt text asc log conf cfg ini diff patch md5 sha1 sha256 sha512",
@@ -113,7 +113,7 @@ _OF_SITES: Final = {
     "application/pgp-signature": "sig",
 }
 _TYPES: Final = mimetypes.MimeTypes().types_map[True] | {
-    "." + suffix: kind for kind, suffixes in _OF_SITES.items() for suffix in suffixes.split()
+    "." + suffix: kind for kind, suffixes in _WEB_TYPES.items() for suffix in suffixes.split()
 }
 
 # Textual types outside text/*, which may carry a charset parameter.

@@ -107,62 +107,62 @@ class Deploy:
         """The number of bytes uploaded, including the manifest."""
         self._link = link
         self._contents = contents
-        self._tell = tell
+        self._report = tell
         self._on_progress = on_progress
 
     def run(self, publish: Publish) -> tuple[State, State]:
         """Deploy, and return the site's state before and after. After a cluster error, the lock expires."""
         turn = TakeTurn(publish.secret, publish.by)
-        self._wait_for(turn)
+        self._acquire_lock(turn)
         try:
-            with self._keeping(turn):
+            with self._renewing_lock(turn):
                 before, state = take(self._link, Look()).state, self._publish(publish)
-                with self._not_fatal("old files stay until the next deploy"):
+                with self._not_fatal("cleanup failed, so unused files stay until the next deploy"):
                     self._send(self._contents.among(take(self._link, Sweep()).lacking))
         except (KeyboardInterrupt, Conflict):
-            self._end(turn)
+            self._release_lock(turn)
             raise
-        self._end(turn)
+        self._release_lock(turn)
         return before, state
 
-    def _end(self, turn: TakeTurn) -> None:
-        with self._not_fatal(f"the next deploy waits up to {TURN_S:.0f} s"):
+    def _release_lock(self, turn: TakeTurn) -> None:
+        with self._not_fatal(f"cannot release the deploy lock; the next deploy waits up to {TURN_S:.0f} s"):
             if waiting := self._link.take(EndTurn(turn.secret)).other:
-                self._tell(f"the deploy of {waiting} has waited for this one, and comes next")
+                self._report(f"a deploy by {waiting} was waiting for this one and runs next")
 
-    def _wait_for(self, turn: TakeTurn) -> None:
-        deadline, told = time.monotonic() + _WAIT_MAX_S, ""
+    def _acquire_lock(self, turn: TakeTurn) -> None:
+        deadline, last_holder = time.monotonic() + _WAIT_MAX_S, ""
         while holder := take(self._link, turn).other:
             if time.monotonic() > deadline:
-                raise TimedOut(f"other deploys have had the turn for {_WAIT_MAX_S:.0f} s; nothing was sent")
-            if holder != told:
-                self._tell(f"waiting for the deploy of {holder}")
-                told = holder
+                raise TimedOut(f"timed out after {_WAIT_MAX_S:.0f} s waiting for other deploys; nothing sent")
+            if holder != last_holder:
+                self._report(f"waiting for the deploy by {holder} to finish")
+                last_holder = holder
             time.sleep(_PAUSE_S)
 
     @contextmanager
-    def _keeping(self, turn: TakeTurn) -> Iterator[None]:
+    def _renewing_lock(self, turn: TakeTurn) -> Iterator[None]:
         is_over = threading.Event()
 
-        def keep() -> None:
+        def renew() -> None:
             while not is_over.wait(TURN_S / 4):
-                with self._not_fatal("another deploy may get its turn before this one ends"):
+                with self._not_fatal("cannot renew the deploy lock, so another deploy may start early"):
                     take(self._link, turn)
 
-        keeper = threading.Thread(target=keep, name="turn", daemon=True)
-        keeper.start()
+        renewer = threading.Thread(target=renew, name="turn", daemon=True)
+        renewer.start()
         try:
             yield
         finally:
             is_over.set()
-        keeper.join()  # skipped after a failure, because the thread may be waiting for an unreachable cluster
+        renewer.join()  # skipped after a failure, because the thread may be waiting for an unreachable cluster
 
     @contextmanager
     def _not_fatal(self, consequence: str) -> Iterator[None]:
         try:
             yield
         except DwsError as error:
-            self._tell(f"{consequence}: {error}")
+            self._report(f"{consequence}: {error}")
 
     def _publish(self, publish: Publish) -> State:
         answer = Answer(lacking=[publish.manifest])
@@ -172,14 +172,14 @@ class Deploy:
             if not answer.lacking:
                 return answer.state
             self._check_unchanged(answer.lacking)
-        raise Conflict("what was sent is removed again and again; no release was made")
+        raise Conflict("the uploaded files were repeatedly deleted before publishing; no release was made")
 
     def _check_unchanged(self, lacking: Sequence[bytes]) -> None:
         """Raise Conflict if a file is still missing after its upload because it changed on disk."""
         for digest in lacking if self.sent_files else ():
             file = self._contents.sources.get(digest)
             if file and (_digest_of(file.path), file.path.stat().st_size) != (digest, file.size):
-                raise Conflict(f"{file.name} changed while it was deployed; no release was made")
+                raise Conflict(f"{file.name} changed during the deploy; no release was made")
 
     def _send(self, digests: Sequence[bytes]) -> None:
         files, blobs = self._contents.sources, self._contents.manifest_blobs
@@ -217,16 +217,16 @@ def batches(sizes: Mapping[bytes, int], now: Callable[[], float]) -> Iterator[li
     an interrupted batch is resent in full.
     """
     batch: list[bytes] = []
-    batch_bytes, room_bytes = 0, _BATCH_MIN_BYTES
+    batch_bytes, limit_bytes = 0, _BATCH_MIN_BYTES
     for digest, size in sizes.items():
         if size > CHUNK_BYTES:
             yield [digest]
             continue
-        if batch and (len(batch) == BATCH_MAX_PAGES or batch_bytes + size > room_bytes):
+        if batch and (len(batch) == BATCH_MAX_PAGES or batch_bytes + size > limit_bytes):
             began = now()
             yield batch
-            room_bytes = 2 * room_bytes if now() - began < _BATCH_S else room_bytes // 2
-            room_bytes = min(max(room_bytes, _BATCH_MIN_BYTES), STORE_MAX_BYTES)
+            limit_bytes = 2 * limit_bytes if now() - began < _BATCH_S else limit_bytes // 2
+            limit_bytes = min(max(limit_bytes, _BATCH_MIN_BYTES), STORE_MAX_BYTES)
             batch, batch_bytes = [], 0
         batch.append(digest)
         batch_bytes += size

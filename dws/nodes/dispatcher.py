@@ -109,7 +109,7 @@ class Dispatcher(ABC):
         self._looked_at = 0.0
         self._refused_at = 0.0
         """The earliest time of the next check for a rejected key."""
-        self._patience_s = SILENT_S if balancers.others else _REFUSED_LATER_S
+        self._silence_limit_s = SILENT_S if balancers.others else _REFUSED_LATER_S
         """How long the client waits without any reply before it checks for the cause."""
 
     @abstractmethod
@@ -158,17 +158,17 @@ class Dispatcher(ABC):
     def check_usable(self) -> None:
         """Raise DwsError if the client is closed, or WrongThread after a fork (libzmq's threads are gone)."""
         if os.getpid() != self._pid:
-            raise WrongThread("a client belongs to the process that made it: connect again after a fork")
+            raise WrongThread("a client cannot be used in a forked process; connect again after the fork")
         if self.closed:
             raise DwsError(_CLOSED)
 
-    async def result(self, operation: Operation, tell: Callable[[], None] | None = None) -> Any:
+    async def result(self, operation: Operation, on_step: Callable[[], None] | None = None) -> Any:
         """Run an operation and return its result, or raise its error. `on_step` is called under the lock
         whenever the operation may have advanced."""
 
         def is_over() -> bool:
-            if tell is not None:
-                tell()
+            if on_step is not None:
+                on_step()
             return operation.finished
 
         try:
@@ -220,7 +220,7 @@ class Dispatcher(ABC):
         if operation not in self._running or os.getpid() != self._pid:
             return
         with self.lock:
-            self._give_up(operation, DwsError("given up"))
+            self._give_up(operation, DwsError("the operation was cancelled"))
             self._go_on(operation, ())
 
     def count(self, sources: dict[int, int]) -> None:
@@ -238,7 +238,7 @@ class Dispatcher(ABC):
     def _begin(self, operation: Operation, now: float) -> None:
         operation.began = now
         if not self._running:
-            self._look_at = now + (self._patience_s if self._heard_at else _REFUSED_FIRST_S)
+            self._look_at = now + (self._silence_limit_s if self._heard_at else _REFUSED_FIRST_S)
         self._running.add(operation)
         self._go_on(operation, operation.start(now))
 
@@ -263,7 +263,7 @@ class Dispatcher(ABC):
     def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
         balancers = self.balancers
         if balancers.relay:
-            self._look(balancers.looks_back(time.monotonic()))
+            self._send_probes(balancers.looks_back(time.monotonic()))
         for send in sends:
             message = send.message
             if send.server == 0:
@@ -304,12 +304,12 @@ class Dispatcher(ABC):
                 self._go_on(operation, operation.unanswered(tag, now))
             return
         if operation is None:
-            self._told_of_leader(endpoint, message, tag, now)
+            self._update_leader(endpoint, message, tag, now)
             return
         if type(message) is Error and message.leader is not None:
-            self._told_of_leader(endpoint, message, None, now)
+            self._update_leader(endpoint, message, None, now)
         self._on_silence = None
-        self._look_at = now + self._patience_s
+        self._look_at = now + self._silence_limit_s
         share = operation.share if type(operation) is StreamPage else None
         self._go_on(operation, operation.answered(tag, message, b"" if frame is None else frame.buffer, now))
         if share is not None:
@@ -322,7 +322,7 @@ class Dispatcher(ABC):
         operation, tag, endpoint = asked
         if operation in self._running:
             if endpoint == self.balancers.asked:
-                self._late(now)
+                self._on_balancer_timeout(now)
             self._go_on(operation, operation.unanswered(tag, now))
 
     def hoped_until(self, asked: Asked) -> float:
@@ -342,7 +342,7 @@ class Dispatcher(ABC):
         """
         is_lost = caller.operation not in self._running and time.monotonic() > caller.deadline + _LOST_S
         if is_lost:
-            caller.fail(TimedOut("the deadline passed before the call could begin"))
+            caller.fail(TimedOut("the call timed out before it could start"))
         return is_lost
 
     def _end_calls(self) -> None:
@@ -362,11 +362,11 @@ class Dispatcher(ABC):
 
     def _mind_time(self, now: float) -> None:
         if now >= self._look_at:
-            self._look_into_silence(now)
+            self._diagnose_silence(now)
         if now >= self._tick_at:
             self._tick_all()
         if self._on_silence is not None:
-            self._tell_of_silence(now, self._on_silence)
+            self._report_silence(now, self._on_silence)
 
     def _tick_all(self) -> None:
         self._tick_at = inf
@@ -379,29 +379,29 @@ class Dispatcher(ABC):
             self._tick_at = 0.0
             raise
 
-    def _tell_of_silence(self, now: float, tell: Callable[[float], None]) -> None:
+    def _report_silence(self, now: float, on_step: Callable[[float], None]) -> None:
         for operation in list(self._running):
             if now - operation.began >= _SILENCE_S:
                 self._on_silence = None
-                tell(operation.ends_at - operation.began)
+                on_step(operation.ends_at - operation.began)
                 return
 
-    def _late(self, now: float) -> None:
+    def _on_balancer_timeout(self, now: float) -> None:
         """Handle a timed-out balancer request by probing for the leader, even if other peers replied."""
         balancers = self.balancers
         balancers.late()
         if balancers.others or balancers.addresses.named:
             # Probe immediately, because the next reply to another caller would postpone the check.
-            self._look(balancers.search(-inf, now))
+            self._send_probes(balancers.search(-inf, now))
             self._look_at = min(self._look_at, now)
 
-    def _look_into_silence(self, now: float) -> None:
+    def _diagnose_silence(self, now: float) -> None:
         """Check whether the leader changed or the key is rejected. libzmq reports neither."""
         if all(operation.waits_for_caller for operation in list(self._running)):
-            self._look_at = now + self._patience_s if self._running else inf
+            self._look_at = now + self._silence_limit_s if self._running else inf
             return
         balancers = self.balancers
-        self._look(balancers.search(self._heard_at, now))
+        self._send_probes(balancers.search(self._heard_at, now))
         others = balancers.others
         # If other balancers are known, wait for their replies before suspecting the key.
         is_alone = not others or self._heard_at < self._looked_at
@@ -412,19 +412,19 @@ class Dispatcher(ABC):
             endpoints, key = ",".join([balancers.endpoint, *others]), self._key() if self._key else None
             self._look_for_refusal(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
             self._refused_at = time.monotonic() + _REFUSED_LATER_S
-        self._patience_s = SILENT_S if others else _REFUSED_LATER_S
+        self._silence_limit_s = SILENT_S if others else _REFUSED_LATER_S
         is_more_to_come = others or balancers.addresses.are_coming
         self._look_at = time.monotonic() + (AGAIN_S if is_more_to_come else _REFUSED_LATER_S)
 
-    def _look(self, looks: Sequence[tuple[str, Any]]) -> None:
+    def _send_probes(self, looks: Sequence[tuple[str, Any]]) -> None:
         for endpoint, look in looks:
             self._request((None, look, endpoint), look, PING_S)
 
-    def _told_of_leader(self, endpoint: str, answer: Any, look: Any, now: float) -> None:
+    def _update_leader(self, endpoint: str, answer: Any, look: Any, now: float) -> None:
         if left := self.balancers.told(endpoint, answer, look, now):
             self._hasten(left)
         # Even a client with one configured balancer may now know of a second one, the leader.
-        self._patience_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
+        self._silence_limit_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
 
     def _refused(self, error: NotAllowed | None) -> None:
         """Fail operations because the key is rejected. An operation that was running at the last reply may

@@ -20,11 +20,11 @@ from dws.nodes.loop_runner import LoopRunner
 from patterns.pieces import Chunk
 
 #: The size of the chunk cache that concurrent readers share. The oldest chunk is evicted first.
-_KEPT_CHUNKS: Final = 64 * MIB // CHUNK_BYTES
+_CACHED_CHUNKS: Final = 64 * MIB // CHUNK_BYTES
 #: The number of pages whose replicas and chunk digests are cached.
 _KNOWN_MAX: Final = 1024
 #: A read fails after this long without data from any replica. A single stalled replica is replaced sooner.
-_PATIENCE_S: Final = 8.0
+_IDLE_TIMEOUT_S: Final = 8.0
 #: The maximum read-ahead per reader, in chunks.
 _AHEAD_MAX: Final = 32
 #: A link with a smaller bandwidth-delay product needs no extra read-ahead.
@@ -33,14 +33,14 @@ _FAR_BYTES: Final = 256 * KIB
 _Key = tuple[str, int, int]
 
 
-class _Known(Struct):
+class _PageInfo(Struct):
     """The cached replica list and chunk digests of a page that is being read."""
 
     page: Page
     digests: bytes = b""
 
 
-class _Coming(Struct):
+class _PendingChunk(Struct):
     """A chunk in flight. `is_asked` is True once all of it is requested, so that the next chunk can follow.
     `wanted_until` is the page offset up to which its readers want to read ahead."""
 
@@ -54,19 +54,19 @@ class Fetching:
         self._loop = loop
         self._runner = runner
         self._directory = runner.directory
-        self._known: OrderedDict[tuple[str, int], _Known] = OrderedDict()
-        self._kept: OrderedDict[_Key, Chunk] = OrderedDict()
-        self._coming: dict[_Key, _Coming] = {}
+        self._known: OrderedDict[tuple[str, int], _PageInfo] = OrderedDict()
+        self._cache: OrderedDict[_Key, Chunk] = OrderedDict()
+        self._pending: dict[_Key, _PendingChunk] = {}
 
-    def open(self, page: Page, start: int, end: int) -> "Reader":
+    def open(self, page: Page, start: int, end: int) -> "RangeReader":
         """Return a reader for the bytes from `start` to `end` (exclusive) of exactly this page version."""
         key = (page.name, page.version)
         known = self._known.pop(key, None)
         # Keep the cached digests, but use the replicas of the newest lookup.
-        self._known[key] = _Known(page, known.digests if known is not None else b"")
+        self._known[key] = _PageInfo(page, known.digests if known is not None else b"")
         if len(self._known) > _KNOWN_MAX:
             self._known.popitem(last=False)
-        return Reader(self, page, start, end)
+        return RangeReader(self, page, start, end)
 
     async def whole(self, page: Page) -> bytes:
         """Return the whole content of a page that is small enough to hold in memory. Raises DwsError."""
@@ -78,39 +78,39 @@ class Fetching:
     async def chunk(self, page: Page, offset: int) -> Chunk:
         """Return the verified chunk at `offset`. Raises DwsError if no replica can deliver it."""
         key = (page.name, page.version, offset)
-        kept = self._kept.get(key)
+        kept = self._cache.get(key)
         # Shielded, so that one client's disconnect does not cancel the fetch for the other readers.
         return kept if kept is not None else await asyncio.shield(self.begin(page, offset))
 
     def begin(self, page: Page, offset: int) -> "asyncio.Task[Chunk]":
         """Return the task that fetches an uncached chunk, starting it if necessary."""
         key = (page.name, page.version, offset)
-        coming = self._coming.get(key)
-        if coming is None:
+        pending = self._pending.get(key)
+        if pending is None:
             task = self._loop.create_task(self._fetch(page, offset))
-            coming = self._coming[key] = _Coming(task)
-            task.add_done_callback(lambda done: self._came(key, done))
-        return coming.task
+            pending = self._pending[key] = _PendingChunk(task)
+            task.add_done_callback(lambda done: self._on_fetched(key, done))
+        return pending.task
 
     def is_kept(self, page: Page, offset: int) -> bool:
-        return (page.name, page.version, offset) in self._kept
+        return (page.name, page.version, offset) in self._cache
 
     def want(self, page: Page, offset: int, until: int) -> None:
         """Prefetch the chunks from `offset` to `until` back to back, so that the link is never idle."""
         for each in range(offset, until, CHUNK_BYTES):
             if not self.is_kept(page, each):
                 self.begin(page, each)
-            coming = self._coming.get((page.name, page.version, each))
-            if coming is not None and not coming.is_asked:
-                coming.wanted_until = max(coming.wanted_until, until)
+            pending = self._pending.get((page.name, page.version, each))
+            if pending is not None and not pending.is_asked:
+                pending.wanted_until = max(pending.wanted_until, until)
                 return
 
-    def _asked(self, page: Page, offset: int) -> None:
+    def _on_requested(self, page: Page, offset: int) -> None:
         """Record that a chunk is fully requested, and start to prefetch the next one."""
-        coming = self._coming.get((page.name, page.version, offset))
-        if coming is not None and not coming.is_asked:
-            coming.is_asked = True
-            self.want(page, offset + CHUNK_BYTES, coming.wanted_until)
+        pending = self._pending.get((page.name, page.version, offset))
+        if pending is not None and not pending.is_asked:
+            pending.is_asked = True
+            self.want(page, offset + CHUNK_BYTES, pending.wanted_until)
 
     def ahead(self, page: Page) -> int:
         """Return the number of chunks of this page that one reader should have in flight."""
@@ -122,25 +122,25 @@ class Fetching:
         # Add one chunk that is being assembled and one that is being delivered.
         return min(_AHEAD_MAX, 2 + line.window_bytes // CHUNK_BYTES)
 
-    def _came(self, key: _Key, done: "asyncio.Task[Chunk]") -> None:
-        del self._coming[key]
+    def _on_fetched(self, key: _Key, done: "asyncio.Task[Chunk]") -> None:
+        del self._pending[key]
         # The waiting requests get the error. Reading it here keeps asyncio from logging it as lost.
         if not done.cancelled() and done.exception() is None:
-            self._kept[key] = done.result()
-            if len(self._kept) > _KEPT_CHUNKS:
-                self._kept.popitem(last=False)
+            self._cache[key] = done.result()
+            if len(self._cache) > _CACHED_CHUNKS:
+                self._cache.popitem(last=False)
 
     async def _fetch(self, page: Page, offset: int) -> Chunk:
-        known = self._known.get((page.name, page.version)) or _Known(page)
+        known = self._known.get((page.name, page.version)) or _PageInfo(page)
         operation = StreamPage(
-            self._directory, time.monotonic(), _PATIENCE_S, page.name, msgspec.structs.replace(known.page),
+            self._directory, time.monotonic(), _IDLE_TIMEOUT_S, page.name, msgspec.structs.replace(known.page),
             span=(offset, offset + 1), digests=known.digests,
         )  # fmt: skip
 
         def moved() -> None:
             if operation.is_asked:
                 known.digests = operation.digests
-                self._asked(page, offset)
+                self._on_requested(page, offset)
 
         await self._runner.result(operation, moved)
         assert operation.page is not None
@@ -148,7 +148,7 @@ class Fetching:
         return operation.ready[0] if operation.ready else b""
 
 
-class Reader:
+class RangeReader:
     """Reads a byte range of a page. `next` returns the bytes in order, and b"" at the end."""
 
     def __init__(self, fetching: Fetching, page: Page, start: int, end: int) -> None:

@@ -22,8 +22,8 @@ from dws.releases import DEPLOY
 #: The response header that carries the code of a DwsError.
 ERROR_FIELD: Final = "dws-error"
 #: The response timeout. It is longer than the timeout of a put in the gateway.
-_ANSWER_S: Final = 120.0
-_ANSWER_MAX_BYTES: Final = 16 * MIB
+_RESPONSE_TIMEOUT_S: Final = 120.0
+_RESPONSE_MAX_BYTES: Final = 16 * MIB
 
 
 class GatewayLink:
@@ -31,7 +31,7 @@ class GatewayLink:
 
     def __init__(self, url: str, site: str, token: str, timeout_s: float) -> None:
         if not (token.isascii() and token.isprintable()):
-            raise ConfigError("DWS_TOKEN is no token: wanted the one line that `dws token` prints")
+            raise ConfigError("DWS_TOKEN is not a valid token; set it to the line that `dws token` prints")
         self.timeout_s = timeout_s
         self._url = url
         self._site = site
@@ -40,24 +40,24 @@ class GatewayLink:
         self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
 
     def take(self, step: Step) -> Answer:
-        return self._ask("POST", "", msgspec.msgpack.encode(step))
+        return self._request("POST", "", msgspec.msgpack.encode(step))
 
     def store_large(self, digest: bytes, path: Path) -> None:
         with path.open("rb") as file:
-            self._ask("PUT", f"?{digest.hex()}", file)
+            self._request("PUT", f"?{digest.hex()}", file)
 
-    def _ask(self, method: str, query: str, body: bytes | BinaryIO) -> Answer:
+    def _request(self, method: str, query: str, body: bytes | BinaryIO) -> Answer:
         host = urlsplit(self._url).netloc
         try:
             with closing(self._connection(host, timeout=self.timeout_s, blocksize=MIB)) as connection:
                 connection.connect()
-                connection.sock.settimeout(max(self.timeout_s, _ANSWER_S))
+                connection.sock.settimeout(max(self.timeout_s, _RESPONSE_TIMEOUT_S))
                 connection.request(method, f"{DEPLOY}{quote(self._site)}/{query}", body, self._headers)
                 with connection.getresponse() as response:
-                    data = response.read(_ANSWER_MAX_BYTES)
+                    data = response.read(_RESPONSE_MAX_BYTES)
         except ssl.SSLCertVerificationError as error:
-            advice = "SSL_CERT_FILE names an authority of your own"
-            raise ConfigError(f"the certificate of {self._url}: {error.verify_message}; {advice}") from None
+            advice = f"{error.verify_message}; set SSL_CERT_FILE to trust your own certificate authority"
+            raise ConfigError(f"cannot verify the certificate of {self._url}: {advice}") from None
         except (OSError, HTTPException) as error:
             raise GatewayUnreachable(f"no answer from {self._url}: {error!r}") from None
         if response.status != 200:
@@ -65,17 +65,17 @@ class GatewayLink:
         try:
             return msgspec.msgpack.decode(data, type=Answer)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            raise GatewayUnreachable(f"the answer of {self._url} is cut off, or no gateway's") from None
+            raise GatewayUnreachable(f"{self._url} sent a truncated response or is not a gateway") from None
 
     def _error(self, status: int, code: str, body: bytes) -> DwsError:
         text = "".join(filter(str.isprintable, body[:500].decode(errors="replace")))
         if code:
             return from_code(code, text)
         if status in (401, 403):
-            why = text if self._headers or status == 403 else "it takes a token"
-            advice = f"DWS_TOKEN is to hold one of `dws token --deploy {self._site}/`"
-            return NotAllowed(f"{self._url} refuses: {why}; {advice}")
+            why = text if self._headers or status == 403 else "a token is required"
+            advice = f"set DWS_TOKEN to a token from `dws token --deploy {self._site}/`"
+            return NotAllowed(f"{self._url} denied access: {why}; {advice}")
         if status in (502, 503, 504):
-            return GatewayUnreachable(f"{self._url} answers {status}")
-        advice = f"is it a gateway, and does a proxy before it pass on {DEPLOY}/ with bodies of any size?"
-        return DwsError(f"{self._url} answers {status}: {advice}")
+            return GatewayUnreachable(f"{self._url} returned HTTP {status}")
+        advice = f"check that it is a dws gateway and that any proxy forwards {DEPLOY}/ without a size limit"
+        return DwsError(f"{self._url} returned HTTP {status}; {advice}")

@@ -27,7 +27,7 @@ BALANCER_WITHIN_S: Final = 2.0
 TAKEOVER_WITHIN_S: Final = 5.0
 
 
-class _Question:
+class _BalancerRequest:
     """A pending balancer request, which is also the `Replied` callback for its reply."""
 
     __slots__ = ("_calls", "endpoint", "ends_at", "message", "replied")
@@ -45,7 +45,7 @@ class _Question:
         calls = self._calls
         if body is not None:
             calls.is_heard = True
-        if (body is None or body[1] == _MAYBE_ERROR) and calls.asks_again(self, body):
+        if (body is None or body[1] == _MAYBE_ERROR) and calls.retry_if_needed(self, body):
             return
         calls.waiting -= 1
         self.replied(body, frame)
@@ -99,8 +99,8 @@ class LeaderCalls(LoopCalls):
             super().send(endpoint, message, timeout_s, replied, data)
             return
         now = time.monotonic()
-        question = _Question(self, self.balancers.asked, message, now + timeout_s, replied)
-        self._ask(question, now)
+        pending = _BalancerRequest(self, self.balancers.asked, message, now + timeout_s, replied)
+        self._send_to_leader(pending, now)
         if not self.waiting:
             # No reply was expected until now, so measure the balancer's silence from here.
             self.is_heard = True
@@ -116,7 +116,7 @@ class LeaderCalls(LoopCalls):
     def _silence_text(self, endpoint: str, waited_s: float) -> str:
         why = self.balancers.why_leaderless if endpoint == self._balancer else ""
         return (
-            f"no balancer leads, or it gives no answer: {why}"
+            f"no leader is elected, or the leading balancer is not responding: {why}"
             if why
             else super()._silence_text(endpoint, waited_s)
         )
@@ -125,38 +125,38 @@ class LeaderCalls(LoopCalls):
         self._closed = True
         super().close()
 
-    def asks_again(self, question: _Question, body: "memoryview | None") -> bool:
+    def retry_if_needed(self, pending: _BalancerRequest, body: "memoryview | None") -> bool:
         """Retry a request that got no reply or a possible error, if appropriate. Return True if retried."""
         now = time.monotonic()
         if body is None:
-            if now < question.ends_at:
+            if now < pending.ends_at:
                 # The request expired early because the leader changed.
-                self._ask_again(question)
+                self._resend(pending)
                 return True
             self.balancers.late()
             return False
-        pause_s = self._told(question.endpoint, body)
-        if not pause_s or now + pause_s >= question.ends_at:
+        pause_s = self._update_leader(pending.endpoint, body)
+        if not pause_s or now + pause_s >= pending.ends_at:
             return False
-        self.loop.call_later(pause_s, self._ask_again, question)
+        self.loop.call_later(pause_s, self._resend, pending)
         return True
 
-    def _ask_again(self, question: _Question) -> None:
+    def _resend(self, pending: _BalancerRequest) -> None:
         if self._closed:
             return
-        question.endpoint = self.balancers.asked
+        pending.endpoint = self.balancers.asked
         try:
-            self._ask(question, time.monotonic())
+            self._send_to_leader(pending, time.monotonic())
         except Unreachable:
-            question.ends_at = 0.0
-            question(None, None)
+            pending.ends_at = 0.0
+            pending(None, None)
 
-    def _ask(self, question: _Question, now: float) -> None:
+    def _send_to_leader(self, pending: _BalancerRequest, now: float) -> None:
         for endpoint, look in self.balancers.looks_back(now):
-            self._look(endpoint, look)
-        left_s = question.ends_at - now
-        message = self.balancers.wrapped(question.message, left_s)
-        super().send(question.endpoint, message, left_s, question)
+            self._send_probe(endpoint, look)
+        left_s = pending.ends_at - now
+        message = self.balancers.wrapped(pending.message, left_s)
+        super().send(pending.endpoint, message, left_s, pending)
 
     def _expire(self) -> None:
         now = time.monotonic()
@@ -165,19 +165,19 @@ class LeaderCalls(LoopCalls):
             self._heard_at = now
         if self.waiting and now >= self._heard_at + SILENT_S:
             for endpoint, look in self.balancers.search(self._heard_at, now):
-                self._look(endpoint, look)
+                self._send_probe(endpoint, look)
         super()._expire()
 
-    def _look(self, endpoint: str, look: Ping | Relay) -> None:
+    def _send_probe(self, endpoint: str, look: Ping | Relay) -> None:
         def answered(body: "memoryview | None", _: "zmq.Frame | None") -> None:
             if body is not None:
-                self._told(endpoint, body, look)
+                self._update_leader(endpoint, body, look)
 
         # Skip the probe if the limit on pending requests has been reached.
         with suppress(Unreachable):
             super().send(endpoint, look, PING_S, answered)
 
-    def _told(self, endpoint: str, body: memoryview, look: Ping | Relay | None = None) -> float:
+    def _update_leader(self, endpoint: str, body: memoryview, look: Ping | Relay | None = None) -> float:
         """Update the known leader from a reply. Return the retry delay, or 0 if a retry would not help."""
         try:
             answer = messages.decode_reply(body)

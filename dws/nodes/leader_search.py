@@ -10,7 +10,7 @@ from dws.nodes.endpoints import endpoints_of
 from dws.nodes.host_names import Addresses
 
 #: The balancers' host names are resolved again after this long without a reply.
-_NAMES_S: Final = 1.0
+_RESOLVE_AFTER_S: Final = 1.0
 
 
 class LeaderSearch(Balancers):
@@ -28,7 +28,7 @@ class LeaderSearch(Balancers):
         if now < self._search_at:
             return []
         self._search_at = now + AGAIN_S
-        if now >= heard_at + _NAMES_S:
+        if now >= heard_at + _RESOLVE_AFTER_S:
             self.know(self.addresses.look_up(now))
         return self.looks()
 
@@ -43,8 +43,9 @@ class LeaderSearch(Balancers):
         """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
         if self.others_stand_by:
             said = self.why_leaderless
-            text = f"no balancer leads at {self.given}, or it gives no answer: tried for {tried_s:.0f} s"
-            return f"{text}; one of them says: {said}" if said else text
+            text = f"no leader at {self.given}, or the leading balancer is not responding"
+            text += f" (tried for {tried_s:.0f} s)"
+            return f"{text}; a standby balancer reports: {said}" if said else text
         if "," in self.given:
             return f"no answer from {self.given} for {tried_s:.0f} s: is a balancer running there?"
         return f"no answer from the balancer at {self.given} for {tried_s:.0f} s: is it running there?"

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from dws.client.locations import Asked, Found
+from dws.client.locations import VERSION, Asked, Found
 from dws.errors import DwsError, Unreachable
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import ClusterStatus, Locate, Located, Status
@@ -17,7 +17,7 @@ from dws.nodes.holding import Holding
 from dws.nodes.leader_calls import LeaderCalls
 
 #: The maximum number of Locate requests in flight. Further lookups queue up, so batches grow with the load.
-_ON_THE_WAY: Final = 2
+_IN_FLIGHT_MAX: Final = 2
 #: The maximum number of additional names that one lookup may include.
 BESIDE_MAX: Final = 32
 #: A batch is closed at this size, which leaves space for the additional names of its last lookup.
@@ -66,7 +66,7 @@ class Lookups:
         self._http_table = -1
         self._batch: _Batch | None = None
         self._full: list[_Batch] = []
-        self._on_the_way = 0
+        self._in_flight = 0
         self._scheduled = False
         self._status: ClusterStatus | None = None
         self._status_at = -_STATUS_AGE_S
@@ -80,7 +80,7 @@ class Lookups:
         batch = self._batch
         if batch is None:
             batch = self._batch = _Batch()
-            if not self._scheduled and self._on_the_way < _ON_THE_WAY:
+            if not self._scheduled and self._in_flight < _IN_FLIGHT_MAX:
                 self._scheduled = True
                 self._loop.call_soon(self._flush)
         batch.names.append(name)
@@ -107,7 +107,7 @@ class Lookups:
             found = leased[0]
         else:
             found = self.remembered(name) if may_be_stale else None
-        return found is not None and found[0] == version
+        return found is not None and found[VERSION] == version
 
     async def locate_together(self, names: list[str]) -> Located:
         """Look up pages as one consistent snapshot, from the lease's cache or with a separate Locate."""
@@ -115,7 +115,7 @@ class Lookups:
             return Located(self.directory.epoch, self.directory.table, None, pages)
         request, asked = self._request(names), self._begin()
         located = await self._calls.ask(self._balancer, request, self._calls.patience_s)
-        self._check(located, names, asked)
+        self._apply_reply(located, names, asked)
         checked: Located = located
         return checked
 
@@ -161,7 +161,7 @@ class Lookups:
 
     def _flush(self) -> None:
         self._scheduled = False
-        while self._on_the_way < _ON_THE_WAY:
+        while self._in_flight < _IN_FLIGHT_MAX:
             if self._full:
                 batch = self._full.pop(0)
             elif self._batch is not None:
@@ -171,19 +171,19 @@ class Lookups:
             self._send(batch)
 
     def _send(self, batch: _Batch) -> None:
-        self._on_the_way += 1
+        self._in_flight += 1
         asked, beside = self._begin(), list(batch.beside)
         names = batch.names + beside
 
         def answered(answer: Any) -> None:
-            self._on_the_way -= 1
+            self._in_flight -= 1
             # Send the next lookup first, so that the balancer works while these requests are served.
             if self._batch is not None or self._full:
                 self._flush()
             try:
                 if isinstance(answer, DwsError):
                     raise answer
-                self._check(answer, names, asked)
+                self._apply_reply(answer, names, asked)
             except DwsError as error:
                 self._answered(batch.askers, beside, error)
             else:
@@ -200,10 +200,10 @@ class Lookups:
         locations = self.directory.locations
         return locations.begin(time.monotonic()) if locations is not None else None
 
-    def _check(self, located: Any, names: list[str], asked: Asked | None) -> None:
+    def _apply_reply(self, located: Any, names: list[str], asked: Asked | None) -> None:
         """Update the server table and the caches from a lookup reply. Raises Unreachable if it is invalid."""
         if not isinstance(located, Located) or len(located.pages) != len(names):
-            raise Unreachable("the balancer answered a lookup with something else")
+            raise Unreachable("the balancer sent an unexpected reply to a page lookup")
         self.directory.learn(located)
         self._holding.learn(names, located)
         locations = self.directory.locations

@@ -27,7 +27,7 @@ Answered = Callable[[Any], None]
 #: callback has a `hoped_until` method, that method can extend the deadline first.
 Replied = Callable[["memoryview | None", "zmq.Frame | None"], None]
 
-_ROUND_ANSWERS: Final = 256
+_REPLIES_PER_ROUND: Final = 256
 #: The interval between timeout checks while requests are pending. A timeout fires at most this late.
 _EXPIRE_EVERY_S: Final = 0.05
 
@@ -87,9 +87,9 @@ class LoopCalls:
             self._calls.call(endpoint, encode(message), replied, time.monotonic() + timeout_s, data)
             socket = self._calls.link(endpoint)
         except zmq.ZMQError as error:
-            raise Unreachable(f"{endpoint!r} cannot be connected to: {error}") from None
+            raise Unreachable(f"cannot connect to {endpoint!r}: {error}") from None
         except LocalError:
-            raise Unreachable(f"{endpoint} has too many requests to answer already") from None
+            raise Unreachable(f"cannot send to {endpoint}: too many requests are pending") from None
         # The socket's descriptor is edge-triggered, and a send can consume the event of a reply. So schedule
         # one check for replies after a series of sends.
         if socket is not self._receiving:
@@ -136,9 +136,9 @@ class LoopCalls:
     def _schedule(self, socket: "zmq.Socket[bytes]") -> None:
         if socket not in self._scheduled:
             self._scheduled.add(socket)
-            self.loop.call_soon(self._again, socket)
+            self.loop.call_soon(self._check_socket, socket)
 
-    def _again(self, socket: "zmq.Socket[bytes]") -> None:
+    def _check_socket(self, socket: "zmq.Socket[bytes]") -> None:
         if socket in self._scheduled:
             self._scheduled.discard(socket)
             if is_readable(socket):
@@ -148,7 +148,7 @@ class LoopCalls:
         calls = self._calls
         self._receiving = socket
         try:
-            for _ in range(_ROUND_ANSWERS):
+            for _ in range(_REPLIES_PER_ROUND):
                 if socket.closed:
                     return
                 received = calls.receive(socket)
@@ -186,7 +186,7 @@ def _decoded(endpoint: str, body: memoryview) -> Any:
     try:
         message = messages.decode_reply(body)
     except messages.MalformedMessage as error:
-        return Unreachable(f"{endpoint} gave no answer that can be read: {error}")
+        return Unreachable(f"{endpoint} sent a malformed reply: {error}")
     if type(message) is Error:
         return from_code(message.code, message.text)
     return message

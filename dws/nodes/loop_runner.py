@@ -31,10 +31,10 @@ class _Reply:
     def __init__(self, runner: "LoopRunner", asked: Asked) -> None:
         self._runner = runner
         self._asked = asked
-        self.endpoint = asked[2]
+        _, _, self.endpoint = asked
 
     def __call__(self, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
-        self._runner.came(self._asked, body, frame)
+        self._runner.on_reply(self._asked, body, frame)
 
     def hoped_until(self) -> float:
         return self._runner.hoped_until(self._asked)
@@ -108,14 +108,14 @@ class LoopRunner(Dispatcher):
         finally:
             self._waiters.remove((operation,))
 
-    def came(self, asked: Asked, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+    def on_reply(self, asked: Asked, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
         if body is None:
             self._unanswered(asked, time.monotonic())
         else:
             self._replied(asked, body, frame)
         self._reschedule()
 
-    def _turn(self) -> None:
+    def _run_due_work(self) -> None:
         now = time.monotonic()
         try:
             self._mind_time(now)
@@ -124,7 +124,7 @@ class LoopRunner(Dispatcher):
             self._soon = None
             self._reschedule()
 
-    def _time_is_up(self) -> None:
+    def _on_timer(self) -> None:
         self._timer, self._timer_at = None, inf
         self._reschedule()
 
@@ -134,11 +134,11 @@ class LoopRunner(Dispatcher):
         wake_at, now = self._wake_at(), time.monotonic()
         if wake_at <= now:
             # Run after the tasks that are ready now, so that their calls are coalesced.
-            self._soon = self.loop.call_soon(self._turn)
+            self._soon = self.loop.call_soon(self._run_due_work)
         elif wake_at < self._timer_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self.loop.call_later(max(_DELAY_MIN_S, wake_at - now), self._time_is_up)
+            self._timer = self.loop.call_later(max(_DELAY_MIN_S, wake_at - now), self._on_timer)
             self._timer_at = wake_at
 
     def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:

@@ -37,7 +37,7 @@ class Observer(Protocol):
         """Report a reply whose request is no longer pending."""
 
 
-class _Awaited(Requester[Tag]):
+class _ObservedRequester(Requester[Tag]):
     """A Requester that reports timeouts and late replies, and records the id of the last reply."""
 
     def __init__(self, first_id: int, observer: Observer, pending_max: int) -> None:
@@ -80,7 +80,7 @@ class ObservedCalls(Calls[Tag]):
         pending_max: int = PENDING_MAX,
     ) -> None:
         self._observer = observer
-        self._awaited: _Awaited[Tag] = _Awaited(first_id, observer, pending_max)
+        self._awaited: _ObservedRequester[Tag] = _ObservedRequester(first_id, observer, pending_max)
         super().__init__(
             context, self._awaited, on_socket, frame_max_bytes=frame_max_bytes, used=used, secure=secure
         )

@@ -23,7 +23,7 @@ from dws.releases import File, Release, blob_name
 _PARTS_AT_ONCE: Final = 32
 
 
-class Checked(NamedTuple):
+class ReleaseCheck(NamedTuple):
     """The result of checking a release: the blobs known to be missing, and its totals if none is."""
 
     lacking: set[bytes]
@@ -45,9 +45,9 @@ class ReleaseBlobs:
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
         """Store a blob unless a valid copy exists, as `source` may not match `digest`. Raises Conflict."""
         name = self._name(digest)
-        [there] = await self._client.stat([name])
-        if not (there and _delivers(there, digest)):
-            version = there.record.version if there else ABSENT
+        [present] = await self._client.stat([name])
+        if not (present and _is_readable_with_digest(present, digest)):
+            version = present.record.version if present else ABSENT
             await self._client.put({name: source}, conditions={name: version})
 
     async def adopt(self, digests: Mapping[str, bytes]) -> list[bytes]:
@@ -58,7 +58,7 @@ class ReleaseBlobs:
         spans = {
             self._name(digest): Span(page.record.name, page.record.version, 0, page.record.size)
             for digest, page in zip(digests.values(), pages, strict=True)
-            if page and _delivers(page, digest)
+            if page and _is_readable_with_digest(page, digest)
         }
         try:
             if spans:
@@ -67,7 +67,7 @@ class ReleaseBlobs:
             return list(digests.values())
         return [digest for digest in digests.values() if self._name(digest) not in spans]
 
-    async def check(self, manifest: bytes, shown: Release | None) -> Checked:
+    async def check(self, manifest: bytes, shown: Release | None) -> ReleaseCheck:
         """Find a release's missing blobs. Blobs of the active release `shown` are assumed to be present,
         unless the cluster has pages without any copy."""
         if shown is None or not shown.manifest or (await self._client.status()).page_copies[0]:
@@ -83,16 +83,16 @@ class ReleaseBlobs:
         files = {file.digest async for _, file in self._files(parts)}
         unseen = {self._name(digest): digest for digest in manifests | parts | files}
         stored = records(self._client, self._name(b""))
-        left_over = [record.name async for record in stored if not unseen.pop(record.name, None)]
-        return left_over, list(unseen.values())
+        unused = [record.name async for record in stored if not unseen.pop(record.name, None)]
+        return unused, list(unseen.values())
 
-    async def _check(self, manifest: bytes, base: Release | None) -> Checked:
-        if lacking := await self._lacking_lists({manifest}):
-            return Checked(lacking)
+    async def _check(self, manifest: bytes, base: Release | None) -> ReleaseCheck:
+        if lacking := await self._missing_manifest_blobs({manifest}):
+            return ReleaseCheck(lacking)
         parts = await self._parts(manifest)
         base_parts = await self._parts(base.manifest) if base else set()
-        if lacking := await self._lacking_lists(parts - base_parts):
-            return Checked(lacking)
+        if lacking := await self._missing_manifest_blobs(parts - base_parts):
+            return ReleaseCheck(lacking)
         files, size_bytes = (base.files, base.size_bytes) if base else (0, 0)
         old, new = set[File](), set[File]()
         async for _, file in self._files(base_parts - parts):
@@ -104,25 +104,25 @@ class ReleaseBlobs:
             releases.check_count(files)
             new.add(file)
         new -= old
-        there = await self._there({file.digest for file in new})
-        return Checked({file.digest for file in new - there}, files, size_bytes)
+        present = await self._present({file.digest for file in new})
+        return ReleaseCheck({file.digest for file in new - present}, files, size_bytes)
 
-    async def _lacking_lists(self, digests: set[bytes]) -> set[bytes]:
+    async def _missing_manifest_blobs(self, digests: set[bytes]) -> set[bytes]:
         """Return which of these manifests or parts are missing. Raises OverBound if one is too large."""
-        there = await self._there(digests)
-        if any(each.size > releases.PART_MAX_BYTES for each in there):
-            raise OverBound(f"a manifest, and each part of it, has at most {releases.PART_MAX_BYTES:,} bytes")
-        return digests - {each.digest for each in there}
+        present = await self._present(digests)
+        if any(each.size > releases.PART_MAX_BYTES for each in present):
+            raise OverBound(f"a manifest or manifest part exceeds the {releases.PART_MAX_BYTES:,} byte limit")
+        return digests - {each.digest for each in present}
 
-    async def _there(self, digests: Iterable[bytes]) -> set[File]:
+    async def _present(self, digests: Iterable[bytes]) -> set[File]:
         """Return which of these blobs exist. They are queried in groups to limit memory use."""
-        wanted, there = list(digests), set[File]()
+        wanted, present = list(digests), set[File]()
         for start in range(0, len(wanted), LOCATE_MAX_NAMES):
             some = wanted[start : start + LOCATE_MAX_NAMES]
             for digest, page in zip(some, await self._client.stat(map(self._name, some)), strict=True):
-                if page and _delivers(page, digest):
-                    there.add(File(digest, page.record.size))
-        return there
+                if page and _is_readable_with_digest(page, digest):
+                    present.add(File(digest, page.record.size))
+        return present
 
     async def _parts(self, *manifests: bytes) -> set[bytes]:
         return {part async for data in self._read(manifests) for part in releases.read_manifest(data).parts}
@@ -156,5 +156,5 @@ async def records(client: ClientCalls, prefix: str, delimiter: str = "") -> Asyn
         after = listing.last
 
 
-def _delivers(page: PageStat, digest: bytes) -> bool:
+def _is_readable_with_digest(page: PageStat, digest: bytes) -> bool:
     return page.record.digest == digest and page.live_copies > 0

@@ -65,9 +65,6 @@ def _incomplete(site: str, state: State, missing: dict[int, set[bytes]]) -> Inco
     return IncompleteSite(site, f"{blobs} missing from release{'s' * (len(missing) > 1)} {numbers}")
 
 
-# -- in a backup -------------------------------------------------------------------------------------
-
-
 class SiteBlobs:
     """Collects the digests of one site's blobs from backup entries.
 
@@ -108,9 +105,6 @@ def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]
                 yield found
         except (IntegrityError, Refused) as error:
             yield IncompleteSite(blobs.site, str(error))
-
-
-# -- in a cluster ------------------------------------------------------------------------------------
 
 
 def missing_in_cluster(client: "Client", site: str, state: State) -> dict[int, set[bytes]]:

@@ -161,7 +161,7 @@ class ReleaseStore:
 
     async def _end_turn(self, step: EndTurn) -> str:
         held, waiting = await self._record(self._turn), await self._record(self._next)
-        if held is not None and _is_of(held, step.secret):
+        if held is not None and _is_owned_by(held, step.secret):
             await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
         return _other_deployer(waiting, step.secret)
 
@@ -188,7 +188,7 @@ class ReleaseStore:
     async def _show(self, step: Show) -> State:
         release = (await self._state())[0].kept_release(step.number)
         if not release.manifest and await self._ordinary_pages(release.made_at) is None:
-            raise Refused(f"release {release.number} was the pages put below {self._site}/, which are gone")
+            raise Refused(f"release {release.number} consisted of pages under {self._site}/ that are deleted")
         show = State.rolled_back if step.is_rollback else State.showing
         now = time.time()
 
@@ -249,7 +249,7 @@ class ReleaseStore:
         return page.record if page else None
 
     def _busy(self) -> TryAgain:
-        return TryAgain(f"others are changing the releases of {self._site}/ just now")
+        return TryAgain(f"another deploy is changing the releases of {self._site}/; retry later")
 
 
 def _other_deployer(lock: Record | None, secret: str) -> str:
@@ -257,10 +257,10 @@ def _other_deployer(lock: Record | None, secret: str) -> str:
 
     Every lock is stored with an expiry. One without it was left by a rebuild, and nobody would release it.
     """
-    if lock is None or not lock.expires or _is_of(lock, secret):
+    if lock is None or not lock.expires or _is_owned_by(lock, secret):
         return ""
     return lock.extra.get("by", "somebody")
 
 
-def _is_of(record: Record, secret: str) -> bool:
+def _is_owned_by(record: Record, secret: str) -> bool:
     return record.digest == blake3(secret.encode()).digest()

@@ -38,7 +38,7 @@ __all__ = ["Key", "Runner", "complete"]
 
 _LONGEST_WAIT_S: Final = 0.5
 #: The number of replies read from one socket before callers get a chance to consume them.
-_REPLIES_A_ROUND: Final = 8
+_REPLIES_PER_ROUND: Final = 8
 
 #: Keeps the contexts and sockets of open runners from being garbage-collected. The collector finalizes a
 #: dropped client's parts in any order, and terminating a context before its sockets are closed hangs forever.
@@ -53,7 +53,7 @@ def complete(call: Coroutine[Any, Any, Result]) -> Result:
         result: Result = end.value
         return result
     call.close()
-    raise RuntimeError("a blocking call has awaited an event loop")
+    raise RuntimeError("a call of the blocking client tried to await an event loop")
 
 
 class Runner(Dispatcher):
@@ -80,9 +80,9 @@ class Runner(Dispatcher):
         self._owns_context = context is None
         self._context = context or make_context()
         self._readiness = readiness = Readiness()
-        self._bell = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wakeup_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         """An eventfd that wakes the polling thread."""
-        readiness.add(self._bell)
+        readiness.add(self._wakeup_fd)
         secure: Secure | None = None if key is None else lambda socket: key().secure(socket)
         if isinstance(key, RotatingKey):
             secure = key.secure
@@ -91,9 +91,9 @@ class Runner(Dispatcher):
             self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
             secure, readiness.used,
         )  # fmt: skip
-        self._owed: Counter[str] = Counter()
+        self._outstanding: Counter[str] = Counter()
         """The number of outstanding replies per endpoint."""
-        self._serving: int | None = None
+        self._poller: int | None = None
         """The id of the thread that polls the sockets."""
         self._sleeps_until = -inf
         """The polling thread's wake-up time, or -inf if it is awake or has been signalled."""
@@ -119,7 +119,7 @@ class Runner(Dispatcher):
         is_forked = os.getpid() != self._pid
         if is_forked:
             # A thread of the parent process may have held the lock at the time of the fork.
-            self.lock, self._serving = threading.RLock(), None
+            self.lock, self._poller = threading.RLock(), None
         with self.lock:
             if self.closed:
                 return
@@ -127,7 +127,7 @@ class Runner(Dispatcher):
             if not is_forked:
                 self._closing.set()
                 self._end_calls()
-                self._ring()
+                self._wake_poller()
             self._calls.close()
             if self._owns_context:
                 self._context.term()
@@ -135,16 +135,16 @@ class Runner(Dispatcher):
 
     def _close_descriptors(self) -> None:
         """Close the polling descriptors, unless a thread is polling. That thread closes them on leaving."""
-        if self._serving is None and (self._context, self._readiness) in _held:
+        if self._poller is None and (self._context, self._readiness) in _held:
             _held.remove((self._context, self._readiness))
             self._readiness.close()
-            os.close(self._bell)
+            os.close(self._wakeup_fd)
 
     def run(self, operation: Operation) -> Any:
         return complete(self.result(operation))
 
     def has_company(self) -> bool:
-        return self._serving is not None or bool(self._followers)
+        return self._poller is not None or bool(self._followers)
 
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
         return function(*arguments)
@@ -155,7 +155,7 @@ class Runner(Dispatcher):
     async def until(self, works: Collection[Work], is_over: Callable[[], bool]) -> None:
         thread = threading.get_ident()
         # True if a signal handler makes a call during another call in the same thread.
-        is_nested = self._serving == thread
+        is_nested = self._poller == thread
         try:
             while True:
                 with self.lock:
@@ -163,29 +163,29 @@ class Runner(Dispatcher):
                         return
                     if self.closed:
                         self.check_usable()
-                    if self._serving in (None, thread) and not is_nested:
-                        self._serving = None if self._leaves_it_to_others() else thread
-                if self._serving == thread:
+                    if self._poller in (None, thread) and not is_nested:
+                        self._poller = None if self._should_yield_polling() else thread
+                if self._poller == thread:
                     self.pump()
                 else:
                     self._follow(works, is_over)
         finally:
             # Do this before waiting for the lock, because Ctrl-C can interrupt that wait.
             if is_nested:
-                os.eventfd_write(self._bell, 1)
-            elif self._serving == thread:
-                self._serving = None
+                os.eventfd_write(self._wakeup_fd, 1)
+            elif self._poller == thread:
+                self._poller = None
             with self.lock:
                 if self.closed:
                     self._close_descriptors()
                 self._hand_over()
 
-    def _leaves_it_to_others(self) -> bool:
+    def _should_yield_polling(self) -> bool:
         """Return True in the main thread if others can poll, as Ctrl-C here would lose their replies."""
         return bool(self._followers) and threading.current_thread() is threading.main_thread()
 
     def _hand_over(self) -> None:
-        if self._serving is None and (followers := list(self._followers)):
+        if self._poller is None and (followers := list(self._followers)):
             # The newest waiter will probably stay the longest.
             followers[-1].put(None)
 
@@ -195,7 +195,7 @@ class Runner(Dispatcher):
         woken: SimpleQueue[None] = SimpleQueue()
         try:
             with self.lock:
-                if is_over() or (self._serving is None and not self._leaves_it_to_others()):
+                if is_over() or (self._poller is None and not self._should_yield_polling()):
                     return
                 self._hand_over()
                 self._followers[woken] = None
@@ -244,7 +244,8 @@ class Runner(Dispatcher):
         now = time.monotonic()
         # Expire requests only once all queues are drained, because a queued reply is not a timeout.
         for _, asked in self._calls.requester.expire(now, self.hoped_until) if is_drained else ():
-            self._owed[asked[2]] -= 1
+            _, _, endpoint = asked
+            self._outstanding[endpoint] -= 1
             self._unanswered(asked, now)
         self._mind_time(now)
 
@@ -255,33 +256,34 @@ class Runner(Dispatcher):
         """
         # Keep checking the socket until it is seen empty, even after stale replies or a KeyboardInterrupt.
         self._readiness.used(socket)
-        for _ in range(_REPLIES_A_ROUND):
+        for _ in range(_REPLIES_PER_ROUND):
             received = self._calls.receive(socket)
             if received is None:
                 return True
-            endpoint = received[0][2]
-            self._owed[endpoint] -= 1
+            (_, _, endpoint), _, _ = received
+            self._outstanding[endpoint] -= 1
             self._replied(*received)
             # Skip the readability check if no reply is outstanding, which saves two system calls.
-            if not self._owed[endpoint] or not is_readable(socket):
+            if not self._outstanding[endpoint] or not is_readable(socket):
                 self._readiness.seen_empty(socket)
                 return True
         return False
 
-    def _ring(self) -> None:
+    def _wake_poller(self) -> None:
         if self._sleeps_until > -inf:
             self._sleeps_until = -inf
-            os.eventfd_write(self._bell, 1)
+            os.eventfd_write(self._wakeup_fd, 1)
 
     def _reschedule(self) -> None:
-        if self._serving is not None and self._wake_at() < self._sleeps_until:
-            self._ring()
+        if self._poller is not None and self._wake_at() < self._sleeps_until:
+            self._wake_poller()
 
     def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
-        self._owed[asked[2]] += 1
-        self._calls.call(asked[2], encode(message), asked, time.monotonic() + timeout_s, data)
+        _, _, endpoint = asked
+        self._outstanding[endpoint] += 1
+        self._calls.call(endpoint, encode(message), asked, time.monotonic() + timeout_s, data)
         # A send can consume the edge-triggered event of a reply that the polling thread is waiting for.
-        self._ring()
+        self._wake_poller()
 
     def _hasten(self, endpoint: str) -> None:
         self._calls.requester.hasten(lambda asked: asked[2] == endpoint)

@@ -51,7 +51,7 @@ class PageReader:
     ) -> None:  # fmt: skip
         self._runner = runner
         self._on_progress = on_progress
-        self._told_bytes = -1
+        self._reported_bytes = -1
         self._is_waiting = False
         now = time.monotonic()
         self._stream = StreamPage(runner.directory, now, timeout_s, name, page, ready_max=_READY_MAX)
@@ -79,8 +79,8 @@ class PageReader:
         while True:
             await self._wait()
             if self._on_progress is not None and self._has_progress():
-                self._told_bytes, page = stream.arrived_bytes, self.page
-                done_bytes = min(page.size, self._told_bytes)
+                self._reported_bytes, page = stream.arrived_bytes, self.page
+                done_bytes = min(page.size, self._reported_bytes)
                 self._on_progress(Progress(0, 1, done_bytes, page.size, 0, 0, page.name))
             with runner.lock:
                 if stream.ready:
@@ -99,7 +99,7 @@ class PageReader:
 
     async def _wait(self) -> None:
         if self._is_waiting:
-            raise RuntimeError(f"{self.page.name} is being read by another caller: open it for each")
+            raise RuntimeError(f"{self.page.name} is being read by another caller; open it once per caller")
         stream, self._is_waiting = self._stream, True
         try:
             await self._runner.until(
@@ -110,7 +110,7 @@ class PageReader:
 
     def _has_progress(self) -> bool:
         is_watched = self._on_progress is not None and self._stream.page is not None
-        return is_watched and self._stream.arrived_bytes != self._told_bytes
+        return is_watched and self._stream.arrived_bytes != self._reported_bytes
 
 
 async def write_all(runner: Dispatcher, target: BinaryIO, chunk: Chunk) -> None:
@@ -150,7 +150,7 @@ class BatchWriter:
         known = sum(item.size for item in items) if all(item.size >= 0 for item in items) else None
         text = items[0].name if len(items) == 1 else f"{len(items)} pages"
         self.progress = progress = Progress(0, len(items), 0, known, 0, copies, text)
-        self._told_bytes = 0
+        self._reported_bytes = 0
         stored: deque[tuple[int, int]] = deque()
         self._stored = stored
         """The (stored, required) copy counts that have not been reported to the caller yet."""
@@ -182,14 +182,14 @@ class BatchWriter:
             runner.forget(operation)
 
     def needs_caller(self) -> bool:
-        has_news = bool(self._stored) or self.progress.bytes_done != self._told_bytes
-        return self.operation.finished or has_news or (self._fed is not None and self._fed.is_hungry)
+        has_progress = bool(self._stored) or self.progress.bytes_done != self._reported_bytes
+        return self.operation.finished or has_progress or (self._fed is not None and self._fed.is_hungry)
 
     async def attend(self) -> bool:
         """Report progress and feed the source. Return True once the batch is stored, or raise its error."""
         with self._runner.lock:
             is_over = self.operation.finished
-        self._tell(self._on_progress or (lambda progress: None))
+        self._report_progress(self._on_progress or (lambda progress: None))
         if is_over:
             self._runner.raise_if_failed(self.operation)
         elif self._fed is not None and self._fed.is_hungry:
@@ -200,10 +200,10 @@ class BatchWriter:
             self._runner.nudge(self.operation)
         return is_over
 
-    def _tell(self, on_progress: Callable[[Progress], None]) -> None:
+    def _report_progress(self, on_progress: Callable[[Progress], None]) -> None:
         progress = self.progress
-        if progress.bytes_done != self._told_bytes:
-            self._told_bytes = progress.bytes_done
+        if progress.bytes_done != self._reported_bytes:
+            self._reported_bytes = progress.bytes_done
             on_progress(progress)
         while self._stored:
             progress.copies_stored, progress.copies = self._stored.popleft()
@@ -287,7 +287,7 @@ def _read_whole(pages: Mapping[str, Any]) -> list[PutItem]:
         elif isinstance(source, Path):
             data = _read_file(name, source)
         else:
-            raise OverBound(f"{name}: a stream is a batch by itself")
+            raise OverBound(f"{name}: a stream must be the only page of its put")
         items.append(PutItem(name, BytesSource(data), len(data), blake3(data).digest()))
     return items
 
@@ -297,7 +297,7 @@ def _read_file(name: str, path: Path) -> bytes:
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size > BATCH_MAX_BYTES:
-            raise OverBound(f"{name} has {size:,} bytes: a page of over 64 MiB is a batch alone")
+            raise OverBound(f"{name} has {size:,} bytes; a page over 64 MiB must be the only page of its put")
         # Pipes and the files of /proc have content, but report a size of 0.
         data = file.read(size or BATCH_MAX_BYTES + 1)
     if len(data) > BATCH_MAX_BYTES:

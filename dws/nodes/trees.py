@@ -47,24 +47,24 @@ def scan(
     prefix = to.rstrip("/")
     if prefix or not to:
         check_name(prefix)
-    search = _Search(follow_links, Excluded(exclude))
+    scanner = _Scanner(follow_links, Excluded(exclude))
     for path in paths:
-        search.add(path, prefix)
-    faults = search.faults + list(_twice(search.files))
-    if faults:
-        raise BadName("these cannot be stored, and nothing was sent:\n  " + "\n  ".join(faults))
-    return sorted(search.files)
+        scanner.add(path, prefix)
+    errors = scanner.errors + list(_duplicate_errors(scanner.files))
+    if errors:
+        raise BadName("these files cannot be stored, so nothing was sent:\n  " + "\n  ".join(errors))
+    return sorted(scanner.files)
 
 
-class _Search:
+class _Scanner:
     """Collects the files and the errors of a scan."""
 
     def __init__(self, follow_links: bool, excluded: Excluded) -> None:
         self.files: list[PlannedFile] = []
-        self.faults: list[str] = []
+        self.errors: list[str] = []
         self._follow_links = follow_links
         self._excluded = excluded
-        self._above: dict[tuple[int, int], Path] = {}
+        self._ancestors: dict[tuple[int, int], Path] = {}
         """The directories currently being walked, by (device, inode). Used to detect link loops."""
 
     def add(self, path: str, prefix: str) -> None:
@@ -78,19 +78,17 @@ class _Search:
     def _walk(self, directory: Path, prefix: str, inside: str, info: os.stat_result) -> None:
         """Add every file below `directory`, including hidden ones. `inside` is the directory's path relative
         to the scan root: empty, or ending with a slash."""
-        itself = info.st_dev, info.st_ino
-        if itself in self._above:
-            self._fault(
-                directory, f"leads back to {_shown(self._above[itself])}, which it lies in; exclude it"
-            )
+        identity = info.st_dev, info.st_ino
+        if identity in self._ancestors:
+            self._add_error(directory, f"link loop back to its parent {_display(self._ancestors[identity])}; exclude it")
             return
         try:
             with os.scandir(directory) as entries:
                 ordered = sorted(entries, key=lambda entry: entry.name)
         except OSError as error:
-            self._fault(directory, f"cannot be listed: {error.strerror}")
+            self._add_error(directory, f"cannot be listed: {error.strerror}")
             return
-        self._above[itself] = directory
+        self._ancestors[identity] = directory
         for entry in ordered:
             path = Path(entry.path)
             if self._excluded.names(f"{inside}{entry.name}", is_directory=self._is_directory(entry)):
@@ -99,54 +97,54 @@ class _Search:
                 found = entry.stat(follow_symlinks=self._follow_links)
             except OSError as error:
                 if entry.is_symlink():
-                    self._fault(path, f"is a symbolic link that leads nowhere: {error.strerror}")
+                    self._add_error(path, f"is a broken symbolic link: {error.strerror}")
                 elif not isinstance(error, FileNotFoundError):  # a file that was just deleted is skipped
-                    self._fault(path, str(error.strerror))
+                    self._add_error(path, str(error.strerror))
                 continue
             if stat.S_ISDIR(found.st_mode):
                 self._walk(path, f"{prefix}/{entry.name}", f"{inside}{entry.name}/", found)
             else:
                 self._take(f"{prefix}/{entry.name}", path, found)
-        del self._above[itself]
+        del self._ancestors[identity]
 
     def _is_directory(self, entry: "os.DirEntry[str]") -> bool:
-        leads_on = self._follow_links and entry.is_symlink() and os.path.isdir(entry.path)
-        return leads_on or entry.is_dir(follow_symlinks=False)
+        links_to_directory = self._follow_links and entry.is_symlink() and os.path.isdir(entry.path)
+        return links_to_directory or entry.is_dir(follow_symlinks=False)
 
     def _take(self, name: str, file: Path, info: os.stat_result) -> None:
-        if fault := _fault_of(name, file, info):
-            self._fault(file, fault)
+        if fault := _file_error(name, file, info):
+            self._add_error(file, fault)
         else:
             self.files.append(PlannedFile(name, file, info.st_size))
 
-    def _fault(self, path: Path, text: str) -> None:
-        self.faults.append(f"{_shown(path)}: {text}")
+    def _add_error(self, path: Path, text: str) -> None:
+        self.errors.append(f"{_display(path)}: {text}")
 
 
-def _fault_of(name: str, file: Path, info: os.stat_result) -> str | None:
+def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
     """Return the reason why this file cannot be stored as a page, or None if it can."""
     if stat.S_ISLNK(info.st_mode):
-        return "is a symbolic link; follow links to store what it leads to, or exclude it"
+        return "is a symbolic link; enable following links to store its target, or exclude it"
     if not stat.S_ISREG(info.st_mode):
-        return "is no regular file"
+        return "is not a regular file"
     if info.st_size > PAGE_MAX_BYTES:
-        return f"has {info.st_size:,} bytes, over a page's bound of {PAGE_MAX_BYTES // GIB} GiB"
+        return f"is too large: {info.st_size:,} bytes (page size limit: {PAGE_MAX_BYTES // GIB} GiB)"
     if not os.access(file, os.R_OK):
-        return "must not be read by you"
+        return "is not readable: permission denied"
     fault = name_fault(name)
-    return f"as a page name, {fault}" if fault else None
+    return f"invalid page name: {fault}" if fault else None
 
 
-def _twice(files: list[PlannedFile]) -> Iterator[str]:
+def _duplicate_errors(files: list[PlannedFile]) -> Iterator[str]:
     """Yield an error line for each file that has the same page name as an earlier file."""
     first: dict[str, Path] = {}
     for file in files:
         before = first.setdefault(file.name, file.path)
         if before is not file.path:
-            yield f"{_shown(file.path)}: would be {file.name}, as {_shown(before)} would"
+            yield f"{_display(file.path)}: has the same page name ({file.name}) as {_display(before)}"
 
 
-def _shown(path: Path) -> str:
+def _display(path: Path) -> str:
     """Format a path for display, escaping invalid UTF-8 and unprintable characters."""
     text = os.fsencode(path).decode(errors="backslashreplace")
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
