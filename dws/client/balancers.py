@@ -18,7 +18,7 @@ from dws.messages import Error, Ping, Pong, Relay, encode
 
 #: How long the current balancer may be silent before the other balancers are probed.
 SILENT_S: Final = 0.3
-AGAIN_S: Final = 0.2
+AGAIN_S: Final = 0.2  # the interval between probes
 #: While a relay is in use, the interval between attempts to reach the leader directly.
 DIRECT_RETRY_S: Final = 1.0
 #: The timeout of a probe. A balancer replies to a Ping immediately, so a later reply is useless.
@@ -48,10 +48,10 @@ class Balancers:
         self._has_timed_out = False
         self._is_guess = False
         """True if `endpoint` is only the next entry in the list and has not claimed leadership."""
-        self._is_ping_pending = False
+        self._has_pinged = False  # True while `endpoint` has not replied to a Ping
         self._direct_retry_at = 0.0
 
-    def know(self, endpoints: Sequence[str]) -> None:
+    def set_endpoints(self, endpoints: Sequence[str]) -> None:
         """Replace the configured endpoints with the result of resolving their host names."""
         self._endpoints = list(endpoints)
 
@@ -78,9 +78,9 @@ class Balancers:
         # Probe the silent balancer too: if it replies, it is only slow with the other requests. Its probe is
         # sent first, so even on a slow link its reply arrives before a relayed one.
         looks: list[tuple[str, Ping | Relay]] = [(endpoint, Ping()) for endpoint in [self.endpoint, *others]]
-        if self._is_ping_pending:
+        if self._has_pinged:
             looks += [(endpoint, _RELAYED_PING) for endpoint in self._leader_by_standby]
-        self._is_ping_pending = True
+        self._has_pinged = True
         return looks
 
     def looks_back(self, now: float) -> list[tuple[str, Ping | Relay]]:
@@ -112,13 +112,13 @@ class Balancers:
     def _on_relayed_reply(self, endpoint: str, answer: Any) -> bool:
         """Process the reply to a relayed Ping. Return True if `endpoint` became the relay."""
         leader = self._leader_by_standby.get(endpoint)
-        if type(answer) is not Pong or leader is None or not self._is_ping_pending or self._is_deposed(answer.epoch):
+        if type(answer) is not Pong or leader is None or not self._has_pinged or self._is_stale(answer.epoch):
             return False
         self._directory.epoch = answer.epoch
         self._switch_to(leader, endpoint)
         return True
 
-    def _is_deposed(self, epoch: int) -> bool:
+    def _is_stale(self, epoch: int) -> bool:
         """Return True if a leader with this epoch has been replaced and does not know it yet."""
         return epoch < self._directory.epoch and not self._has_timed_out
 
@@ -126,7 +126,7 @@ class Balancers:
         if endpoint in (self.endpoint, self.relay):
             # The leader is reachable directly. Requests that were already relayed will still get replies.
             self.endpoint, self.relay = endpoint, ""
-            self._is_ping_pending = self._is_guess = False
+            self._has_pinged = self._is_guess = False
             return False
         # The same epoch means the same leader under another address, and an older epoch means a deposed
         # leader. Switch to it only if the current balancer timed out, or if the current one is a guess made
@@ -153,7 +153,7 @@ class Balancers:
     def _switch_to(self, endpoint: str, relay: str = "") -> None:
         self.endpoint = endpoint
         self.relay = relay
-        self.others_stand_by = self._has_timed_out = self._is_guess = self._is_ping_pending = False
+        self.others_stand_by = self._has_timed_out = self._is_guess = self._has_pinged = False
         self.why_leaderless = ""
         self._leader_by_standby.clear()
 

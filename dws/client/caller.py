@@ -32,7 +32,8 @@ class Callers:
         if len(self.open) >= CALLERS_MAX:
             raise TryAgain(f"too many pending calls (limit: {CALLERS_MAX:,} per client); retry later")
         if self.size_bytes + size_bytes > CALLERS_MAX_BYTES:
-            raise TryAgain(f"too many pending writes (limit: {CALLERS_MAX_BYTES:,} bytes); retry later")
+            limit = f"{CALLERS_MAX_BYTES:,} bytes per client"
+            raise TryAgain(f"too many pending writes (limit: {limit}); retry later")
         self.open[caller] = size_bytes
         self.size_bytes += size_bytes
 
@@ -49,12 +50,13 @@ class Caller:
     result: Any = None
     error: DwsError | None = None
     finished = False
-    operation: "Shared[Any] | None" = None
+    operation: "SharedOperation[Any] | None" = None
     """The operation that serves this call, or None while the call is queued."""
 
     def __init__(
-        self, pending: Callers, names: list[str], patience_s: float, now: float, on_done: OnDone, size_bytes: int = 0
-    ) -> None:
+        self, pending: Callers, names: list[str], patience_s: float, now: float, on_done: OnDone,
+        size_bytes: int = 0,
+    ) -> None:  # fmt: skip
         pending.add(self, size_bytes)
         self.names = names
         self.began = now
@@ -78,7 +80,7 @@ class Caller:
         self._pending.remove(self)
         self.move_to(None)
 
-    def move_to(self, operation: "Shared[Any] | None") -> None:
+    def move_to(self, operation: "SharedOperation[Any] | None") -> None:
         if self.operation is not None:
             del self.operation.callers[self]
         self.operation = operation
@@ -89,7 +91,7 @@ class Caller:
 AnyCaller = TypeVar("AnyCaller", bound=Caller)
 
 
-class Shared(Operation, Generic[AnyCaller]):
+class SharedOperation(Operation, Generic[AnyCaller]):
     """A mixin that lets an operation serve several callers, each with its own deadline.
 
     List it first among the base classes. The operation's own deadline must be the latest of its callers'.

@@ -10,7 +10,7 @@ from typing import Any, Final
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.client.locations import HOLDERS, Asked, Found
+from dws.client.locations import HOLDERS, Found, LookupStart
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable, from_code
 from dws.limits import CHUNK_BYTES
@@ -59,18 +59,18 @@ class LocatePages(Operation):
         self._names = names
         self._round = 0
         """Incremented with each lookup, so that replies to requests of an earlier round can be ignored."""
-        self._why = ""
+        self._last_error = ""
         self._silent: dict[int, None] = {}  # servers that did not reply
-        self._lookup = Asked(0, 0.0)
-        self._is_remembered = False
+        self._lookup = LookupStart(0, 0.0)
+        self._is_from_cache = False
         """True if the locations came from the cache and may be out of date."""
 
     def start(self, now: float) -> list[Send]:
         self._round += 1
         locations = self.directory.locations
         if locations is not None:
-            found = self._remembered(now) if self._round == 1 else None
-            self._is_remembered = found is not None
+            found = self._cached_locations(now) if self._round == 1 else None
+            self._is_from_cache = found is not None
             if found is not None:
                 return self.located(self._pages(found), now)
             self._lookup = locations.begin(now)
@@ -78,7 +78,7 @@ class LocatePages(Operation):
         request = Locate(self._names, self.directory.table, avoid, self.directory.place)
         return [self.to_balancer(request, ("located", self._round), names=len(self._names))]
 
-    def _remembered(self, now: float) -> list[Found] | None:
+    def _cached_locations(self, now: float) -> list[Found] | None:
         locations = self.directory.locations
         return None if locations is None else locations.find(self._names, now)
 
@@ -92,7 +92,7 @@ class LocatePages(Operation):
             return []
         if isinstance(message, Error):
             if message.retry_s:
-                self._why = message.text
+                self._last_error = message.text
                 return self.pause(now, message.retry_s)
             self.fail(from_code(message.code, message.text))
             return []
@@ -111,9 +111,9 @@ class LocatePages(Operation):
             return []
         for later in message.later:
             if not later.retry_s:
-                self.fail(not_held(self._names[later.index], later))
+                self.fail(no_live_copy(self._names[later.index], later))
                 return []
-            self._why = NOT_IN_SYNC
+            self._last_error = NOT_IN_SYNC
             return self.pause(now, later.retry_s)
         return self.located(self._pages(message.pages), now)
 
@@ -138,18 +138,18 @@ class LocatePages(Operation):
 
     def again(self, now: float, why: str) -> list[Send]:
         """Back off, then look up all names again, so that the result never mixes two catalog states."""
-        self.let_go()
-        self._why = why
+        self.release_links()
+        self._last_error = why
         self._round += 1
         return self.pause(now, min(_BACKOFF_MAX_S, _BACKOFF_S * self._round))
 
     def outdated(self, now: float) -> list[Send]:
         """Repeat the lookup at once because a cached location was stale. The server is not penalized."""
-        self.let_go()
+        self.release_links()
         return self.start(now)
 
     def late(self) -> DwsError:
-        return self._late(self._names, self._why)
+        return self._late(self._names, self._last_error)
 
     def _late(self, names: list[str], why: str) -> DwsError:
         if not self._heard_balancer or self._asked_balancer:
@@ -158,9 +158,9 @@ class LocatePages(Operation):
             return IntegrityError(why)
         if why:
             return Unavailable(why)
-        return timed_out(names, self.directory, [*self._silent, *self._waits_for()])
+        return timed_out(names, self.directory, [*self._silent, *self._pending_servers()])
 
-    def _waits_for(self) -> list[int]:
+    def _pending_servers(self) -> list[int]:
         return []
 
 
@@ -181,7 +181,7 @@ class ReadPages(LocatePages):
     def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:
         super().__init__(directory, deadline, names)
         self._patience_s = 0.0
-        self.come_bytes = 0
+        self.received_bytes = 0
         """Bytes received since the last lookup. Only exceeding all earlier rounds counts as progress."""
         self._most_bytes = 0
         self._got: dict[str, bytes] = {}
@@ -200,8 +200,8 @@ class ReadPages(LocatePages):
         return super().start(now)
 
     def located(self, pages: list[Page], now: float) -> list[Send]:
-        self.let_go()
-        self.come_bytes = 0
+        self.release_links()
+        self.received_bytes = 0
         self._got.clear()
         self._fetching.clear()
         self._readings.clear()
@@ -211,9 +211,9 @@ class ReadPages(LocatePages):
                 self._large.append(page)
             else:
                 self._enqueue(page)
-        return self._go_on(now)
+        return self._advance(now)
 
-    def let_go(self) -> None:
+    def release_links(self) -> None:
         for source in self._sources.values():
             source.share.end()
         self._sources.clear()
@@ -225,7 +225,7 @@ class ReadPages(LocatePages):
             source = self._sources[server] = _ServerQueue(Share(self.directory.line(server)), deque())
         source.pages.append(page)
 
-    def _go_on(self, now: float) -> list[Send]:
+    def _advance(self, now: float) -> list[Send]:
         sends: list[Send] = []
         for server, source in self._sources.items():
             share = source.share
@@ -281,7 +281,7 @@ class ReadPages(LocatePages):
             return []  # the pages were already requested from another server
         _, group = self._fetching.pop(serial)
         if not isinstance(message, Fetched) or len(message.sizes) != len(group):
-            return self._elsewhere(server, group, now, "unexpected reply")
+            return self._fail_over(server, group, now, "unexpected reply")
         begin = delivered = 0
         got = self._got
         bad: list[Page] = []
@@ -293,7 +293,7 @@ class ReadPages(LocatePages):
                     got[page.name] = body
                     delivered += 1
                 else:
-                    self._was_wrong(page, f"wrong digest: {page.name} from {self.directory.name(server)}")
+                    self._note_corrupt(page, f"wrong digest: {page.name} from {self.directory.name(server)}")
                     bad.append(page)
                     wrong.append(page)
             elif size == NO_ROOM:
@@ -305,51 +305,51 @@ class ReadPages(LocatePages):
         if delivered:
             self.sources[server] = self.sources.get(server, 0) + delivered
             self._count_received(begin, now)
-        if bad and not wrong and self._is_remembered:
+        if bad and not wrong and self._is_from_cache:
             return self.outdated(now)
         if bad:
-            why = self._why or f"no copy on {self.directory.name(server)}"
-            return doubt(server, wrong) + self._elsewhere(server, bad, now, why)
-        return self._go_on(now)
+            why = self._last_error or f"no copy on {self.directory.name(server)}"
+            return report_corruption(server, wrong) + self._fail_over(server, bad, now, why)
+        return self._advance(now)
 
     def _count_received(self, size_bytes: int, now: float) -> None:
-        self.come_bytes += size_bytes
-        if self.come_bytes > self._most_bytes:
-            self._most_bytes = self.come_bytes
-            self._moved(now)
+        self.received_bytes += size_bytes
+        if self.received_bytes > self._most_bytes:
+            self._most_bytes = self.received_bytes
+            self._record_progress(now)
 
-    def _moved(self, now: float) -> None:
+    def _record_progress(self, now: float) -> None:
         self.deadline = max(self.deadline, now + self._patience_s)
 
-    def _was_wrong(self, page: Page, why: str) -> None:
-        self._why = why
+    def _note_corrupt(self, page: Page, why: str) -> None:
+        self._last_error = why
 
     def _take_piece(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
         _, _, server, share, asked_at, read = tag
         share.came(read.length, asked_at, now)
         if read.name not in self._readings:
-            return self._go_on(now)  # the reply freed part of the send window
+            return self._advance(now)  # the reply freed part of the send window
         page, reading = self._readings[read.name]
         is_asked = page.holders[0] == server
         if not isinstance(message, ReadData):
-            if is_asked and self._is_remembered:
+            if is_asked and self._is_from_cache:
                 return self.outdated(now)
             why = f"no copy on {self.directory.name(server)}"
-            return self._elsewhere(server, [page], now, why) if is_asked else self._go_on(now)
+            return self._fail_over(server, [page], now, why) if is_asked else self._advance(now)
         try:
             reading.came(read, data, server)
         except WrongBytes as wrong:
             if not wrong.source:
                 self._enqueue(page)
-                return self._go_on(now)
-            self._was_wrong(page, f"{wrong} from {self.directory.name(server)}")
-            return doubt(server, [page]) + self._elsewhere(server, [page], now, self._why)
+                return self._advance(now)
+            self._note_corrupt(page, f"{wrong} from {self.directory.name(server)}")
+            return report_corruption(server, [page]) + self._fail_over(server, [page], now, self._last_error)
         self._count_received(len(data), now)
         if reading.done:
             del self._readings[page.name]
             self._got[page.name] = bytes(reading.ready.popleft())
             self.sources[server] = self.sources.get(server, 0) + 1
-        return self._go_on(now)
+        return self._advance(now)
 
     def hoped_until(self, tag: Any) -> float:
         if tag[0] not in ("fetched", "read"):
@@ -381,14 +381,14 @@ class ReadPages(LocatePages):
             waiting |= {page.name: page for page in self._fetching.pop(serial)[1]}
         waiting |= {name: page for name, (page, _) in self._readings.items() if page.holders[0] == server}
         why = f"no answer from {self.directory.name(server)}"
-        return self._elsewhere(server, list(waiting.values()), now, why)
+        return self._fail_over(server, list(waiting.values()), now, why)
 
-    def _waits_for(self) -> list[int]:
+    def _pending_servers(self) -> list[int]:
         return list(self._sources)
 
-    def _elsewhere(self, server: int, pages: list[Page], now: float, why: str) -> list[Send]:
+    def _fail_over(self, server: int, pages: list[Page], now: float, why: str) -> list[Send]:
         """Request each page from its next replica. If a page has none left, repeat the whole lookup."""
-        self.directory.complain(server, now)
+        self.directory.penalize(server, now)
         for page in pages:
             page.holders = [holder for holder in page.holders if holder != server]
             if not page.holders:
@@ -400,7 +400,7 @@ class ReadPages(LocatePages):
                     # Some of it had yet to be asked for there.
                     left.pages.popleft()
             self._enqueue(page)
-        return self._go_on(now)
+        return self._advance(now)
 
 
 def not_found(names: list[str]) -> NotFound:
@@ -408,12 +408,12 @@ def not_found(names: list[str]) -> NotFound:
     return NotFound(f"no such page: {', '.join(names[:5])}{more}")
 
 
-def not_held(name: str, later: Later) -> Unavailable:
+def no_live_copy(name: str, later: Later) -> Unavailable:
     where = f"; last seen on {later.last}" if later.last else ""
     return Unavailable(f"{name}: no live server has a copy{where}")
 
 
-def doubt(server: int, pages: list[Page]) -> list[Send]:
+def report_corruption(server: int, pages: list[Page]) -> list[Send]:
     """Return a message that asks the server to verify pages it delivered corrupt. The reply is ignored."""
     if not pages:
         return []

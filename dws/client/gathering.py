@@ -14,14 +14,14 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from dws.client.caller import Caller, Callers, Shared, OnDone
-from dws.client.joining import SMALL_MAX_BYTES, Joining
+from dws.client.caller import Caller, Callers, OnDone, SharedOperation
+from dws.client.joining import SMALL_MAX_BYTES, PutBatcher
 from dws.client.locations import Found, Locations
 from dws.client.operation import Directory, Operation
 from dws.client.outbox import PutItem
-from dws.client.shared_put import SharedPut, Writer
-from dws.client.shared_read import Reader, Served, SharedRead, SharedStat
-from dws.client.turns import Turns
+from dws.client.shared_put import PutCaller, SharedPut
+from dws.client.shared_read import OnServed, ReadCaller, SharedRead, SharedStat
+from dws.client.turns import WriteQueue
 from dws.errors import DwsError
 from dws.limits import LOCATE_MAX_NAMES, SLOW_BYTES_S
 from dws.messages import ANY
@@ -58,15 +58,15 @@ def can_share(items: list[PutItem]) -> bool:
 class _LookupQueue:
     """A queue of callers that wait for one kind of balancer request (Locate or Stat)."""
 
-    def __init__(self, make: Callable[[list[Reader]], SharedRead | SharedStat]) -> None:
+    def __init__(self, make: Callable[[list[ReadCaller]], SharedRead | SharedStat]) -> None:
         self._make = make
-        self._waiting: deque[Reader] = deque()
+        self._waiting: deque[ReadCaller] = deque()
         self._latest_at = inf
         self._sent: list[SharedRead | SharedStat] = []
         """The most recent lookups."""
         self._sent_at = -inf
 
-    def offer(self, reader: Reader) -> None:
+    def offer(self, reader: ReadCaller) -> None:
         self._waiting.append(reader)
         wait_s = min(LOOKUP_WAIT_S, _WAIT_SHARE * reader.patience_s)
         self._latest_at = min(self._latest_at, reader.began + wait_s)
@@ -84,7 +84,7 @@ class _LookupQueue:
     def take(self, now: float) -> list[SharedRead | SharedStat]:
         if now < self.wake_at():
             return []
-        groups: list[list[Reader]] = []
+        groups: list[list[ReadCaller]] = []
         free_names = -1
         while self._waiting:
             reader = self._waiting.popleft()
@@ -107,18 +107,18 @@ class Gathering:
     object. Calls raise TryAgain if the client has too many pending calls or bytes.
     """
 
-    def __init__(self, directory: Directory, new_id: Callable[[], bytes], served: Served) -> None:
+    def __init__(self, directory: Directory, new_id: Callable[[], bytes], served: OnServed) -> None:
         self._directory = directory
         self._callers = Callers()
-        self._ready: list[Shared[Any]] = []
+        self._ready: list[SharedOperation[Any]] = []
         self._read = partial(SharedRead, directory, begin=self._ready.append, served=served)
         self._put = partial(SharedPut, directory, new_id, begin=self._ready.append)
         self._reads = _LookupQueue(self._read)
         self._stats = _LookupQueue(partial(SharedStat, directory))
-        self._maybe_cached: list[Reader] = []
+        self._maybe_cached: list[ReadCaller] = []
         """Readers whose page locations may be cached."""
-        self._write_queue = Turns()
-        self._puts: dict[tuple[int, float], Joining[Writer]] = {}
+        self._write_queue = WriteQueue()
+        self._puts: dict[tuple[int, float], PutBatcher[PutCaller]] = {}
         """One batcher per (copies, keep_s), because all pages of a batch share these settings."""
 
     def get(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Caller:
@@ -136,10 +136,10 @@ class Gathering:
         self._stats.offer(reader)
         return reader
 
-    def _reader(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> Reader:
+    def _reader(self, names: list[str], timeout_s: float, now: float, on_done: OnDone) -> ReadCaller:
         # A name that cannot be encoded would fail every caller that shares the request.
         check_sendable(names)
-        return Reader(self._callers, names, timeout_s, now, on_done)
+        return ReadCaller(self._callers, names, timeout_s, now, on_done)
 
     def put(
         self,
@@ -154,7 +154,7 @@ class Gathering:
     ) -> Caller:
         """Queue an atomic write of pages that pass `can_share`. See PutBatch for arguments and result."""
         size_bytes = sum(item.size for item in items)
-        writer = Writer(self._callers, [item.name for item in items], patience_s, now, on_done, size_bytes)
+        writer = PutCaller(self._callers, [item.name for item in items], patience_s, now, on_done, size_bytes)
         writer.items, writer.deadline, writer.is_wanted = items, deadline, is_wanted
         if min(patience_s, deadline - now) < _BATCHING_MIN_TIMEOUT_S:
             self._ready.append(self._put([writer], copies, keep_s))
@@ -163,10 +163,10 @@ class Gathering:
             self._write_queue.enter(writer, partial(self._join, writer, size_bytes, copies, keep_s), now)
         return writer
 
-    def _join(self, writer: Writer, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
+    def _join(self, writer: PutCaller, size_bytes: int, copies: int, keep_s: float, now: float) -> None:
         if (copies, keep_s) not in self._puts:
             self._puts = {kind: joining for kind, joining in self._puts.items() if not joining.is_idle}
-            self._puts[copies, keep_s] = Joining()
+            self._puts[copies, keep_s] = PutBatcher()
         self._puts[copies, keep_s].offer(writer.names, size_bytes, writer, now)
 
     def leave(self, caller: Caller) -> Operation | None:
@@ -214,7 +214,7 @@ class Gathering:
 
     def _start_cached_reads(self, locations: Locations, now: float) -> None:
         """Start the reads whose locations are cached, and queue the others for a lookup."""
-        readers: list[Reader] = []
+        readers: list[ReadCaller] = []
         remembered: dict[str, Found] = {}
         for reader in self._maybe_cached:
             # If the cached locations are stale, all these names must fit in one lookup.

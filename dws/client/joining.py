@@ -18,9 +18,9 @@ Upload = TypeVar("Upload")
 
 _BATCHES_IN_FLIGHT: Final = 2
 #: The longest time that an upload waits for an earlier batch to finish.
-HELD_UP_S: Final = 0.1
+STALLED_WAIT_S: Final = 0.1
 #: The longest time to wait for the next upload of a client that just got its reply.
-BACK_S: Final = 0.010
+REJOIN_WAIT_S: Final = 0.010
 #: Larger uploads are not batched, because transferring their bytes dominates their cost.
 SMALL_MAX_BYTES: Final = DIRECT_MAX_BYTES
 #: The maximum size of a shared batch. Uploads that do not fit go into the next batch.
@@ -34,7 +34,7 @@ class _Waiting(Struct, Generic[Upload]):
     upload: Upload
 
 
-class Joining(Generic[Upload]):
+class PutBatcher(Generic[Upload]):
     def __init__(self) -> None:
         self._waiting: deque[_Waiting[Upload]] = deque()
         self._batches = self._uploads = 0  # in flight
@@ -79,7 +79,7 @@ class Joining(Generic[Upload]):
         """Record that a batch with this many uploads has finished, successfully or not."""
         self._batches -= 1
         self._uploads -= uploads
-        if now >= self._ended_at + BACK_S:
+        if now >= self._ended_at + REJOIN_WAIT_S:
             self._expected = 0  # clients that have not uploaded again by now are no longer expected
         self._expected += uploads
         self._ended_at = now
@@ -87,9 +87,9 @@ class Joining(Generic[Upload]):
     def wake_at(self) -> float:
         """Return the start time of the next batch. At least one upload must be queued."""
         if self._batches >= _BATCHES_IN_FLIGHT:
-            return self._waiting[0].since + HELD_UP_S
+            return self._waiting[0].since + STALLED_WAIT_S
         if len(self._waiting) < self._target_size:
-            return self._ended_at + BACK_S
+            return self._ended_at + REJOIN_WAIT_S
         return self._waiting[0].since
 
     @property

@@ -20,7 +20,10 @@ from dws.errors import ConfigError
 
 #: A page's (version, size, digest, digest of the chunk digest list, servers), as in a Located reply.
 Found = tuple[int, int, bytes, bytes, list[int]]
-VERSION, LIST_DIGEST, HOLDERS = 0, 3, 4  # indexes into that tuple
+#: Indexes into that tuple, which stays a plain tuple for speed.
+VERSION: Final = 0
+LIST_DIGEST: Final = 3
+HOLDERS: Final = 4
 
 #: Cache limits, in pages and in approximate bytes of memory. The oldest entries are evicted first.
 PAGES_MAX: Final = 50_000
@@ -29,7 +32,7 @@ BYTES_MAX: Final = 32 * 1024 * 1024
 _OVERHEAD_BYTES: Final = 600
 
 
-class Asked(NamedTuple):
+class LookupStart(NamedTuple):
     """The start of a lookup, on the cache's logical clock and in seconds."""
 
     moment: int
@@ -40,7 +43,7 @@ class _Location(Struct, gc=False):
     """A cache entry. `found` is None if a new lookup is needed. `heard` is the reply's logical time."""
 
     found: Found | None
-    asked: Asked
+    asked: LookupStart
     heard: int
     reads: int = 0
 
@@ -105,11 +108,11 @@ class Locations:
         self._moment += 1
         self._failed[server] = self._moment
 
-    def begin(self, now: float) -> Asked:
+    def begin(self, now: float) -> LookupStart:
         """Record the start of a lookup. Pass the result to `learn` together with the reply."""
-        return Asked(self._moment, now)
+        return LookupStart(self._moment, now)
 
-    def learn(self, names: Iterable[str], pages: Iterable[Found | None], asked: Asked) -> None:
+    def learn(self, names: Iterable[str], pages: Iterable[Found | None], asked: LookupStart) -> None:
         """Cache a lookup reply. `pages` has one element per name, which is None for a missing page."""
         self._moment += 1
         for name, page in zip(names, pages, strict=True):

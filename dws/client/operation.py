@@ -74,7 +74,7 @@ class Directory:
             line = self._lines[server] = Line()
         return line
 
-    def line_up(self, server: int) -> Line:
+    def upload_line(self, server: int) -> Line:
         """Return the flow-control state for uploads to a server, which includes its disk latency."""
         line = self._lines_up.get(server)
         if line is None:
@@ -102,7 +102,7 @@ class Directory:
         leased = self.lease.locations if self.lease is not None else None
         return [each for each in (self.locations, leased) if each is not None]
 
-    def complain(self, server: int, now: float) -> None:
+    def penalize(self, server: int, now: float) -> None:
         last = self._penalties.get(server)
         if last is None or now >= last.until + _PENALTY_MAX_S:
             self._penalties[server] = _Penalty(now + _PENALTY_S, _PENALTY_S)
@@ -180,7 +180,7 @@ class Operation:
         """Return an extended deadline for a timed-out request whose server is still sending, or 0."""
         return 0.0
 
-    def let_go(self) -> None:
+    def release_links(self) -> None:
         """Release link capacity. Called when the operation stops waiting for its in-flight requests."""
 
     def resume(self, now: float) -> list[Send]:
@@ -227,12 +227,12 @@ class Operation:
     def finish(self, result: Any) -> None:
         self.result = result
         self.finished = True
-        self.let_go()
+        self.release_links()
 
     def fail(self, error: DwsError) -> None:
         self.error = error
         self.finished = True
-        self.let_go()
+        self.release_links()
 
     def pause(self, now: float, wait_s: float) -> list[Send]:
         self._pause_until = now + wait_s
@@ -260,7 +260,7 @@ class Call(Operation):
         super().__init__(directory, deadline)
         self._message = message
         self._server = server
-        self._why = ""
+        self._last_error = ""
 
     def start(self, now: float) -> list[Send]:
         if not self._server:
@@ -268,8 +268,8 @@ class Call(Operation):
         return [Send(self._server, self._message, "call", BALANCER_TIMEOUT_S)]
 
     def late(self) -> DwsError:
-        if self._why and self._heard_balancer:
-            return TimedOut(f"timed out: {self._why}")
+        if self._last_error and self._heard_balancer:
+            return TimedOut(f"timed out: {self._last_error}")
         if not self._server:
             return super().late()
         return TimedOut(f"{self.directory.name(self._server)} did not answer")
@@ -278,7 +278,7 @@ class Call(Operation):
         self.heard_balancer(message)
         if isinstance(message, Error):
             if message.retry_s:
-                self._why = message.text
+                self._last_error = message.text
                 return self.pause(now, message.retry_s)
             self.fail(from_code(message.code, message.text))
         else:

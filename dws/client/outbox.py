@@ -105,7 +105,7 @@ class Outbox:
         messages = []
         self.started = True
         self.is_starved = False
-        while not self.all_sent and share.free_bytes() > 0:
+        while not self.all_sent and share.room() > 0:
             if self._resend:
                 serial = self._resend.popleft()
             else:

@@ -13,14 +13,14 @@ from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Operation, Send
 from dws.errors import Conflict, DwsError, NeverStored, OutcomeUnknown, Stale, TimedOut, from_code
 from dws.messages import Abort, Await, Error, Outcome, Ping, Pong
 
-NEWS_S: Final = 1.0
+AWAIT_TIMEOUT_S: Final = 1.0
 _RETRY_S: Final = 0.05
 #: An unreachable copy count, so that Await returns only the final outcome. Progress costs extra round trips.
 _FINAL_OUTCOME_ONLY: Final = 1 << 16
 #: How long after its deadline an operation keeps asking the balancer for the outcome of its batch.
-LAST_WORD_S: Final = 2.0
+ABORT_WAIT_S: Final = 2.0
 NOT_DECIDED: Final = "timed out before the batch was committed"
-NOT_ASKED: Final = "no reply from the balancer, so the write may or may not have taken effect; check with stat"
+NOT_ASKED: Final = "the balancer did not say whether the write took effect; check the pages with stat"
 
 
 class Decided(Operation):
@@ -38,7 +38,7 @@ class Decided(Operation):
     ) -> None:
         super().__init__(directory, deadline)
         self._patience_s = patience_s
-        self._moved_at = inf
+        self._progress_at = inf
         self._new_id = new_id
         self._batch = new_id()
         self._attempt = 0
@@ -53,23 +53,23 @@ class Decided(Operation):
         """The number from the balancer's last liveness check, which the next Await must echo."""
         self._awaiting = 0
         """The attempt whose Await is in flight, or 0. Only one Await is in flight at a time."""
-        self._why = ""
-        self._giving_up: DwsError | None = None
+        self._last_error = ""
+        self._abort_error: DwsError | None = None
         self.is_wanted: Callable[[], bool] = lambda: True
         """Returns False if the caller no longer wants the write. Called before the batch can take effect, and
         again if another write has changed its pages since."""
 
     @property
     def ends_at(self) -> float:
-        return min(self.deadline, self._moved_at + self._patience_s)
+        return min(self.deadline, self._progress_at + self._patience_s)
 
     def late(self) -> DwsError:
-        if not self._heard_balancer or not self._why:
+        if not self._heard_balancer or not self._last_error:
             return super().late()
-        return TimedOut(f"timed out: {self._why}")
+        return TimedOut(f"timed out: {self._last_error}")
 
     def start(self, now: float) -> list[Send]:
-        self._moved_at = min(self._moved_at, now)
+        self._progress_at = min(self._progress_at, now)
         self._attempt += 1
         self._epoch = 0
         self._may_be_decided = False
@@ -81,14 +81,14 @@ class Decided(Operation):
         return [self.to_balancer(Ping(), ("ping", self._attempt))]
 
     def resume(self, now: float) -> list[Send]:
-        if self._giving_up is not None:
+        if self._abort_error is not None:
             return self.abort()
         return self.place(now) if self._epoch else self.start(now)
 
     def tick(self, now: float) -> list[Send]:
         if self.finished or now < self.ends_at or not self._may_be_decided:
             return super().tick(now)
-        if self._giving_up is None and self._heard_balancer:
+        if self._abort_error is None and self._heard_balancer:
             return self.give_up(TimedOut(NOT_DECIDED), now)
         self.fail(OutcomeUnknown(NOT_ASKED))
         return []
@@ -136,14 +136,14 @@ class Decided(Operation):
 
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:
         kind, attempt = tag[0], tag[1]
-        if self.is_of_balancer(kind):
+        if self.is_balancer_request(kind):
             self.heard_balancer(message)
         if attempt != self._attempt or self.finished:
             return []
-        if self._brings_on(message):
-            self._moved_at = now
-        if self._giving_up is not None:
-            return self._take_abort_reply(self._giving_up, message, now) if kind == "abort" else []
+        if self._is_progress(message):
+            self._progress_at = now
+        if self._abort_error is not None:
+            return self._take_abort_reply(self._abort_error, message, now) if kind == "abort" else []
         match kind:
             case "ping":
                 return self._take_pong(message, now)
@@ -154,7 +154,7 @@ class Decided(Operation):
                 return self.take_outcome(message, now)
         return self.take(tag, message, now)
 
-    def _brings_on(self, answer: Any) -> bool:
+    def _is_progress(self, answer: Any) -> bool:
         """Return True if the reply shows progress: no error, or for an open batch, ongoing replication."""
         if isinstance(answer, Outcome) and answer.state == "open":
             more = answer.stored > self._stored
@@ -166,9 +166,9 @@ class Decided(Operation):
         kind, attempt = tag[0], tag[1]
         if attempt != self._attempt or self.finished:
             return []
-        if self.is_of_balancer(kind):
+        if self.is_balancer_request(kind):
             self._heard_balancer = False
-        if self._giving_up is not None:
+        if self._abort_error is not None:
             return self.abort() if kind == "abort" else []
         if kind in ("ping", "which epoch"):
             return [self.to_balancer(Ping(), tag)]
@@ -177,7 +177,7 @@ class Decided(Operation):
             return self.await_()
         return self.missed(tag, now)
 
-    def is_of_balancer(self, kind: str) -> bool:
+    def is_balancer_request(self, kind: str) -> bool:
         return True
 
     def _take_pong(self, message: Any, now: float) -> list[Send]:
@@ -200,11 +200,11 @@ class Decided(Operation):
             case _:
                 self._asked = message.asked
                 if message.asked and not self.is_wanted():
-                    return self.unwanted(now)
+                    return self.cancelled_by_caller(now)
                 return self.still_open(message, now)
         return []
 
-    def unwanted(self, now: float) -> list[Send]:
+    def cancelled_by_caller(self, now: float) -> list[Send]:
         return self.give_up(NeverStored("the write was cancelled by its caller"), now)
 
     def refused(self, error: Any, now: float) -> list[Send]:
@@ -212,7 +212,7 @@ class Decided(Operation):
         if not isinstance(error, Error):
             return self.give_up(DwsError(f"unexpected reply to a write: {type(error).__name__}"), now)
         if error.retry_s:
-            self._why = error.text
+            self._last_error = error.text
             return self.pause(now, error.retry_s)
         if error.code == Stale.code:
             self._may_be_decided = True
@@ -227,12 +227,12 @@ class Decided(Operation):
         if self._awaiting == self._attempt:
             return []
         self._awaiting = self._attempt
-        request = Await(self._batch, _FINAL_OUTCOME_ONLY, NEWS_S, self._asked)
-        return [self.to_balancer(request, ("await", self._attempt), NEWS_S + BALANCER_TIMEOUT_S)]
+        request = Await(self._batch, _FINAL_OUTCOME_ONLY, AWAIT_TIMEOUT_S, self._asked)
+        return [self.to_balancer(request, ("await", self._attempt), AWAIT_TIMEOUT_S + BALANCER_TIMEOUT_S)]
 
     def _was_never(self, text: str) -> list[Send]:
         """Handle a batch id that will never take effect. Query the epoch: a new epoch allows a retry."""
-        self._why = text
+        self._last_error = text
         self._may_be_decided = False
         self._awaiting = self._attempt
         return [self.to_balancer(Ping(), ("which epoch", self._attempt))]
@@ -246,7 +246,7 @@ class Decided(Operation):
             self.directory.epoch = message.epoch
         if isinstance(message, Pong) and message.epoch != self._epoch and self.can_repeat():
             return self.begin_anew(now)
-        self.fail(NeverStored(self._why))
+        self.fail(NeverStored(self._last_error))
         return []
 
     def begin_anew(self, now: float) -> list[Send]:
@@ -259,10 +259,10 @@ class Decided(Operation):
         if not self._may_be_decided:
             self.fail(error)
             return []
-        self._giving_up = error
+        self._abort_error = error
         self._pause_until = None
-        self.deadline = max(self.ends_at, now + LAST_WORD_S)
-        self._moved_at = now
+        self.deadline = max(self.ends_at, now + ABORT_WAIT_S)
+        self._progress_at = now
         return self.abort()
 
     def abort(self) -> list[Send]:
@@ -272,7 +272,7 @@ class Decided(Operation):
     def _take_abort_reply(self, error: DwsError, message: Any, now: float) -> list[Send]:
         if isinstance(message, Outcome) and message.state in ("conflict", "never"):
             # NeverStored tells the caller more than TimedOut: the batch will never take effect.
-            text = f"{message.text}; last error: {self._why}" if self._why else message.text
+            text = f"{message.text}; last error: {self._last_error}" if self._last_error else message.text
             self.fail(NeverStored(text) if isinstance(error, TimedOut) else error)
         elif isinstance(message, Outcome) and message.state == "visible":
             self.settled(message)

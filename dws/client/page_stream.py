@@ -4,7 +4,7 @@ from collections import deque
 from math import inf
 from typing import Any
 
-from dws.client.download import LocatePages, Page, doubt
+from dws.client.download import LocatePages, Page, report_corruption
 from dws.client.operation import Directory, Send
 from dws.errors import Unavailable
 from dws.messages import DigestList, ReadData
@@ -102,7 +102,7 @@ class StreamPage(LocatePages):
         if self._reading is not None:
             self._reading.check()
 
-    def let_go(self) -> None:
+    def release_links(self) -> None:
         if self.share is not None:
             self.share.end()
             self.share = None
@@ -110,7 +110,7 @@ class StreamPage(LocatePages):
     def _begin(self, reading: PageReading, holder: int, now: float) -> list[Send]:
         """Switch to this replica, and re-request from it everything that is in flight elsewhere."""
         reading.lost()
-        self.let_go()
+        self.release_links()
         # After a new lookup, a replica that sent corrupt data may be the only one left.
         self._ignored.discard(holder)
         self.share = share = Share(self.directory.line(holder))
@@ -147,7 +147,7 @@ class StreamPage(LocatePages):
         if not isinstance(message, ReadData | DigestList):
             if share is not self.share:
                 return []
-            return self.outdated(now) if self._is_remembered else self._abandon_server(holder, now, "no copy")
+            return self.outdated(now) if self._is_from_cache else self._abandon_server(holder, now, "no copy")
         if holder not in self._suspects:
             self.deadline = now + self._patience_s
         reports: list[Send] = []
@@ -160,7 +160,7 @@ class StreamPage(LocatePages):
                 reading.take_digests(bytes(data), holder)
                 self.digests = reading.digests
         except WrongBytes as wrong:
-            reports = doubt(wrong.source, [page] if wrong.source else [])
+            reports = report_corruption(wrong.source, [page] if wrong.source else [])
             self._ignored.add(wrong.source)
             self._suspects.add(wrong.source)
             if self.share is not None and wrong.source == page.holders[0]:
@@ -188,14 +188,14 @@ class StreamPage(LocatePages):
         self._silent[holder] = None
         return self._abandon_server(holder, now, "no answer")
 
-    def _waits_for(self) -> list[int]:
+    def _pending_servers(self) -> list[int]:
         return self.page.holders[:1] if self.page is not None else []
 
     def _abandon_server(self, holder: int, now: float, why: str) -> list[Send]:
         """Give up on this replica and resume from the next, or repeat the lookup if none is left."""
         assert self.page is not None and self._reading is not None
-        self.let_go()
-        self.directory.complain(holder, now)
+        self.release_links()
+        self.directory.penalize(holder, now)
         self.page.holders = [each for each in self.page.holders if each != holder]
         if not self.page.holders:
             return self.again(now, f"{why}: {self.page.name} from {self.directory.name(holder)}")

@@ -10,11 +10,11 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from dws.client.caller import Caller, Shared
+from dws.client.caller import Caller, SharedOperation
 from dws.client.operation import Directory, Send
 from dws.client.outbox import PutItem
-from dws.client.outcome import LAST_WORD_S, NOT_ASKED, NOT_DECIDED
-from dws.client.upload import PutBatch, Stored
+from dws.client.outcome import ABORT_WAIT_S, NOT_ASKED, NOT_DECIDED
+from dws.client.upload import BatchResult, PutBatch
 from dws.errors import (
     BadName,
     BadRequest,
@@ -34,7 +34,7 @@ _CALLER_SPECIFIC_ERRORS: Final = (BadName, BadRequest, Full, NeverStored, OverBo
 _RETRY_MIN_S: Final = 0.1
 
 
-class Writer(Caller):
+class PutCaller(Caller):
     """A pending put call. Its result is a BatchResult."""
 
     items: list[PutItem]
@@ -53,7 +53,7 @@ class Writer(Caller):
         return not (self.finished or self.is_overdue) and (self.is_wanted is None or self.is_wanted())
 
 
-class SharedPut(Shared[Writer], PutBatch):
+class SharedPut(SharedOperation[PutCaller], PutBatch):
     """One batch with the pages of several callers. No two callers may write the same page.
 
     `begin` starts a retry operation. `ended` is called with the time of the last progress when this batch
@@ -64,7 +64,7 @@ class SharedPut(Shared[Writer], PutBatch):
         self,
         directory: Directory,
         new_id: Callable[[], bytes],
-        writers: list[Writer],
+        writers: list[PutCaller],
         copies: int,
         keep_s: float,
         begin: Callable[["SharedPut"], None],
@@ -85,13 +85,13 @@ class SharedPut(Shared[Writer], PutBatch):
         # Check here as well as before the Commit: unchanged pages get their new expiry without a Commit.
         if isinstance(message, Reserved) and not self.is_wanted():
             self._may_be_decided |= message.primary is None
-            return self.unwanted(now) or self.abort()
+            return self.cancelled_by_caller(now) or self.abort()
         return super()._take_reserved(message, now)
 
-    def end_of(self, caller: Writer) -> float:
-        return min(caller.deadline, self._moved_at + caller.patience_s)
+    def end_of(self, caller: PutCaller) -> float:
+        return min(caller.deadline, self._progress_at + caller.patience_s)
 
-    def overdue(self, caller: Writer, now: float) -> list[Send]:
+    def overdue(self, caller: PutCaller, now: float) -> list[Send]:
         self.directory.changed(caller.names)
         if not self._may_be_decided:
             return super().overdue(caller, now)
@@ -99,22 +99,22 @@ class SharedPut(Shared[Writer], PutBatch):
             caller.fail(OutcomeUnknown(NOT_ASKED))
             return []
         caller.is_overdue = True
-        caller.deadline, caller.patience_s = now + LAST_WORD_S, inf
-        return self.give_up(TimedOut(NOT_DECIDED), now) if self._giving_up is None else []
+        caller.deadline, caller.patience_s = now + ABORT_WAIT_S, inf
+        return self.give_up(TimedOut(NOT_DECIDED), now) if self._abort_error is None else []
 
-    def finish(self, result: Stored) -> None:
+    def finish(self, result: BatchResult) -> None:
         super().finish(result)
         self._end()
         skipped, new = set(result.skipped), set(result.new or ())
         for writer in list(self.callers):
             own = [name for name in writer.names if name in skipped]
             own_new = None if result.new is None else [name for name in writer.names if name in new]
-            writer.finish(Stored(result.version, own, result.copies, own_new))
+            writer.finish(BatchResult(result.version, own, result.copies, own_new))
 
     def fail(self, error: DwsError) -> None:
         self._end()
         if type(error) in _CALLER_SPECIFIC_ERRORS and len(self.writers) > 1:
-            soon = self._moved_at + _RETRY_MIN_S
+            soon = self._progress_at + _RETRY_MIN_S
             rest = [writer for writer in self.callers if writer.waits and writer.deadline > soon]
             half = len(rest) // 2 if len(rest) == len(self.writers) else 0
             for some in filter(None, (rest[:half], rest[half:])):
@@ -125,4 +125,4 @@ class SharedPut(Shared[Writer], PutBatch):
     def _end(self) -> None:
         ended, self._ended = self._ended, None
         if ended is not None:
-            ended(self._moved_at if self._moved_at < inf else self.began)
+            ended(self._progress_at if self._progress_at < inf else self.began)

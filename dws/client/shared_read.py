@@ -11,8 +11,8 @@ from math import inf
 from operator import attrgetter
 from typing import Any
 
-from dws.client.caller import Caller, Shared
-from dws.client.download import NOT_IN_SYNC, Page, ReadPages, not_found, not_held
+from dws.client.caller import Caller, SharedOperation
+from dws.client.download import NOT_IN_SYNC, Page, ReadPages, no_live_copy, not_found
 from dws.client.locations import Found
 from dws.client.operation import Call, Directory, Send
 from dws.errors import BadRequest
@@ -20,10 +20,10 @@ from dws.limits import CHUNK_BYTES
 from dws.messages import Located, Stat, Stated
 
 #: A callback that receives the number of pages that each server has delivered since the last call.
-Served = Callable[[dict[int, int]], None]
+OnServed = Callable[[dict[int, int]], None]
 
 
-class Reader(Caller):
+class ReadCaller(Caller):
     """A pending read or stat call. The result of a read is the same as that of ReadPages."""
 
     why = ""
@@ -36,7 +36,7 @@ def names_of(callers: Iterable[Caller]) -> list[str]:
     return list({name: None for caller in callers for name in caller.names})
 
 
-class SharedRead(Shared[Reader], ReadPages):
+class SharedRead(SharedOperation[ReadCaller], ReadPages):
     """One read operation for several callers.
 
     `begin` starts a split-off operation. `remembered` holds cached locations of all pages, to skip the
@@ -46,9 +46,9 @@ class SharedRead(Shared[Reader], ReadPages):
     def __init__(
         self,
         directory: Directory,
-        readers: list[Reader],
+        readers: list[ReadCaller],
         begin: Callable[["SharedRead"], None],
-        served: Served,
+        served: OnServed,
         remembered: dict[str, Found] | None = None,
     ) -> None:
         super().__init__(directory, max([reader.deadline for reader in readers]), [])
@@ -56,11 +56,11 @@ class SharedRead(Shared[Reader], ReadPages):
         self.is_looking = True
         """True until the balancer replies. After that, a stalled server must not delay the next lookup."""
         self._patience_s = max([reader.patience_s for reader in readers])
-        self._moved_at = -inf
+        self._progress_at = -inf
         self._begin = begin
         self._served = served
         self._found = remembered
-        self._wanted_by: dict[str, list[Reader]] = {}
+        self._wanted_by: dict[str, list[ReadCaller]] = {}
 
     def start(self, now: float) -> list[Send]:
         if self._pause_until is not None:
@@ -68,7 +68,7 @@ class SharedRead(Shared[Reader], ReadPages):
         self._names = names_of(self.callers)
         return super().start(now)
 
-    def _remembered(self, now: float) -> list[Found] | None:
+    def _cached_locations(self, now: float) -> list[Found] | None:
         return None if self._found is None else [self._found[name] for name in self._names]
 
     def _take_located(self, message: Located, now: float) -> list[Send]:
@@ -83,7 +83,7 @@ class SharedRead(Shared[Reader], ReadPages):
             if missing := [name for name in reader.names if found[name] is None]:
                 reader.fail(not_found(missing))
             elif unheld is not None and not later[unheld].retry_s:
-                reader.fail(not_held(unheld, later[unheld]))
+                reader.fail(no_live_copy(unheld, later[unheld]))
             elif unheld is not None:
                 reader.why = NOT_IN_SYNC
                 waiting.append(reader)
@@ -96,7 +96,7 @@ class SharedRead(Shared[Reader], ReadPages):
         return self.located(self._pages([found[name] for name in self._names]), now)
 
     def located(self, pages: list[Page], now: float) -> list[Send]:
-        self._why = ""
+        self._last_error = ""
         wanted_by = self._wanted_by = {name: [] for name in self._names}
         for reader in self.callers:
             reader.small, reader.large = {}, []
@@ -111,10 +111,10 @@ class SharedRead(Shared[Reader], ReadPages):
         # Read small pages first, so that they do not wait behind another caller's megabytes.
         return super().located(sorted(pages, key=attrgetter("size")), now)
 
-    def _go_on(self, now: float) -> list[Send]:
+    def _advance(self, now: float) -> list[Send]:
         self._deliver_pages()
         if self.callers:
-            return super()._go_on(now)
+            return super()._advance(now)
         self.finish(None)
         return []
 
@@ -130,20 +130,20 @@ class SharedRead(Shared[Reader], ReadPages):
                         reader.finish((reader.small, reader.large))
         self._got.clear()
 
-    def let_go(self) -> None:
-        super().let_go()
+    def release_links(self) -> None:
+        super().release_links()
         if self.finished:
             # The coalescer keeps finished operations for a while, and they must not pin page data.
             self._wanted_by = {}
 
-    def _readers_of(self, page: Page) -> list[Reader]:
+    def _readers_of(self, page: Page) -> list[ReadCaller]:
         return [reader for reader in self._wanted_by[page.name] if reader.operation is self]
 
-    def _was_wrong(self, page: Page, why: str) -> None:
+    def _note_corrupt(self, page: Page, why: str) -> None:
         for reader in self._readers_of(page):
             reader.why = why
 
-    def _elsewhere(self, server: int, pages: list[Page], now: float, why: str) -> list[Send]:
+    def _fail_over(self, server: int, pages: list[Page], now: float, why: str) -> list[Send]:
         self._deliver_pages()
         lost = {page.name: page for page in pages if set(page.holders) <= {server}}
         stranded = {reader: page for page in lost.values() for reader in self._readers_of(page)}
@@ -154,15 +154,15 @@ class SharedRead(Shared[Reader], ReadPages):
             apart = self._split_off(list(stranded))
             apart.again(now, "")
             if apart is self:
-                self.directory.complain(server, now)
+                self.directory.penalize(server, now)
                 return []
         for name in lost:
             self._readings.pop(name, None)
         if source := self._sources.get(server):
             source.pages = deque(page for page in source.pages if page.name not in lost)
-        return super()._elsewhere(server, [page for page in pages if page.name not in lost], now, why)
+        return super()._fail_over(server, [page for page in pages if page.name not in lost], now, why)
 
-    def _split_off(self, readers: list[Reader]) -> "SharedRead":
+    def _split_off(self, readers: list[ReadCaller]) -> "SharedRead":
         """Move these readers to a new operation and return it. Return `self` if they are the only ones."""
         if len(readers) == len(self.callers):
             return self
@@ -173,25 +173,25 @@ class SharedRead(Shared[Reader], ReadPages):
         self._begin(apart)
         return apart
 
-    def _moved(self, now: float) -> None:
-        super()._moved(now)
-        self._moved_at = now
+    def _record_progress(self, now: float) -> None:
+        super()._record_progress(now)
+        self._progress_at = now
 
-    def end_of(self, caller: Reader) -> float:
+    def end_of(self, caller: ReadCaller) -> float:
         # Other callers' bytes count as progress, because on a slow link this caller's queue behind them.
-        return max(caller.deadline, self._moved_at + caller.patience_s)
+        return max(caller.deadline, self._progress_at + caller.patience_s)
 
-    def overdue(self, caller: Reader, now: float) -> list[Send]:
-        caller.fail(self.leaderless() or self._late(caller.names, self._why or caller.why))
+    def overdue(self, caller: ReadCaller, now: float) -> list[Send]:
+        caller.fail(self.leaderless() or self._late(caller.names, self._last_error or caller.why))
         return []
 
 
-class SharedStat(Shared[Reader], Call):
+class SharedStat(SharedOperation[ReadCaller], Call):
     """One Stat request for several callers. Each caller gets a PageStat or None for each of its names."""
 
     is_looking = True
 
-    def __init__(self, directory: Directory, readers: list[Reader]) -> None:
+    def __init__(self, directory: Directory, readers: list[ReadCaller]) -> None:
         self._names = names_of(readers)
         super().__init__(directory, max(reader.deadline for reader in readers), Stat(self._names))
         self.serve(readers)

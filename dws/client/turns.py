@@ -16,7 +16,7 @@ from dws.client.caller import Caller
 Start = Callable[[float], None]
 
 
-class Turns:
+class WriteQueue:
     def __init__(self) -> None:
         self._queues: dict[str, dict[Caller, None]] = {}
         """Maps a page name to its running and queued puts, in arrival order."""

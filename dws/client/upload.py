@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.client.operation import BALANCER_TIMEOUT_S, Directory, Send
 from dws.client.outbox import Outbox, PutItem
-from dws.client.outcome import NEWS_S, Decided
+from dws.client.outcome import AWAIT_TIMEOUT_S, Decided
 from dws.client.spans import SpanSource
 from dws.errors import DwsError, Full, NeverStored, NotHeld, Refused, Stale, TryAgain, Unreachable, from_code
 from dws.limits import DEADLINE_MAX_S, EXTRA_LEVEL, KIB, SPANS_LEVEL
@@ -51,7 +51,7 @@ _AVOID_MAX: Final = 64
 _SLOW_COMMIT_S: Final = 0.9
 
 
-class Stored(Struct):
+class BatchResult(Struct):
     version: int
     skipped: list[str]
     copies: int
@@ -121,7 +121,7 @@ class PutBatch(Decided):
         self._committed = self._with_bytes = False
         self._seen = 0
         self._outbox = None
-        self.let_go()
+        self.release_links()
         pages = [
             PutPage(i.name, i.size, i.digest, i.condition, i.content_type, i.expires, i.packed_extra)
             for i in self._items
@@ -131,7 +131,7 @@ class PutBatch(Decided):
         direct = self._direct and all(item.source.rereadable for item in self._items)
         direct &= size_bytes <= _DIRECT_BYTES or self.directory.is_near
         # Avoiding recently failed servers is optional: drop it after a refusal, as there may be no others.
-        avoid = self._avoid if self._why else self._avoid.union(self.directory.avoid(now))
+        avoid = self._avoid if self._last_error else self._avoid.union(self.directory.avoid(now))
         request = self._reserve = Reserve(
             self._batch, self._epoch, pages, self._copies, left_s, sorted(avoid)[:_AVOID_MAX], direct,
             self.directory.place, self._keep_s, [each.origin for each in self._span_sources if each.origin],
@@ -139,14 +139,14 @@ class PutBatch(Decided):
         return [self.to_balancer(request, ("reserved", self._attempt), names=len(pages))]
 
     def resume(self, now: float) -> list[Send]:
-        if self._giving_up is not None or self._outbox is None:
+        if self._abort_error is not None or self._outbox is None:
             return super().resume(now)
         sends = self._stage_more(now)
         return sends + self.await_() if self._committed and not self.finished else sends
 
     @property
     def waits_for_caller(self) -> bool:
-        is_staging = self._share is not None and self._giving_up is None and self._pause_until is None
+        is_staging = self._share is not None and self._abort_error is None and self._pause_until is None
         return is_staging and self._outbox is not None and self._outbox.is_starved
 
     def tick(self, now: float) -> list[Send]:
@@ -155,10 +155,10 @@ class PutBatch(Decided):
         if has_waited or self._has_read:
             # Time spent waiting for a slow source does not count toward the idle timeout.
             self._has_read = False
-            self._moved_at = now
+            self._progress_at = now
         return sends + super().tick(now)
 
-    def is_of_balancer(self, kind: str) -> bool:
+    def is_balancer_request(self, kind: str) -> bool:
         return kind not in ("staged", "assembled", "committed", "backed")
 
     def take(self, tag: Any, message: Any, now: float) -> list[Send]:
@@ -200,7 +200,7 @@ class PutBatch(Decided):
         _, _, _, share, asked_at, _, _ = tag
         return float(share.line.silent_at(asked_at))
 
-    def let_go(self) -> None:
+    def release_links(self) -> None:
         if self._share is not None:
             self._share.end()
             self._share = None
@@ -252,8 +252,8 @@ class PutBatch(Decided):
         self._placement += 1
         in_pieces = message.primary.level > 0
         self._outbox = Outbox(self._items, set(message.skip), message.version, self._attempt, in_pieces)
-        self.let_go()
-        self._share = Share(self.directory.line_up(message.primary.number))
+        self.release_links()
+        self._share = Share(self.directory.upload_line(message.primary.number))
         if message.backups:
             return self._commit_direct(self._outbox, message.primary, message.backups, now)
         return self._stage_more(now)
@@ -322,9 +322,9 @@ class PutBatch(Decided):
         assert self._primary is not None
         outbox.spans.is_asked = False
         self._tries = 0
-        self._why = ""
+        self._last_error = ""
         if isinstance(message, Assembled):
-            outbox.spans.told(message)
+            outbox.spans.record_progress(message)
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
             return self._stage_more(now)
         if not isinstance(message, Error) or message.code not in (TryAgain.code, Unreachable.code):
@@ -332,9 +332,9 @@ class PutBatch(Decided):
         if message.code == Unreachable.code and not self._met_unreachable:
             # Another primary may be able to reach the source pages. If that one fails too, keep retrying.
             self._met_unreachable = True
-            self.directory.complain(self._primary.number, now)
+            self.directory.penalize(self._primary.number, now)
             return self.place(now)
-        self._why = message.text
+        self._last_error = message.text
         return self.pause(now, message.retry_s or _RETRY_S)
 
     def _restage(self, error: Any, now: float) -> list[Send]:
@@ -369,14 +369,14 @@ class PutBatch(Decided):
         self._tries += 1
         if self._tries >= _TRIES_MAX and self.can_repeat():
             self._avoid.add(primary.number)
-            self.directory.complain(primary.number, now)
+            self.directory.penalize(primary.number, now)
             return self.place(now)
         if tag[0] == "committed":
             return self._commit(now, with_await=False)
         # The connection may have broken and lost all messages in flight.
-        line = self.directory.line_up(primary.number)
+        line = self.directory.upload_line(primary.number)
         line.reset()
-        self.let_go()
+        self.release_links()
         self._share = Share(line)
         outbox.lost()
         self._committed = False
@@ -394,19 +394,19 @@ class PutBatch(Decided):
         is_same = named is not None and named.incarnation == primary.incarnation
         if is_same or self._may_be_decided or (isinstance(message, Error) and message.retry_s):
             return []
-        self.directory.complain(primary.number, now)
+        self.directory.penalize(primary.number, now)
         text = f"the upload to {primary.name} was lost and its source cannot be read again"
         return self.give_up(NeverStored(text), now)
 
-    def _brings_on(self, answer: Any) -> bool:
+    def _is_progress(self, answer: Any) -> bool:
         is_repeated = isinstance(answer, Reserved) and self._tries >= _TRIES_MAX and not self.can_repeat()
-        return not is_repeated and super()._brings_on(answer)
+        return not is_repeated and super()._is_progress(answer)
 
     def _commit(self, now: float, with_await: bool = True) -> list[Send]:
         outbox, primary = self._outbox, self._primary
         assert outbox is not None and primary is not None
         if not self.is_wanted():
-            return self.unwanted(now)
+            return self.cancelled_by_caller(now)
         sends = [self._commit_to(primary, "committed", outbox)]
         return sends + (self.await_() + self._request_progress() if with_await else [])
 
@@ -419,7 +419,7 @@ class PutBatch(Decided):
         copied.
         """
         if not self.is_wanted():
-            return self.unwanted(now)
+            return self.cancelled_by_caller(now)
         try:
             data = outbox.whole()
         except OSError as error:
@@ -435,9 +435,9 @@ class PutBatch(Decided):
         """Return a request for replication progress. A separate Await gets the outcome without delay."""
         if self._on_stored is None:
             return []
-        request = Await(self._batch, self._seen, NEWS_S, self._asked)
+        request = Await(self._batch, self._seen, AWAIT_TIMEOUT_S, self._asked)
         tag = "news", self._attempt, self._placement
-        return [self.to_balancer(request, tag, NEWS_S + BALANCER_TIMEOUT_S)]
+        return [self.to_balancer(request, tag, AWAIT_TIMEOUT_S + BALANCER_TIMEOUT_S)]
 
     def _take_progress(self, message: Any, now: float) -> list[Send]:
         if not isinstance(message, Outcome) or message.state != "open":
@@ -483,7 +483,7 @@ class PutBatch(Decided):
         if self.finished:
             for server, since in self._unacknowledged.items():
                 if now - since >= _SLOW_COMMIT_S:
-                    self.directory.complain(server, now)
+                    self.directory.penalize(server, now)
         return sends
 
     def still_open(self, outcome: Outcome, now: float) -> list[Send]:
@@ -501,7 +501,8 @@ class PutBatch(Decided):
         copies = outcome.copies or (reserved.copies if reserved is not None else 0) or self._copies
         if self._on_stored is not None:
             self._on_stored(copies, copies)
-        self.finish(Stored(outcome.version, [self._items[index].name for index in skip], copies, self._new))
+        skipped = [self._items[index].name for index in skip]
+        self.finish(BatchResult(outcome.version, skipped, copies, self._new))
 
 
 class RemovePages(Decided):
@@ -519,7 +520,7 @@ class RemovePages(Decided):
 
     def place(self, now: float) -> list[Send]:
         if not self.is_wanted():
-            return self.unwanted(now)
+            return self.cancelled_by_caller(now)
         pages = [RemovePage(name, condition) for name, condition in self._names.items()]
         left_s = max(0.0, self.deadline - now)
         request = Remove(self._batch, self._epoch, pages, left_s, self._decision)

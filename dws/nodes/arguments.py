@@ -101,7 +101,7 @@ def check_copies(copies: object) -> None:
         raise TypeError(f"copies: expected an int or None, not {_kind(copies)}")
 
 
-def check_ends(keep_s: object, expires: Mapping[str, object]) -> None:
+def check_expiry(keep_s: object, expires: Mapping[str, object]) -> None:
     if keep_s is not None and not (isinstance(keep_s, int | float) and 0 < keep_s <= KEEP_MAX_S):
         raise ConfigError(f"keep_s must be None or seconds in the range (0, {KEEP_MAX_S:,}], got {keep_s!r}")
     for name, end in expires.items():

@@ -18,7 +18,7 @@ from dws.nodes.keys import ClientKey
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
 from dws.nodes.observed import Observer
-from dws.nodes.transfers import PageReader
+from dws.nodes.transfers import ChunkReader
 
 
 def connect_async(
@@ -76,7 +76,7 @@ class AsyncClient(ClientCalls):
     async def list(self, prefix: str = "/") -> AsyncIterator[Record]:
         """Yield the record of every page whose name starts with `prefix`, sorted by name."""
         listing = None
-        while listing := await self._list_on(prefix, listing):
+        while listing := await self._next_listing(prefix, listing):
             for record in listing.records:
                 yield record
 
@@ -84,10 +84,10 @@ class AsyncClient(ClientCalls):
 class AsyncOpenPage:
     """An async iterator over the chunks of a page. Close it if you stop before the end."""
 
-    def __init__(self, client: AsyncClient, reader: PageReader) -> None:
+    def __init__(self, client: AsyncClient, reader: ChunkReader) -> None:
         self._client = client  # keeps the client from being garbage-collected and closed
         self._reader = reader
-        _close_if_dropped(self, f"page {reader.page.name}", lambda: reader.is_under_way, reader.close)
+        _close_if_dropped(self, f"page {reader.page.name}", lambda: reader.is_in_progress, reader.close)
 
     @property
     def page(self) -> Page:

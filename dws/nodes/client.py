@@ -22,7 +22,7 @@ from dws.nodes.keys import ClientKey
 from dws.nodes.observed import Observer
 from dws.nodes.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.nodes.runner import Runner, complete
-from dws.nodes.transfers import PageReader
+from dws.nodes.transfers import ChunkReader
 
 __all__ = ["Client", "OpenPage", "Progress", "PutResult", "RemoveResult", "UploadResult", "connect"]
 
@@ -150,7 +150,7 @@ class Client(ClientState):
     def list(self, prefix: str = "/") -> Iterator[messages.Record]:
         """Yield the record of every page whose name starts with `prefix`, sorted by name."""
         listing = None
-        while listing := complete(self._calls._list_on(prefix, listing)):
+        while listing := complete(self._calls._next_listing(prefix, listing)):
             yield from listing.records
 
 
@@ -162,7 +162,7 @@ def calls_of(client: Client) -> ClientCalls:
 class OpenPage(io.RawIOBase):
     """A readable binary stream of a page's content. It cannot seek, and is not thread-safe."""
 
-    def __init__(self, reader: PageReader) -> None:
+    def __init__(self, reader: ChunkReader) -> None:
         self._reader = reader
         self._rest: memoryview = memoryview(b"")
 

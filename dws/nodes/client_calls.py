@@ -20,7 +20,7 @@ from dws.client.download import Page, ReadPages
 from dws.client.gathering import can_share
 from dws.client.operation import Call
 from dws.client.outbox import PutItem
-from dws.client.upload import RemovePages, Stored
+from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, NotFound, OverBound, Refused
 from dws.limits import (
     BATCH_MAX_PAGES,
@@ -49,8 +49,8 @@ from dws.names import check_name, check_sendable
 from dws.nodes.arguments import (
     check_batch,
     check_copies,
-    check_ends,
     check_exclude,
+    check_expiry,
     check_is_directory_path,
     check_is_name,
     check_listing,
@@ -64,12 +64,12 @@ from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
 from dws.nodes.transfers import (
     BatchWriter,
+    ChunkReader,
     Extra,
-    PageReader,
     Source,
-    give_extra,
     items_of,
     put_deadline,
+    set_extra,
     write_all,
 )
 from dws.nodes.trees import scan_tree
@@ -142,8 +142,8 @@ class ClientCalls(ClientState):
 
     async def _get_some(self, names: list[str], on_progress: OnProgress) -> dict[str, bytes]:
         runner = self._runner
-        if on_progress is None and runner.has_company():
-            small, large = await runner.gathered(runner.gathering.get, names, self.timeout_s)
+        if on_progress is None and runner.has_concurrent_calls():
+            small, large = await runner.run_coalesced(runner.coalescer.get, names, self.timeout_s)
         else:
             check_sendable(names)
             reading = ReadPages(self._directory, self._deadline(), names)
@@ -160,7 +160,7 @@ class ClientCalls(ClientState):
                     f"use download or open"
                 )
             chunks = []
-            with closing(PageReader(runner, self.timeout_s, page.name, page)) as reader:
+            with closing(ChunkReader(runner, self.timeout_s, page.name, page)) as reader:
                 while chunk := await reader.next():
                     chunks.append(chunk)
             pages[page.name] = b"".join(chunks)
@@ -173,22 +173,22 @@ class ClientCalls(ClientState):
         reported_bytes, is_over = 0, False
 
         def has_progress() -> bool:
-            return reading.finished or reading.come_bytes != reported_bytes
+            return reading.finished or reading.received_bytes != reported_bytes
 
         try:
             runner.begin(reading)
             while not is_over:
                 await runner.until((reading,), has_progress)
-                is_over, reported_bytes = reading.finished, reading.come_bytes
+                is_over, reported_bytes = reading.finished, reading.received_bytes
                 on_progress(Progress(0, len(names), reported_bytes, None, 0, 0, names[0]))
         finally:
             runner.forget(reading)
         runner.raise_if_failed(reading)
         return reading.result
 
-    async def _open(self, name: str) -> PageReader:
+    async def _open(self, name: str) -> ChunkReader:
         check_is_name(name)
-        reader = PageReader(self._runner, self.timeout_s, name)
+        reader = ChunkReader(self._runner, self.timeout_s, name)
         try:
             await reader.locate()
         except BaseException:
@@ -206,7 +206,7 @@ class ClientCalls(ClientState):
         check_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
             return await self._download_file(name, target, on_progress)
-        with closing(PageReader(self._runner, self.timeout_s, name, None, on_progress)) as reader:
+        with closing(ChunkReader(self._runner, self.timeout_s, name, None, on_progress)) as reader:
             while chunk := await reader.next():
                 await write_all(self._runner, target, chunk)
         return reader.page
@@ -270,22 +270,22 @@ class ClientCalls(ClientState):
         check_copies(copies)
         # `content_types` and `modified` may have unused names, so that several puts can share one table.
         check_per_page(pages, conditions=conditions, expires=expires, extras=extras)
-        check_ends(keep_s, expires or {})
+        check_expiry(keep_s, expires or {})
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
         with ExitStack() as held, _IsWantedGuard(is_wanted) as guard:
-            items = await items_of(runner, pages, held, has_end=bool(keep_s))
+            items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
             for item in items:
                 item.condition = (conditions or {}).get(item.name, ANY)
                 item.content_type = (content_types or {}).get(item.name) or content_type(item.name)
                 item.modified = (modified or {}).get(item.name, time.time())
                 item.expires = ceil((expires or {}).get(item.name, 0))
                 if extras and item.name in extras:
-                    give_extra(item, extras[item.name])
-            stored: Stored
-            if on_progress is None and runner.has_company() and can_share(items):
-                join = partial(runner.gathering.put, is_wanted=guard)
+                    set_extra(item, extras[item.name])
+            stored: BatchResult
+            if on_progress is None and runner.has_concurrent_calls() and can_share(items):
+                join = partial(runner.coalescer.put, is_wanted=guard)
                 deadline = put_deadline(items, timeout_s)
-                stored = await runner.gathered(join, items, copies, keep_s, deadline, timeout_s)
+                stored = await runner.run_coalesced(join, items, copies, keep_s, deadline, timeout_s)
                 skipped = set(stored.skipped)
                 size_bytes = sum(item.size for item in items if item.name not in skipped)
             else:
@@ -343,14 +343,14 @@ class ClientCalls(ClientState):
     ) -> UploadResult:
         """Store files given as (page name, path, size) tuples, with the same behavior as `upload`."""
         check_copies(copies)
-        check_ends(keep_s, {})
+        check_expiry(keep_s, {})
         size_bytes = sum(size for _, _, size in files)
         total = Progress(0, len(files), 0, size_bytes, 0, copies or _DEFAULT_COPIES, "")
         result = UploadResult(0, 0, 0, 0, total.copies)
         conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
         store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
 
-        def on_stored(items: list[PutItem], stored: Stored) -> None:
+        def on_stored(items: list[PutItem], stored: BatchResult) -> None:
             _add_batch(result, items, stored)
             total.text = items[-1].name
             if if_absent:
@@ -364,7 +364,8 @@ class ClientCalls(ClientState):
                 on_progress(total)
 
         # A single batch is atomic, so it needs no order.
-        stages = ([], files) if len(list(_split_into_batches(files))) == 1 else storing_stages(lambda: files, itemgetter(0))
+        is_one_batch = len(list(_split_into_batches(files))) == 1
+        stages = ([], files) if is_one_batch else storing_stages(lambda: files, itemgetter(0))
         headers, others = map(list, stages)
         # `keep_s` counts from each batch. `_headers` files get their expiry last, so that they expire last.
         await store(headers, keep_s=0.0, on_stored=on_stored, on_sent=on_sent)
@@ -381,7 +382,7 @@ class ClientCalls(ClientState):
         copies: int,
         keep_s: float,
         timeout_s: float,
-        on_stored: Callable[[list[PutItem], Stored], None] = lambda items, stored: None,
+        on_stored: Callable[[list[PutItem], BatchResult], None] = lambda items, stored: None,
         on_sent: Callable[[int], None] = lambda pending_bytes: None,
     ) -> None:
         """Store the files in concurrent batches, which become visible in any order.
@@ -416,13 +417,13 @@ class ClientCalls(ClientState):
 
     async def _file_items(
         self, files: list[tuple[str, Path, int]], held: ExitStack, conditions: Mapping[str, int],
-        has_end: bool,
+        has_expiry: bool,
     ) -> list[PutItem]:  # fmt: skip
         paths = {name: path for name, path, _ in files}
         if len(paths) < len(files):
             [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
             raise BadRequest(f"duplicate page name in one batch: {twice}")
-        items = await items_of(self._runner, paths, held, has_end=has_end)
+        items = await items_of(self._runner, paths, held, has_expiry=has_expiry)
         for item in items:
             item.condition = conditions.get(item.name, ANY)
             item.content_type = content_type(item.name)
@@ -471,7 +472,7 @@ class ClientCalls(ClientState):
             raise Refused("the balancer runs an older dws version without folder listings; upgrade it first")
         return listing
 
-    async def _list_on(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
+    async def _next_listing(self, prefix: str, before: messages.Listing | None) -> messages.Listing | None:
         """Return the part of a listing after `before` (the first part if None), or None at the end."""
         if before is None:
             return await self.listing(prefix)
@@ -483,8 +484,8 @@ class ClientCalls(ClientState):
         stats: list[messages.PageStat | None] = []
         for start in range(0, len(wanted), LOCATE_MAX_NAMES):
             some = wanted[start : start + LOCATE_MAX_NAMES]
-            if self._runner.has_company():
-                stats += await self._runner.gathered(self._runner.gathering.stat, some, self.timeout_s)
+            if self._runner.has_concurrent_calls():
+                stats += await self._runner.run_coalesced(self._runner.coalescer.stat, some, self.timeout_s)
             else:
                 check_sendable(some)
                 stats += (await self._call(Stat(some))).pages
@@ -589,7 +590,7 @@ class _IsWantedGuard:
             return False
 
 
-def _add_batch(result: UploadResult, items: list[PutItem], stored: Stored) -> None:
+def _add_batch(result: UploadResult, items: list[PutItem], stored: BatchResult) -> None:
     result.pages += len(items)
     result.bytes += sum(item.size for item in items)
     result.skipped += len(stored.skipped)

@@ -155,7 +155,7 @@ class Deploy:
             yield
         finally:
             is_over.set()
-        renewer.join()  # skipped after a failure, because the thread may be waiting for an unreachable cluster
+        renewer.join()  # skipped after a failure: the thread may be waiting for an unreachable cluster
 
     @contextmanager
     def _not_fatal(self, consequence: str) -> Iterator[None]:

@@ -27,7 +27,7 @@ from dws.client.upload import PutBatch
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable, WrongThread
 from dws.messages import Error
 from dws.nodes.keys import ClientKey
-from dws.nodes.leader_search import LeaderSearch
+from dws.nodes.leader_search import LeaderDiscovery
 
 _SILENCE_S: Final = 2.0
 #: How long to wait for a reply before checking whether the key is rejected: on first use, and later.
@@ -45,7 +45,7 @@ OnSilence = Callable[[float], None] | None
 #: Returns the current client key. None if the cluster does not use keys.
 Key = Callable[[], ClientKey] | None
 #: A request in flight: (operation, tag, endpoint). The operation is None for a probe for the leader.
-Asked = tuple[Operation | None, Any, str]
+PendingRequest = tuple[Operation | None, Any, str]
 #: The object that a call waits on: its own operation, or its Caller in a shared operation.
 Work = Operation | Caller
 
@@ -79,7 +79,7 @@ class Dispatcher(ABC):
     """True if calls may await other objects, such as the caller's async streams."""
 
     def __init__(
-        self, balancers: LeaderSearch, directory: Directory, rng: random.Random, on_silence: OnSilence,
+        self, balancers: LeaderDiscovery, directory: Directory, rng: random.Random, on_silence: OnSilence,
         key: Key,
     ) -> None:  # fmt: skip
         self.balancers = balancers
@@ -91,8 +91,8 @@ class Dispatcher(ABC):
         # Avoid bound methods here: pending requests would keep this object alive.
         self.new_id = partial(rng.randbytes, 16)
         self._count = partial(_count, self.served, directory)
-        self.gathering = Gathering(directory, self.new_id, self._count)
-        self._has_gathered = False
+        self.coalescer = Gathering(directory, self.new_id, self._count)
+        self._has_coalesced = False
         """False until the first coalesced call. Until then, the coalescer does not need polling."""
         self._on_silence = on_silence
         self._key = key
@@ -104,16 +104,16 @@ class Dispatcher(ABC):
         self._tick_at = inf
         """No running operation needs a tick before this time."""
         self._heard_at = 0.0
-        self._look_at = inf
+        self._silence_check_at = inf
         """When to check whether the lack of replies means a rejected key or a new leader."""
-        self._looked_at = 0.0
+        self._silence_checked_at = 0.0
         self._refused_at = 0.0
         """The earliest time of the next check for a rejected key."""
         self._silence_limit_s = SILENT_S if balancers.others else _REFUSED_LATER_S
         """How long the client waits without any reply before it checks for the cause."""
 
     @abstractmethod
-    def has_company(self) -> bool:
+    def has_concurrent_calls(self) -> bool:
         """Return True if a new call could be coalesced with others. This only affects performance."""
 
     @abstractmethod
@@ -136,11 +136,11 @@ class Dispatcher(ABC):
         """Close the connections. Calls that are in progress raise DwsError."""
 
     @abstractmethod
-    def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
+    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
         """Send a request; `_replied` or `_unanswered` follows. A bad endpoint may raise ZMQError."""
 
     @abstractmethod
-    def _hasten(self, endpoint: str) -> None:
+    def _expire_requests(self, endpoint: str) -> None:
         """Make all pending requests to this endpoint time out now."""
 
     @abstractmethod
@@ -152,7 +152,7 @@ class Dispatcher(ABC):
         """Update the wake-up timer, because `_wake_at` may now return an earlier time."""
 
     @abstractmethod
-    def _look_for_refusal(self, look: Callable[[], NotAllowed | None]) -> None:
+    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
         """Run the blocking `look` check for a rejected key, and pass its result to `_refused`."""
 
     def check_usable(self) -> None:
@@ -180,21 +180,21 @@ class Dispatcher(ABC):
         self.raise_if_failed(operation)
         return operation.result
 
-    async def gathered(self, join: Callable[..., Caller], *arguments: Any) -> Any:
+    async def run_coalesced(self, join: Callable[..., Caller], *arguments: Any) -> Any:
         """Run a call through `join`, a method of the coalescer, and return its result or raise its error."""
         self.check_usable()
         with self.lock:
             if self.closed:
                 raise DwsError(_CLOSED)
-            self._has_gathered = True
+            self._has_coalesced = True
             caller = join(*arguments, time.monotonic(), self._waiters.moved)
             self._reschedule()
         try:
             await self.until((caller,), lambda: caller.finished or self._fail_if_lost(caller))
         except BaseException:
             with self.lock:
-                if not caller.finished and (unwanted := self.gathering.leave(caller)) is not None:
-                    self.forget(unwanted)
+                if not caller.finished and (unused := self.coalescer.leave(caller)) is not None:
+                    self.forget(unused)
                 self._reschedule()
             raise
         self.raise_if_failed(caller)
@@ -212,7 +212,7 @@ class Dispatcher(ABC):
         """Resume an operation after its caller has supplied or consumed data."""
         with self.lock:
             if operation in self._running:
-                self._go_on(operation, ())
+                self._advance(operation, ())
                 self._reschedule()
 
     def forget(self, operation: Operation) -> None:
@@ -221,7 +221,7 @@ class Dispatcher(ABC):
             return
         with self.lock:
             self._give_up(operation, DwsError("the operation was cancelled"))
-            self._go_on(operation, ())
+            self._advance(operation, ())
 
     def count(self, sources: dict[int, int]) -> None:
         """Add the number of pages or chunks that each server delivered to the `served` statistics."""
@@ -238,11 +238,11 @@ class Dispatcher(ABC):
     def _begin(self, operation: Operation, now: float) -> None:
         operation.began = now
         if not self._running:
-            self._look_at = now + (self._silence_limit_s if self._heard_at else _REFUSED_FIRST_S)
+            self._silence_check_at = now + (self._silence_limit_s if self._heard_at else _REFUSED_FIRST_S)
         self._running.add(operation)
-        self._go_on(operation, operation.start(now))
+        self._advance(operation, operation.start(now))
 
-    def _go_on(self, operation: Operation, sends: Sequence[Send]) -> None:
+    def _advance(self, operation: Operation, sends: Sequence[Send]) -> None:
         """Send an operation's requests, tick it, and wake its caller. Other operations are not ticked."""
         if sends:
             self._send(operation, sends)
@@ -292,7 +292,7 @@ class Dispatcher(ABC):
             if isinstance(operation, PutBatch):
                 self._send(operation, operation.abort())
 
-    def _replied(self, asked: Asked, body: memoryview, frame: "zmq.Frame | None") -> None:
+    def _replied(self, asked: PendingRequest, body: memoryview, frame: "zmq.Frame | None") -> None:
         operation, tag, endpoint = asked
         if operation is not None and operation not in self._running:
             return
@@ -301,7 +301,7 @@ class Dispatcher(ABC):
             message = messages.decode_reply(body)
         except messages.MalformedMessage:
             if operation is not None:
-                self._go_on(operation, operation.unanswered(tag, now))
+                self._advance(operation, operation.unanswered(tag, now))
             return
         if operation is None:
             self._update_leader(endpoint, message, tag, now)
@@ -309,23 +309,24 @@ class Dispatcher(ABC):
         if type(message) is Error and message.leader is not None:
             self._update_leader(endpoint, message, None, now)
         self._on_silence = None
-        self._look_at = now + self._silence_limit_s
+        self._silence_check_at = now + self._silence_limit_s
         share = operation.share if type(operation) is StreamPage else None
-        self._go_on(operation, operation.answered(tag, message, b"" if frame is None else frame.buffer, now))
+        data = b"" if frame is None else frame.buffer
+        self._advance(operation, operation.answered(tag, message, data, now))
         if share is not None:
             # The reply may have freed window space for other reads on the same link.
             for other in list(self._wanting):
                 if other is not operation and other.share in share.line.wanting:
-                    self._go_on(other, ())
+                    self._advance(other, ())
 
-    def _unanswered(self, asked: Asked, now: float) -> None:
+    def _unanswered(self, asked: PendingRequest, now: float) -> None:
         operation, tag, endpoint = asked
         if operation in self._running:
             if endpoint == self.balancers.asked:
                 self._on_balancer_timeout(now)
-            self._go_on(operation, operation.unanswered(tag, now))
+            self._advance(operation, operation.unanswered(tag, now))
 
-    def hoped_until(self, asked: Asked) -> float:
+    def hoped_until(self, asked: PendingRequest) -> float:
         """Return the extended deadline of a timed-out request, or 0 if it has none."""
         operation, tag, _ = asked
         return operation.hoped_until(tag) if operation in self._running else 0.0
@@ -333,7 +334,7 @@ class Dispatcher(ABC):
     def _fail(self, operations: list[Operation], error: DwsError) -> None:
         for operation in operations:
             operation.fail(error)
-            self._go_on(operation, ())
+            self._advance(operation, ())
 
     def _fail_if_lost(self, caller: Caller) -> bool:
         """Fail an overdue call that has no running operation, and return True if it did.
@@ -347,21 +348,21 @@ class Dispatcher(ABC):
 
     def _end_calls(self) -> None:
         self.closed = True
-        self.gathering.fail(DwsError(_CLOSED))
+        self.coalescer.fail(DwsError(_CLOSED))
         for operation in list(self._running):
             self._give_up(operation, DwsError(_CLOSED))
-            self._go_on(operation, ())
+            self._advance(operation, ())
 
     def _wake_at(self) -> float:
         """Return the next time at which a timer is due or coalesced calls must start."""
-        return min(self._tick_at, self._look_at, self.gathering.wake_at())
+        return min(self._tick_at, self._silence_check_at, self.coalescer.wake_at())
 
-    def _begin_gathered(self, now: float) -> None:
-        for operation in self.gathering.due(now):
+    def _start_coalesced(self, now: float) -> None:
+        for operation in self.coalescer.due(now):
             self._begin(operation, now)
 
-    def _mind_time(self, now: float) -> None:
-        if now >= self._look_at:
+    def _run_timers(self, now: float) -> None:
+        if now >= self._silence_check_at:
             self._diagnose_silence(now)
         if now >= self._tick_at:
             self._tick_all()
@@ -373,17 +374,17 @@ class Dispatcher(ABC):
         try:
             # Iterate over a copy, because the garbage collector may close a page and modify the set.
             for operation in list(self._running):
-                self._go_on(operation, ())
+                self._advance(operation, ())
         except BaseException:
             # The remaining operations still need their tick.
             self._tick_at = 0.0
             raise
 
-    def _report_silence(self, now: float, on_step: Callable[[float], None]) -> None:
+    def _report_silence(self, now: float, on_silence: Callable[[float], None]) -> None:
         for operation in list(self._running):
             if now - operation.began >= _SILENCE_S:
                 self._on_silence = None
-                on_step(operation.ends_at - operation.began)
+                on_silence(operation.ends_at - operation.began)
                 return
 
     def _on_balancer_timeout(self, now: float) -> None:
@@ -393,28 +394,28 @@ class Dispatcher(ABC):
         if balancers.others or balancers.addresses.named:
             # Probe immediately, because the next reply to another caller would postpone the check.
             self._send_probes(balancers.search(-inf, now))
-            self._look_at = min(self._look_at, now)
+            self._silence_check_at = min(self._silence_check_at, now)
 
     def _diagnose_silence(self, now: float) -> None:
         """Check whether the leader changed or the key is rejected. libzmq reports neither."""
         if all(operation.waits_for_caller for operation in list(self._running)):
-            self._look_at = now + self._silence_limit_s if self._running else inf
+            self._silence_check_at = now + self._silence_limit_s if self._running else inf
             return
         balancers = self.balancers
         self._send_probes(balancers.search(self._heard_at, now))
         others = balancers.others
         # If other balancers are known, wait for their replies before suspecting the key.
-        is_alone = not others or self._heard_at < self._looked_at
-        self._looked_at = now
+        is_alone = not others or self._heard_at < self._silence_checked_at
+        self._silence_checked_at = now
         if is_alone and now >= self._heard_at + _REFUSED_LATER_S and now >= self._refused_at:
             from dws.nodes.key_mismatch import refusal
 
             endpoints, key = ",".join([balancers.endpoint, *others]), self._key() if self._key else None
-            self._look_for_refusal(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
+            self._check_key_rejection(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
             self._refused_at = time.monotonic() + _REFUSED_LATER_S
         self._silence_limit_s = SILENT_S if others else _REFUSED_LATER_S
         is_more_to_come = others or balancers.addresses.are_coming
-        self._look_at = time.monotonic() + (AGAIN_S if is_more_to_come else _REFUSED_LATER_S)
+        self._silence_check_at = time.monotonic() + (AGAIN_S if is_more_to_come else _REFUSED_LATER_S)
 
     def _send_probes(self, looks: Sequence[tuple[str, Any]]) -> None:
         for endpoint, look in looks:
@@ -422,7 +423,7 @@ class Dispatcher(ABC):
 
     def _update_leader(self, endpoint: str, answer: Any, look: Any, now: float) -> None:
         if left := self.balancers.told(endpoint, answer, look, now):
-            self._hasten(left)
+            self._expire_requests(left)
         # Even a client with one configured balancer may now know of a second one, the leader.
         self._silence_limit_s = SILENT_S if self.balancers.others else _REFUSED_LATER_S
 

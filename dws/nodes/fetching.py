@@ -24,7 +24,7 @@ _CACHED_CHUNKS: Final = 64 * MIB // CHUNK_BYTES
 #: The number of pages whose replicas and chunk digests are cached.
 _KNOWN_MAX: Final = 1024
 #: A read fails after this long without data from any replica. A single stalled replica is replaced sooner.
-_IDLE_TIMEOUT_S: Final = 8.0
+_TIMEOUT_S: Final = 8.0
 #: The maximum read-ahead per reader, in chunks.
 _AHEAD_MAX: Final = 32
 #: A link with a smaller bandwidth-delay product needs no extra read-ahead.
@@ -133,7 +133,7 @@ class Fetching:
     async def _fetch(self, page: Page, offset: int) -> Chunk:
         known = self._known.get((page.name, page.version)) or _PageInfo(page)
         operation = StreamPage(
-            self._directory, time.monotonic(), _IDLE_TIMEOUT_S, page.name, msgspec.structs.replace(known.page),
+            self._directory, time.monotonic(), _TIMEOUT_S, page.name, msgspec.structs.replace(known.page),
             span=(offset, offset + 1), digests=known.digests,
         )  # fmt: skip
 

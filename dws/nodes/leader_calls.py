@@ -13,7 +13,7 @@ from dws.client.balancers import PING_S, SILENT_S
 from dws.client.operation import Directory
 from dws.errors import Unreachable
 from dws.messages import Error, Ping, Relay
-from dws.nodes.leader_search import LeaderSearch
+from dws.nodes.leader_search import LeaderDiscovery
 from dws.nodes.loop_calls import LoopCalls, Replied
 from dws.nodes.observed import Observer
 from patterns.zeromq.curve import Secure
@@ -72,7 +72,7 @@ class LeaderCalls(LoopCalls):
     ) -> None:
         # Validate the arguments first, so that an error does not leak a ZeroMQ context.
         self.directory = Directory(max_stale_s, place)
-        self.balancers = LeaderSearch(balancer, self.directory)
+        self.balancers = LeaderDiscovery(balancer, self.directory)
         super().__init__(loop, context, secure=secure, rng=rng, observer=observer)
         self._balancer = balancer
         self.waiting = 0
@@ -116,7 +116,7 @@ class LeaderCalls(LoopCalls):
     def _silence_text(self, endpoint: str, waited_s: float) -> str:
         why = self.balancers.why_leaderless if endpoint == self._balancer else ""
         return (
-            f"no leader is elected, or the leading balancer is not responding: {why}"
+            f"no leading balancer, or it is not responding: {why}"
             if why
             else super()._silence_text(endpoint, waited_s)
         )

@@ -13,7 +13,7 @@ from dws.nodes.host_names import Addresses
 _RESOLVE_AFTER_S: Final = 1.0
 
 
-class LeaderSearch(Balancers):
+class LeaderDiscovery(Balancers):
     """Finds the leader among the comma-separated endpoints in `given`. Raises ConfigError if invalid."""
 
     def __init__(self, given: str, directory: Directory) -> None:
@@ -29,13 +29,13 @@ class LeaderSearch(Balancers):
             return []
         self._search_at = now + AGAIN_S
         if now >= heard_at + _RESOLVE_AFTER_S:
-            self.know(self.addresses.look_up(now))
+            self.set_endpoints(self.addresses.look_up(now))
         return self.looks()
 
     def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
         """Process a reply. After a switch, return the old endpoint, whose requests need resending, or ""."""
         if type(answer) is Error and answer.leader == "":
-            self.know(self.addresses.look_up(now))
+            self.set_endpoints(self.addresses.look_up(now))
         silent = self.asked
         return silent if self.answered(endpoint, answer, look) else ""
 
@@ -43,8 +43,7 @@ class LeaderSearch(Balancers):
         """Return the error message for a call that got no reply from the leader for `tried_s` seconds."""
         if self.others_stand_by:
             said = self.why_leaderless
-            text = f"no leader at {self.given}, or the leading balancer is not responding"
-            text += f" (tried for {tried_s:.0f} s)"
+            text = f"no leading balancer at {self.given}, or it is not responding (tried for {tried_s:.0f} s)"
             return f"{text}; a standby balancer reports: {said}" if said else text
         if "," in self.given:
             return f"no answer from {self.given} for {tried_s:.0f} s: is a balancer running there?"

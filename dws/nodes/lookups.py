@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from dws.client.locations import VERSION, Asked, Found
+from dws.client.locations import VERSION, Found, LookupStart
 from dws.errors import DwsError, Unreachable
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import ClusterStatus, Locate, Located, Status
@@ -196,11 +196,11 @@ class Lookups:
             # Report the error asynchronously like any reply, because the caller is not waiting yet.
             self._loop.call_soon(answered, error)
 
-    def _begin(self) -> Asked | None:
+    def _begin(self) -> LookupStart | None:
         locations = self.directory.locations
         return locations.begin(time.monotonic()) if locations is not None else None
 
-    def _apply_reply(self, located: Any, names: list[str], asked: Asked | None) -> None:
+    def _apply_reply(self, located: Any, names: list[str], asked: LookupStart | None) -> None:
         """Update the server table and the caches from a lookup reply. Raises Unreachable if it is invalid."""
         if not isinstance(located, Located) or len(located.pages) != len(names):
             raise Unreachable("the balancer sent an unexpected reply to a page lookup")

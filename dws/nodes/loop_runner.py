@@ -14,7 +14,7 @@ import zmq
 
 from dws.client.operation import Operation
 from dws.errors import NotAllowed, Unreachable, WrongThread
-from dws.nodes.dispatcher import Asked, Dispatcher, Key, OnSilence, Result, Work
+from dws.nodes.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
 from dws.nodes.leader_calls import LeaderCalls
 
 #: A request that cannot be sent times out after this delay. Without a delay, it would be retried in a loop.
@@ -28,7 +28,7 @@ class _Reply:
 
     __slots__ = ("_asked", "_runner", "endpoint")
 
-    def __init__(self, runner: "LoopRunner", asked: Asked) -> None:
+    def __init__(self, runner: "LoopRunner", asked: PendingRequest) -> None:
         self._runner = runner
         self._asked = asked
         _, _, self.endpoint = asked
@@ -73,7 +73,7 @@ class LoopRunner(Dispatcher):
         if asyncio.get_running_loop() is not self.loop:
             raise WrongThread("this client belongs to another event loop: call dws.connect_async in yours")
 
-    def has_company(self) -> bool:
+    def has_concurrent_calls(self) -> bool:
         # Other tasks may be about to make calls in this loop iteration, and there is no way to check.
         return True
 
@@ -108,7 +108,7 @@ class LoopRunner(Dispatcher):
         finally:
             self._waiters.remove((operation,))
 
-    def on_reply(self, asked: Asked, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
+    def on_reply(self, asked: PendingRequest, body: "memoryview | None", frame: "zmq.Frame | None") -> None:
         if body is None:
             self._unanswered(asked, time.monotonic())
         else:
@@ -118,8 +118,8 @@ class LoopRunner(Dispatcher):
     def _run_due_work(self) -> None:
         now = time.monotonic()
         try:
-            self._mind_time(now)
-            self._begin_gathered(now)
+            self._run_timers(now)
+            self._start_coalesced(now)
         finally:
             self._soon = None
             self._reschedule()
@@ -141,20 +141,20 @@ class LoopRunner(Dispatcher):
             self._timer = self.loop.call_later(max(_DELAY_MIN_S, wake_at - now), self._on_timer)
             self._timer_at = wake_at
 
-    def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
+    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
         reply = _Reply(self, asked)
         try:
             self._calls.send_once(reply.endpoint, message, timeout_s, reply, data)
         except Unreachable:
             self.loop.call_later(_UNSENT_S, reply, None, None)
 
-    def _hasten(self, endpoint: str) -> None:
+    def _expire_requests(self, endpoint: str) -> None:
         self._calls.hasten(endpoint)
 
     def _drop(self, endpoint: str) -> None:
         self._calls.drop(endpoint)
 
-    def _look_for_refusal(self, look: Callable[[], NotAllowed | None]) -> None:
+    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
         def found(looking: "asyncio.Future[NotAllowed | None]") -> None:
             self._refused(looking.result())
             self._reschedule()

@@ -25,9 +25,9 @@ import zmq
 from dws.client.operation import Directory, Operation
 from dws.errors import NotAllowed
 from dws.messages import encode
-from dws.nodes.dispatcher import Asked, Dispatcher, Key, OnSilence, Result, Work
+from dws.nodes.dispatcher import Dispatcher, Key, OnSilence, PendingRequest, Result, Work
 from dws.nodes.keys import RotatingKey
-from dws.nodes.leader_search import LeaderSearch
+from dws.nodes.leader_search import LeaderDiscovery
 from dws.nodes.observed import Observer, make_calls
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
@@ -76,7 +76,7 @@ class Runner(Dispatcher):
         place: str = "",
     ) -> None:
         directory = Directory(max_stale_s, place)
-        balancers = LeaderSearch(balancer, directory)
+        balancers = LeaderDiscovery(balancer, directory)
         self._owns_context = context is None
         self._context = context or make_context()
         self._readiness = readiness = Readiness()
@@ -87,7 +87,7 @@ class Runner(Dispatcher):
         if isinstance(key, RotatingKey):
             secure = key.secure
         # Calls must not reference this object: a cycle would keep it alive until garbage collection.
-        self._calls: Calls[Asked] = make_calls(
+        self._calls: Calls[PendingRequest] = make_calls(
             self._context, rng.getrandbits(63), partial(_socket_changed, readiness), observer,
             secure, readiness.used,
         )  # fmt: skip
@@ -143,7 +143,7 @@ class Runner(Dispatcher):
     def run(self, operation: Operation) -> Any:
         return complete(self.result(operation))
 
-    def has_company(self) -> bool:
+    def has_concurrent_calls(self) -> bool:
         return self._poller is not None or bool(self._followers)
 
     async def offload(self, function: Callable[..., Result], *arguments: Any) -> Result:
@@ -214,17 +214,17 @@ class Runner(Dispatcher):
             if self.closed:
                 return
             now = time.monotonic()
-            if now > self._look_at + _LONGEST_WAIT_S:
+            if now > self._silence_check_at + _LONGEST_WAIT_S:
                 # No thread was polling, so that time does not count as silence from the cluster.
-                self._look_at = now + self._patience_s
-            gather_at = self.gathering.wake_at() if self._has_gathered else inf
+                self._silence_check_at = now + self._silence_limit_s
+            gather_at = self.coalescer.wake_at() if self._has_coalesced else inf
             if now >= gather_at:
                 # Return without polling, because starting the operations may finish this thread's call.
-                self._begin_gathered(now)
+                self._start_coalesced(now)
                 return
             expiry = self._calls.requester.wake_at()
             wake_at = self._sleeps_until = min(
-                now + _LONGEST_WAIT_S, self._tick_at, self._look_at, gather_at,
+                now + _LONGEST_WAIT_S, self._tick_at, self._silence_check_at, gather_at,
                 inf if expiry is None else expiry,
             )  # fmt: skip
             found = self._readiness.ask()
@@ -247,7 +247,7 @@ class Runner(Dispatcher):
             _, _, endpoint = asked
             self._outstanding[endpoint] -= 1
             self._unanswered(asked, now)
-        self._mind_time(now)
+        self._run_timers(now)
 
     def _receive(self, socket: Any) -> bool:
         """Process a limited number of replies, and return True if the socket is drained.
@@ -278,25 +278,25 @@ class Runner(Dispatcher):
         if self._poller is not None and self._wake_at() < self._sleeps_until:
             self._wake_poller()
 
-    def _request(self, asked: Asked, message: Any, timeout_s: float, data: Any = None) -> None:
+    def _request(self, asked: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
         _, _, endpoint = asked
         self._outstanding[endpoint] += 1
         self._calls.call(endpoint, encode(message), asked, time.monotonic() + timeout_s, data)
         # A send can consume the edge-triggered event of a reply that the polling thread is waiting for.
         self._wake_poller()
 
-    def _hasten(self, endpoint: str) -> None:
+    def _expire_requests(self, endpoint: str) -> None:
         self._calls.requester.hasten(lambda asked: asked[2] == endpoint)
 
     def _drop(self, endpoint: str) -> None:
         self._calls.drop(endpoint)
 
-    def _look_for_refusal(self, look: Callable[[], NotAllowed | None]) -> None:
+    def _check_key_rejection(self, look: Callable[[], NotAllowed | None]) -> None:
         # Blocking under the lock is acceptable here, because no thread has had a reply for seconds.
         self._refused(look())
 
 
-def _drain_monitors(calls: Calls[Asked], lock: "threading.RLock", closing: threading.Event) -> None:
+def _drain_monitors(calls: Calls[PendingRequest], lock: "threading.RLock", closing: threading.Event) -> None:
     """Serve the monitors of an idle client, whose sockets would otherwise reconnect with an expired key."""
     while not closing.wait(_LONGEST_WAIT_S):
         with lock:

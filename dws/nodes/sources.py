@@ -37,7 +37,7 @@ class BytesSource:
         return self._data[offset : offset + length]
 
 
-class FedSource:
+class BufferedSource:
     """An upload source whose `read` raises BlockingIOError until `feed` has fetched the requested bytes.
 
     Callers of `read` must hold `lock`.
@@ -56,14 +56,14 @@ class FedSource:
         self._error: OSError | None = None
 
     @property
-    def is_hungry(self) -> bool:
+    def needs_data(self) -> bool:
         return self._end < self._wanted_end and not self._has_ended and self._error is None
 
     async def feed(self) -> None:
         """Fetch the bytes that `read` needs. An OSError is saved, and raised by `read` to fail the batch."""
         while True:
             with self._lock:
-                if not self.is_hungry:
+                if not self.needs_data:
                     return
                 offset, length = self._end, self._wanted_end - self._end
             try:
@@ -89,7 +89,7 @@ class FedSource:
             self._parts.clear()
             self._start, self._end, self._has_ended = offset, offset, False
         self._wanted_end = offset + length
-        if self.is_hungry:
+        if self.needs_data:
             raise BlockingIOError
         taken = []
         while self._parts and (left := self._wanted_end - self._start):

@@ -28,7 +28,7 @@ from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, SLOW_BYTES_S
 from dws.messages import Span
 from dws.nodes.dispatcher import Dispatcher
 from dws.nodes.results import OnProgress, Progress
-from dws.nodes.sources import BytesSource, FedSource, Fetch, SizedStream, checked_chunk, fetch_from
+from dws.nodes.sources import BufferedSource, BytesSource, Fetch, SizedStream, checked_chunk, fetch_from
 from patterns.pieces import Chunk
 
 Extra = Mapping[str, str] | Callable[[], Mapping[str, str]]
@@ -42,7 +42,7 @@ _READY_MAX: Final = 8
 _BYTES: Final = (bytes, bytearray, memoryview)
 
 
-class PageReader:
+class ChunkReader:
     """Reads one page chunk by chunk, for one caller at a time. Close it if you stop before the end."""
 
     def __init__(
@@ -64,7 +64,7 @@ class PageReader:
         return self._stream.page
 
     @property
-    def is_under_way(self) -> bool:
+    def is_in_progress(self) -> bool:
         return not self._stream.finished
 
     async def locate(self) -> None:
@@ -146,7 +146,7 @@ class BatchWriter:
         self.items = items
         self._runner = runner
         self._on_progress = on_progress
-        self._fed = items[0].source if isinstance(items[0].source, FedSource) else None
+        self._fed = items[0].source if isinstance(items[0].source, BufferedSource) else None
         known = sum(item.size for item in items) if all(item.size >= 0 for item in items) else None
         text = items[0].name if len(items) == 1 else f"{len(items)} pages"
         self.progress = progress = Progress(0, len(items), 0, known, 0, copies, text)
@@ -183,7 +183,7 @@ class BatchWriter:
 
     def needs_caller(self) -> bool:
         has_progress = bool(self._stored) or self.progress.bytes_done != self._reported_bytes
-        return self.operation.finished or has_progress or (self._fed is not None and self._fed.is_hungry)
+        return self.operation.finished or has_progress or (self._fed is not None and self._fed.needs_data)
 
     async def attend(self) -> bool:
         """Report progress and feed the source. Return True once the batch is stored, or raise its error."""
@@ -192,7 +192,7 @@ class BatchWriter:
         self._report_progress(self._on_progress or (lambda progress: None))
         if is_over:
             self._runner.raise_if_failed(self.operation)
-        elif self._fed is not None and self._fed.is_hungry:
+        elif self._fed is not None and self._fed.needs_data:
             await self._runner.during(self.operation, self._fed.feed())
             self._runner.nudge(self.operation)
         elif self._on_progress is not None:
@@ -216,7 +216,7 @@ def put_deadline(items: list[PutItem], timeout_s: float) -> float:
 
 
 async def items_of(
-    runner: Dispatcher, pages: Mapping[str, Any], files: ExitStack, *, has_end: bool
+    runner: Dispatcher, pages: Mapping[str, Any], files: ExitStack, *, has_expiry: bool
 ) -> list[PutItem]:
     """Convert the `pages` of a put into PutItems. Opened files are registered with `files`.
 
@@ -235,16 +235,16 @@ async def items_of(
                 return await runner.offload(lambda: os.pread(file.fileno(), length, offset))
 
             size = os.fstat(file.fileno()).st_size
-            digest = await _digest_of(fetch, size) if has_end else b""
-            return [PutItem(name, FedSource(fetch, runner.lock, rereadable=True), size, digest)]
+            digest = await _digest_of(fetch, size) if has_expiry else b""
+            return [PutItem(name, BufferedSource(fetch, runner.lock, rereadable=True), size, digest)]
         if not isinstance(source, (*_BYTES, Path, Span, list, tuple)):
             sized = source if isinstance(source, SizedStream) else SizedStream(source, -1)
-            fed = FedSource(_fetch_of(runner, name, sized.stream), runner.lock, rereadable=False)
+            fed = BufferedSource(_fetch_of(runner, name, sized.stream), runner.lock, rereadable=False)
             return [PutItem(name, fed, sized.size)]
     return await runner.offload(_read_whole, pages)
 
 
-def give_extra(item: PutItem, extra: Extra) -> None:
+def set_extra(item: PutItem, extra: Extra) -> None:
     """Set an item's user metadata. A function is called at once, or at the end of a one-time stream."""
     if not callable(extra):
         item.packed_extra = pack_extra(extra)

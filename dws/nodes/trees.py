@@ -80,7 +80,8 @@ class _Scanner:
         to the scan root: empty, or ending with a slash."""
         identity = info.st_dev, info.st_ino
         if identity in self._ancestors:
-            self._add_error(directory, f"link loop back to its parent {_display(self._ancestors[identity])}; exclude it")
+            parent = _display(self._ancestors[identity])
+            self._add_error(directory, f"is a link loop back to its parent {parent}; exclude it")
             return
         try:
             with os.scandir(directory) as entries:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.client.balancers import BACK_S, PING_S, Balancers
+from dws.client.balancers import DIRECT_RETRY_S, PING_S, Balancers
 from dws.client.operation import Directory
 from dws.messages import Error, List, Ping, Pong, Relay, encode
 
@@ -163,14 +163,14 @@ def test_the_direct_way_is_tried_again_and_again(
     assert balancers.looks_back(0.0) == []
     balancers.answered(B, leads(EPOCH), RELAYED_PING)
     assert balancers.looks_back(100.0) == [(A, Ping()), (B, Ping())]
-    assert balancers.looks_back(100.0 + BACK_S / 2) == []
+    assert balancers.looks_back(100.0 + DIRECT_RETRY_S / 2) == []
     balancers.answered(*answer, Ping())
     assert (balancers.asked, balancers.endpoint) == (asked, endpoint)
 
 
 def test_names_that_were_looked_up_take_the_place_of_the_given_ones() -> None:
     balancers = known(A)
-    balancers.know([B, C])
+    balancers.set_endpoints([B, C])
     assert (balancers.endpoint, balancers.others) == (A, [B, C])
     balancers.answered(A, stands_by(""))
     assert balancers.endpoint == B

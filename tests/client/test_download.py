@@ -46,7 +46,7 @@ def test_without_a_live_holder_it_waits_while_one_may_come_and_else_says_who_had
     assert hand.run().operation.result == ({"/a": b"x"}, [])
     library.pages["/a"], library.later = (1, b"x", []), [Later(0, 0.0, "web-3")]
     hand = read(library, "/a").run()
-    assert isinstance(hand.operation.error, errors.Unavailable) and "last on web-3" in text(hand)
+    assert isinstance(hand.operation.error, errors.Unavailable) and "last seen on web-3" in text(hand)
 
 
 @pytest.mark.parametrize("wrong", ["too few pages", "no holders", "an index out of range", "another message"])
@@ -105,7 +105,7 @@ def test_the_page_and_the_servers_that_gave_no_answer_are_named_at_the_deadline(
     hand.now += 0.6
     hand.operation.tick(hand.now)
     assert isinstance(hand.operation.error, errors.TimedOut)
-    assert text(hand) == "the deadline passed while /a was read: no answer from web-1, web-2"
+    assert text(hand) == "timed out reading /a: no answer from web-1, web-2"
 
 
 def test_a_call_is_repeated_until_it_is_answered() -> None:
@@ -140,7 +140,7 @@ def test_without_a_leader_the_error_says_why(operation: Operation) -> None:
     operation.answered(send.tag, error, b"", 0.0)
     operation.tick(5.0)
     assert isinstance(operation.error, errors.TimedOut)
-    assert str(operation.error) == "not in time: no majority of etcd answers"
+    assert str(operation.error) == "timed out: no majority of etcd answers"
 
 
 # -- small pages -----------------------------------------------------------------------

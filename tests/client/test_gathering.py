@@ -200,7 +200,7 @@ def test_the_names_of_one_call_are_in_one_lookup(program: Program) -> None:
     [
         (lambda store: store.pages.pop("/c"), NotFound, "no such page: /c"),
         (lambda store: store.silent.add(2), Unavailable, "no answer from web-2 for /c"),
-        (lambda store: store.empty.add(2), Unavailable, "not held by web-2 for /c"),
+        (lambda store: store.empty.add(2), Unavailable, "no copy on web-2 for /c"),
         (lambda store: store.lying.add(2), IntegrityError, "wrong digest: /c from web-2"),
         (lambda store: store.later.append(Later(0, 0.0, "")), Unavailable, "/c: no live server"),
         (lambda store: store.later.append(Later(0, 0.3, "")), Unavailable, "not in sync"),
@@ -394,7 +394,7 @@ def test_what_waits_is_bounded(
 ) -> None:
     monkeypatch.setattr(bounds, bound, value)
     first, _ = program.put("/x"), program.put("/y")
-    with pytest.raises(TryAgain, match="the bound"):
+    with pytest.raises(TryAgain, match="too many pending"):
         program.put("/z")
     program.leave(first)
     program.put("/z")

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from dws.client.locations import Asked, Found, Locations
+from dws.client.locations import Found, Locations, LookupStart
 from dws.errors import ConfigError
 
 STALE_S = 10.0
@@ -164,7 +164,7 @@ class Cluster:
         self.changes = 0
         self.seen = dict.fromkeys(self.NAMES, 0)
         """Name → the place in `ever` of the newest version that this client has seen."""
-        self.lookups: list[tuple[Asked, list[str], list[int] | None]] = []
+        self.lookups: list[tuple[LookupStart, list[str], list[int] | None]] = []
         self.reused = 0
 
     def change(self, name: str) -> None:

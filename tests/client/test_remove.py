@@ -71,7 +71,7 @@ def test_a_removal_that_was_put_off_until_its_deadline_says_by_what() -> None:
     hand.wait(1.1)
     hand.answer(Abort, Outcome("never", 0, 0, 0, text="no such batch"))
     assert hand.error is errors.NeverStored
-    assert str(hand.operation.error) == "no such batch; last refused since nobody has vouched for the catalog"
+    assert str(hand.operation.error) == "no such batch; last error: nobody has vouched for the catalog"
 
 
 def test_a_removal_that_nobody_waits_for_any_more_is_not_sent() -> None:

@@ -42,7 +42,7 @@ class Stocked(Cluster):
         client = self.clients[0]
         for number, server in self.balancer.machine.members.by_number.items():
             if primary is not None and server.name != primary.name:
-                client.directory.complain(number, self.now)
+                client.directory.penalize(number, self.now)
         put = PutBatch(client.directory, self.now + 30, lambda: self.rng_work.randbytes(16), [*items], copies)
         client.run(put, lambda _: None)
         return put
@@ -176,7 +176,7 @@ def test_a_server_of_an_earlier_release_is_named(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("dws.webserver.following.LEVEL", 1)
     cluster = Stocked()
     error = cluster.finish(cluster.begin(cluster.spans(WHOLE), primary=cluster.other))
-    assert isinstance(error, Refused) and f"{cluster.other.name} is of an earlier release" in str(error)
+    assert isinstance(error, Refused) and f"{cluster.other.name} runs an older dws version" in str(error)
 
 
 def test_a_put_fails_if_the_disks_of_its_backups_fill_up() -> None:

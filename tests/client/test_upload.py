@@ -8,7 +8,7 @@ from blake3 import blake3
 from dws import errors
 from dws.client.operation import Directory
 from dws.client.outbox import PutItem
-from dws.client.upload import PutBatch, RemovePages, Stored
+from dws.client.upload import BatchResult, PutBatch, RemovePages
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import (
     ABSENT,
@@ -65,7 +65,7 @@ def test_a_put_asks_reserves_stages_commits_and_awaits() -> None:
     hand.outcome("open", stored=1)
     assert hand.kinds() == ["Await"] and not hand.operation.finished
     hand.outcome("visible", stored=2)
-    assert hand.operation.result == Stored(VERSION, [], 2)
+    assert hand.operation.result == BatchResult(VERSION, [], 2)
 
 
 def test_pages_that_the_cluster_has_are_not_sent() -> None:
@@ -82,7 +82,7 @@ def test_a_batch_of_nothing_new_only_awaits() -> None:
     hand.place(primary=None, skip=(0,))
     assert hand.kinds() == ["Await"]
     hand.outcome("visible", stored=2)
-    assert hand.operation.result == Stored(VERSION, ["/a"], 2)
+    assert hand.operation.result == BatchResult(VERSION, ["/a"], 2)
 
 
 def test_who_watches_is_told_of_bytes_and_copies() -> None:
@@ -212,7 +212,7 @@ def test_at_its_deadline_a_put_is_aborted_and_tells_what_became_of_it(last_word:
     assert not hand.operation.finished and "Abort" in hand.kinds()
     hand.answer(Abort, Outcome(last_word, VERSION, 2, 2))
     assert hand.operation.finished
-    assert (hand.error is ends_as) if ends_as else hand.operation.result == Stored(VERSION, [], 2)
+    assert (hand.error is ends_as) if ends_as else hand.operation.result == BatchResult(VERSION, [], 2)
 
 
 def test_an_abort_without_an_answer_is_repeated_and_then_the_outcome_is_unknown() -> None:
@@ -363,7 +363,7 @@ def test_a_conflict_of_a_skip_alone_reserves_again() -> None:
     hand.place(skip=())
     assert len(hand.ids) == 2 and hand.next(Stage).data == b"samenew"
     hand.outcome("visible", stored=2)
-    assert hand.operation.result == Stored(VERSION, [], 2)
+    assert hand.operation.result == BatchResult(VERSION, [], 2)
 
 
 def test_a_conflict_of_a_skip_and_a_condition_is_raised() -> None:
@@ -506,7 +506,7 @@ def test_a_source_that_changes_its_size_while_it_is_read_fails_the_put(size: int
         if hand.operation.finished:
             break
         hand.stage()
-    assert "changed its size" in str(hand.operation.error)
+    assert "changed size" in str(hand.operation.error)
     assert "Commit" not in hand.kinds()
 
 
@@ -539,7 +539,7 @@ def test_a_small_batch_goes_to_all_its_servers_in_one_message_each() -> None:
         assert send.message.with_bytes and send.message.incarnation == server.incarnation
     hand.answer(Commit, Committed(1))
     hand.outcome("visible", stored=2)
-    assert hand.operation.result == Stored(VERSION, [], 2)
+    assert hand.operation.result == BatchResult(VERSION, [], 2)
 
 
 @pytest.mark.parametrize("code", LATE)
@@ -549,7 +549,7 @@ def test_what_a_backup_says_of_a_small_batch_is_no_concern_of_the_clients(code: 
     assert hand.operation.answered(backup.tag, Error(code, "no", 0.1), None, hand.now) == []
     assert hand.operation.unanswered(backup.tag, hand.now) == []
     hand.outcome("visible", stored=2)
-    assert hand.operation.result == Stored(VERSION, [], 2)
+    assert hand.operation.result == BatchResult(VERSION, [], 2)
 
 
 @pytest.mark.parametrize("code", ["try-again", "not-held"])
@@ -581,7 +581,7 @@ def test_a_source_that_cannot_be_read_twice_is_not_sent_twice() -> None:
 
 def test_a_small_page_that_changes_its_size_fails_the_put() -> None:
     hand = direct(PutItem("/a", Source(b"longer"), 5))
-    assert "changed its size" in str(hand.operation.error) and "Commit" not in hand.kinds()
+    assert "changed size" in str(hand.operation.error) and "Commit" not in hand.kinds()
 
 
 def test_the_epoch_is_asked_for_once() -> None:
@@ -605,14 +605,14 @@ def reserves(hand: Hand) -> list[list[int]]:
 
 def test_the_next_put_avoids_who_did_not_answer_this_client() -> None:
     hand = Hand(PutBatch, [item("/a")], 2)
-    hand.directory.complain(PRIMARY.number, hand.now)
+    hand.directory.penalize(PRIMARY.number, hand.now)
     hand.answer(Ping, Pong("balancer", 0, 3))
     assert reserves(hand) == [[PRIMARY.number]]
 
 
 def test_where_nobody_else_is_left_it_is_no_wish_any_more() -> None:
     hand = Hand(PutBatch, [item("/a")], 2)
-    hand.directory.complain(PRIMARY.number, hand.now)
+    hand.directory.penalize(PRIMARY.number, hand.now)
     hand.answer(Ping, Pong("balancer", 0, 3))
     hand.answer(Reserve, Error("try-again", "the servers that have room are the ones to avoid", 0.1))
     hand.wait(0.2)
@@ -633,14 +633,14 @@ def test_a_server_that_others_made_up_for_in_a_small_put_is_avoided() -> None:
 def test_whoever_fails_again_and_again_is_avoided_for_longer_with_a_bound() -> None:
     directory, now, lengths = Directory(), 100.0, []
     for _ in range(8):
-        directory.complain(1, now)
-        directory.complain(1, now + 0.5)  # what was under way
+        directory.penalize(1, now)
+        directory.penalize(1, now + 0.5)  # what was under way
         began = now
         while directory.avoid(now):
             now += 0.5
         lengths.append(now - began)
     assert lengths == [2, 4, 8, 16, 32, 60, 60, 60]
-    directory.complain(1, now + 61)
+    directory.penalize(1, now + 61)
     assert not directory.avoid(now + 64), "that was long ago"
 
 

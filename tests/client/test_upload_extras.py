@@ -28,4 +28,4 @@ def test_a_node_that_is_too_old_is_named(is_late: bool, balancer: int, primary: 
     assert ("Commit" in hand.kinds()) == (not named)
     if named:
         assert hand.error is Refused and hand.kinds() == ["Abort"]
-        assert str(hand.operation.error).startswith(f"{named} is of an earlier release")
+        assert str(hand.operation.error).startswith(f"{named} runs an older dws version")

@@ -23,8 +23,8 @@ WRONG: list[tuple[Callable[[Any], Any], str]] = [
     (lambda client: client.download(5, Path("file")), "name: .* not int"),
     (lambda client: client.put({"/a": "text"}), "pages.'/a'.: expected bytes, .* not str"),
     (lambda client: client.put({"/a": io.StringIO("text")}), "binary stream, not StringIO"),
-    (lambda client: client.put({"/a": AsyncMock()}), "has to be awaited: use dws.connect_async"),
-    (lambda client: client.download("/a", AsyncMock()), "target: .* has to be awaited"),
+    (lambda client: client.put({"/a": AsyncMock()}), "is asynchronous; use dws.connect_async"),
+    (lambda client: client.download("/a", AsyncMock()), "target: .* is asynchronous"),
     (lambda client: client.put({5: b""}), "name: .* not int"),
     (lambda client: client.put(["/a"]), "pages: expected a mapping .* not list"),
     (lambda client: client.upload("site"), "directory: expected a pathlib.Path, not str"),
@@ -71,7 +71,7 @@ def test_an_entry_for_a_page_outside_the_call_is_refused(
         async with dws.connect_async(silent) as client:
             await call(client)
 
-    message = f"{argument}: '/lock' is no page of this call"
+    message = f"{argument}: '/lock' is not a page of this call"
     with dws.connect(silent) as client, pytest.raises(dws.ConfigError, match=message):
         call(client)
     with pytest.raises(dws.ConfigError, match=message):

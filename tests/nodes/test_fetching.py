@@ -11,8 +11,8 @@ from dws.client.operation import Directory, Send
 from dws.errors import DwsError
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Digests, Locate, Read, encode
-from dws.nodes.fetching import Fetching, Reader
-from dws.nodes.leader_search import LeaderSearch
+from dws.nodes.fetching import Fetching, RangeReader
+from dws.nodes.leader_search import LeaderDiscovery
 from dws.nodes.loop_runner import LoopRunner
 from tests.client.download_by_hand import LARGE, SERVERS, Library, near
 
@@ -37,7 +37,7 @@ class Calls:
         self.asked: list[Any] = []
         self.loop = asyncio.get_running_loop()
         self.directory = near(Directory())
-        self.balancers = LeaderSearch("tcp://127.0.0.1:1", self.directory)
+        self.balancers = LeaderDiscovery("tcp://127.0.0.1:1", self.directory)
 
     def send_once(self, endpoint: str, message: Any, timeout_s: float, replied: Any, data: None) -> None:
         self.asked.append(message)
@@ -51,7 +51,7 @@ class Calls:
 
 
 class Runner(LoopRunner):
-    def _look_for_refusal(self, look: Any) -> None:
+    def _check_key_rejection(self, look: Any) -> None:
         """There is no balancer to connect to."""
 
 
@@ -65,7 +65,7 @@ def fetching(library: Library) -> tuple[Fetching, Calls, Page]:
     return made, calls, Page("/a", *answer[0].pages[0])
 
 
-async def rest_of(reader: Reader) -> bytes:
+async def rest_of(reader: RangeReader) -> bytes:
     parts = []
     while part := await reader.next():
         parts.append(part)
@@ -124,7 +124,7 @@ def test_a_holder_that_fails_is_left_once_for_all(fault: str) -> None:
 
 
 def test_a_page_that_nobody_has_is_an_error_to_all_who_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.nodes.fetching._PATIENCE_S", 0.1)
+    monkeypatch.setattr("dws.nodes.fetching._TIMEOUT_S", 0.1)
 
     async def play() -> None:
         library = Library(a=(LARGE, [1]))

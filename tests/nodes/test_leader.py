@@ -59,14 +59,14 @@ def test_a_leader_that_cannot_be_reached_is_asked_by_way_of_one_that_reaches_it(
 
 def test_without_a_leader_the_error_says_so() -> None:
     with AnyBalancer(None) as dead, AnyBalancer(dead.endpoint) as standby:
-        with pytest.raises(errors.Unreachable, match=f"no balancer leads at {dead.endpoint}"):
+        with pytest.raises(errors.Unreachable, match=f"no leading balancer at {dead.endpoint}"):
             ping(dead.endpoint, standby.endpoint, timeout_s=1.0)
         with pytest.raises(errors.Unreachable, match=f"no answer from {dead.endpoint}, tcp://127.0.0.1:9"):
             ping(dead.endpoint, "tcp://127.0.0.1:9", timeout_s=0.5)
 
 
 def test_without_a_leader_the_error_says_what_the_others_say() -> None:
-    said = pytest.raises(errors.Unreachable, match="; one of them says: this balancer stands by")
+    said = pytest.raises(errors.Unreachable, match="; a standby balancer reports: this balancer stands by")
     with AnyBalancer(None) as dead, AnyBalancer("") as standby, said:
         ping(dead.endpoint, standby.endpoint, timeout_s=1.0)
 

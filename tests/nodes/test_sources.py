@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.nodes.runner import complete
-from dws.nodes.sources import FedSource, fetch_from
+from dws.nodes.sources import BufferedSource, fetch_from
 
 CHUNK_MAX_BYTES = 9
 
 
-def read(source: FedSource, offset: int, length: int) -> bytes:
+def read(source: BufferedSource, offset: int, length: int) -> bytes:
     try:
         return source.read(offset, length)
     except BlockingIOError:
@@ -29,7 +29,7 @@ def test_chunks_of_any_sizes_become_pieces_of_one(chunks: list[bytes], length: i
             pulled.extend(chunk)
             yield chunk
 
-    source = FedSource(fetch_from(stream(), "/a"), nullcontext(), rereadable=False)
+    source = BufferedSource(fetch_from(stream(), "/a"), nullcontext(), rereadable=False)
     for offset in range(0, len(whole) + 1, length):
         assert read(source, offset, length) == whole[offset : offset + length]
         assert len(pulled) < offset + length + CHUNK_MAX_BYTES
@@ -40,6 +40,6 @@ def test_a_file_is_read_wherever_it_is_asked(whole: bytes, reads: list[tuple[int
     async def fetch(offset: int, length: int) -> bytes:
         return whole[offset : offset + min(length, 3)]
 
-    source = FedSource(fetch, nullcontext(), rereadable=True)
+    source = BufferedSource(fetch, nullcontext(), rereadable=True)
     for offset, length in reads:
         assert read(source, offset, length) == whole[offset : offset + length]

@@ -62,10 +62,10 @@ def test_links_that_lead_back_or_nowhere_are_named(tmp_path: Path) -> None:
         names(tmp_path / "site", follow_links=True)
     lines = [line.strip() for line in str(caught.value).replace(f"{tmp_path}/", "").splitlines()[1:]]
     assert lines == [
-        "site/a/b/up: leads back to site, which it lies in; exclude it",
-        "site/a/same: leads back to site/a, which it lies in; exclude it",
-        "site/gone: is a symbolic link that leads nowhere: No such file or directory",
-        "site/itself: is a symbolic link that leads nowhere: Too many levels of symbolic links",
+        "site/a/b/up: is a link loop back to its parent site; exclude it",
+        "site/a/same: is a link loop back to its parent site/a; exclude it",
+        "site/gone: is a broken symbolic link: No such file or directory",
+        "site/itself: is a broken symbolic link: Too many levels of symbolic links",
     ]
     assert names(tmp_path / "site", "up", "same", "gone", "itself", follow_links=True) == ["/a/b/page"]
 
@@ -133,6 +133,6 @@ def test_what_must_not_be_read_is_listed_with_the_rest(
         names(tmp_path)
     assert [line.strip() for line in str(caught.value).splitlines()[1:]] == [
         f"{tmp_path}/private: cannot be listed: Permission denied",
-        f"{tmp_path}/secret: must not be read by you",
+        f"{tmp_path}/secret: is not readable: permission denied",
     ]
     assert names(tmp_path, "private", "/secret") == ["/file", "/open/page"]
