@@ -1,7 +1,7 @@
 """Client-side tracking of which balancer is the leader, and of a relay if the leader is unreachable.
 
 Send each request to `asked`, in the form that `wrapped` returns. Once that balancer has been silent for
-SILENT_S, send `probes` every PROBE_INTERVAL_S. Pass their replies to `answered`, and also any other Error
+SILENT_S, send `probes` every PROBE_S. Pass their replies to `answered`, and also any other Error
 that names a leader or says that there is none.
 
 A silent balancer may be busy or waiting on purpose. So the client switches only to a balancer that claims
