@@ -61,7 +61,6 @@ class Balancers:
         return self.relay or self.endpoint
 
     def wrapped(self, request: Any, timeout_s: float) -> Any:
-        """Return the request, wrapped in a Relay message if a relay is in use."""
         return Relay(encode(request), max(0.0, timeout_s)) if self.relay else request
 
     @property

@@ -191,7 +191,6 @@ class ReadPages(LocatePages):
         """Maps the serial number of each in-flight Fetch request to its server and pages."""
         self._serial = 0
         self._readings: dict[str, tuple[Page, PageReading]] = {}
-        """The pages that are being read in pieces, by name."""
         self.sources: dict[int, int] = {}
         """The number of pages that each server delivered."""
 
@@ -397,7 +396,7 @@ class ReadPages(LocatePages):
                 self._readings[page.name][1].lost()
                 left = self._sources.get(server)
                 if left is not None and left.pages and left.pages[0] is page:
-                    # Some of it had yet to be asked for there.
+                    # Part of the page was still queued for the failed server.
                     left.pages.popleft()
             self._enqueue(page)
         return self._advance(now)

@@ -63,7 +63,6 @@ class _LookupQueue:
         self._waiting: deque[ReadCaller] = deque()
         self._latest_at = inf
         self._sent: list[SharedRead | SharedStat] = []
-        """The most recent lookups."""
         self._sent_at = -inf
 
     def offer(self, reader: ReadCaller) -> None:
@@ -116,7 +115,6 @@ class Gathering:
         self._reads = _LookupQueue(self._read)
         self._stats = _LookupQueue(partial(SharedStat, directory))
         self._maybe_cached: list[ReadCaller] = []
-        """Readers whose page locations may be cached."""
         self._write_queue = WriteQueue()
         self._puts: dict[tuple[int, float], PutBatcher[PutCaller]] = {}
         """One batcher per (copies, keep_s), because all pages of a batch share these settings."""

@@ -88,7 +88,6 @@ class Lease:
             self._absent.popitem(last=False)
 
     def forget(self, names: Collection[str]) -> None:
-        """Remove these pages from the cache, so that the next read looks them up."""
         self.locations.forget(names)
         for name in names:
             self._absent.pop(name, None)

@@ -161,7 +161,6 @@ class Locations:
         return len(self._known)
 
     def check(self) -> None:
-        """Assert the cache's invariants. Used by tests and the simulator."""
         assert len(self._known) <= self._pages_max and self._bytes <= self._bytes_max
         assert self._bytes == sum(_size(name, location) for name, location in self._known.items())
 

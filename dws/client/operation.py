@@ -204,7 +204,7 @@ class Operation:
 
     @property
     def waits_for_caller(self) -> bool:
-        """True while blocked until the caller supplies or consumes data. The caller must then `tick`."""
+        """True while waiting for the caller to supply or consume data, which does not count as silence."""
         return False
 
     def wake_at(self) -> float:

@@ -208,6 +208,5 @@ class Outbox:
         return True
 
     def check(self) -> None:
-        """Assert that the resend queue holds only unacknowledged messages, each once."""
         assert set(self._resend) <= set(self._sent)
         assert len(set(self._resend)) == len(self._resend)

@@ -266,7 +266,6 @@ class Decided(Operation):
         return self.abort()
 
     def abort(self) -> list[Send]:
-        """Return the requests that abort the batch."""
         return [self.to_balancer(Abort(self._batch), ("abort", self._attempt))] if self._epoch else []
 
     def _take_abort_reply(self, error: DwsError, message: Any, now: float) -> list[Send]:

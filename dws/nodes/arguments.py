@@ -76,7 +76,7 @@ def _check_spans(what: str, spans: Sequence[Any]) -> None:
         raise OverBound(f"{what}: a page must have 1 to {SPANS_MAX:,} spans, got {len(spans):,}")
     for span in spans:
         if not isinstance(span, Span):
-            raise TypeError(f"{what}: expected a list of dws.Span, not of {_kind(span)}")
+            raise TypeError(f"{what}: expected a list of dws.Span, but it contains {_kind(span)}")
         check_is_name(span.name)
         check_name(span.name)
         if any(type(number) is not int for number in (span.version, span.start, span.end)):

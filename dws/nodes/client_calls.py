@@ -440,9 +440,9 @@ class ClientCalls(ClientState):
     ) -> RemoveResult:
         """Remove pages, and return the number that existed. A missing page is not an error.
 
-        Each group of 1,000 names is removed atomically, and `_headers` files are removed last. `conditions`,
-        `timeout_s` and `is_wanted` work as in `put`. Raises Conflict if a condition fails, and ConfigError if
-        `conditions` has a name that is not in `names`.
+        Each group of 1,000 names is removed atomically, and `_headers` files go last. `conditions` and
+        `is_wanted` work as in `put`, and `timeout_s` applies to each group. Raises Conflict if a condition
+        fails, and ConfigError if `conditions` has a name that is not in `names`.
         """
         removed = 0
         unique = removal_order(dict.fromkeys(checked_names(names)))

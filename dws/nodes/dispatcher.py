@@ -327,7 +327,6 @@ class Dispatcher(ABC):
             self._advance(operation, operation.unanswered(tag, now))
 
     def hoped_until(self, asked: PendingRequest) -> float:
-        """Return the extended deadline of a timed-out request, or 0 if it has none."""
         operation, tag, _ = asked
         return operation.hoped_until(tag) if operation in self._running else 0.0
 

@@ -132,7 +132,6 @@ class Lookups:
                 raise
 
     async def ask(self, message: Any) -> Any:
-        """Send any other request to the balancer and return its reply."""
         return await self._calls.ask(self._balancer, message, self._calls.patience_s)
 
     async def status(self) -> ClusterStatus:

@@ -57,7 +57,6 @@ class LoopCalls:
             self._context, first_id, self._socket_changed, observer, secure, pending_max=pending_max
         )
         self.expired = 0
-        """The number of requests that timed out."""
         self._scheduled: set[zmq.Socket[bytes]] = set()
         self._receiving: zmq.Socket[bytes] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -113,7 +112,6 @@ class LoopCalls:
         return future
 
     def drop(self, endpoint: str) -> None:
-        """Close the connection to an endpoint that no longer exists."""
         self._calls.drop(endpoint)
 
     def close(self) -> None:

@@ -128,7 +128,6 @@ class ReleaseBlobs:
         return {part async for data in self._read(manifests) for part in releases.read_manifest(data).parts}
 
     async def _files(self, parts: Iterable[bytes]) -> AsyncIterator[tuple[str, File]]:
-        """Yield (path, file) for every file in these manifest parts."""
         async for data in self._read(parts):
             for entry in releases.read_part(data).items():
                 yield entry

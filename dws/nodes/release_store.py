@@ -170,7 +170,8 @@ class ReleaseStore:
         before, _ = await self._state()
         lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)
         if lacking:
-            return Answer(lacking=list(lacking), may_adopt=not before.hides_pages and await self._has_pages())
+            may_adopt = not before.hides_pages and await self._has_pages()
+            return Answer(lacking=list(lacking), may_adopt=may_adopt)
         now = time.time()
         new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
         earlier = None if before.shown else await self._ordinary_pages(now)
@@ -235,7 +236,9 @@ class ReleaseStore:
             return State(), ABSENT
         return releases.read_state(await self._client.get(record.name)), record.version
 
-    async def _change(self, change: Callable[[State], State], fence: dict[str, int] | None = None) -> State:
+    async def _change(
+        self, change: Callable[[State], State], fence: dict[str, int] | None = None
+    ) -> State:
         before, version = await self._state()
         state, name, fence = change(before), state_name(self._site), fence or {}
         if state.hides_pages and not before.hides_pages:

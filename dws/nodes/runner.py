@@ -208,8 +208,7 @@ class Runner(Dispatcher):
             self._waiters.remove(works)
 
     def pump(self) -> None:
-        """Poll the sockets once, and deliver replies and timeouts. Only one thread at a time may call this.
-        """
+        """Poll the sockets once, and deliver replies and timeouts. Call from one thread at a time."""
         with self.lock:
             if self.closed:
                 return

@@ -169,7 +169,6 @@ class BatchWriter:
         )  # fmt: skip
 
     async def run(self) -> None:
-        """Upload the batch, and return when it is stored."""
         runner, operation = self._runner, self.operation
         if self._fed is None and self._on_progress is None:
             await runner.result(operation)

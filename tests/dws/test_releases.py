@@ -45,7 +45,7 @@ def test_what_is_shown_and_kept(story: str, shown: int, kept: list[int], step_s:
 
 @pytest.mark.parametrize(
     ("story", "why"),
-    [("a <", "no previous release"), ("a b? <2", "preview"), ("a b <", "available releases: 2"), ("a 7", "available releases: 1")],
+    [("a <", "no previous"), ("a b? <2", "preview"), ("a b <", "releases: 2"), ("a 7", "releases: 1")],
 )
 def test_what_cannot_be_shown(story: str, why: str) -> None:
     with pytest.raises(Refused, match=why):
@@ -95,7 +95,8 @@ def test_format_1_stays_as_it_is() -> None:
     part = b"\x81\xa2/a\x92\xc4\x20" + bytes(32) + b"\x05"
     manifest = b"\x81\xa5parts\x91\xc4\x20" + blake3(part).digest()
     assert list(releases.pack_manifest({"/a": File(bytes(32), 5)})[1].values()) == [manifest, part]
-    assert releases.ReleaseManifest(tuple(bytes([each]) for each in range(256))).part_of("123456789") == b"\x26"
+    parts = tuple(bytes([each]) for each in range(256))
+    assert releases.ReleaseManifest(parts).part_of("123456789") == b"\x26"
     release = {
         "number": 2, "manifest": b"m", "secret": "s", "made_at": 1.0, "by": "al", "files": 3, "size_bytes": 4,
         "shown_at": 5.0, "grace_until": 6.0, "previous": 1, "is_retired": True,
