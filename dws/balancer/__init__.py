@@ -1,9 +1,8 @@
-"""The balancer: where pages are, what is visible, which server to choose, what to repair. Pure.
+"""The balancer (metadata server): tracks page versions and replicas, picks servers and schedules repair.
 
-Start with balancer.py, which hands each event to the part that it concerns. A put
-is decided in batches.py, a reader's server is chosen in policy.py, what a server's
-state allows is in membership.py, and lost copies are made again in repair.py.
-What it does, told step by step without code: tests/balancer/transcripts/.
+The package does no I/O. Start with balancer.py, which dispatches each event to a component. Writes are
+committed in requests/, server states are tracked in members/, and lost replicas are restored in replication/.
+For step-by-step examples without code, see tests/balancer/transcripts/.
 """
 
 from dws.balancer.balancer import TICK_S, Balancer

@@ -1,13 +1,10 @@
-"""The leader's decisions on their way into the log that balancers share.
+"""Appends the leader's decisions to the shared log in etcd, several decisions per transaction.
 
-What lives here: groups of decisions, one transaction each, and what its answer means. What must not: which
-balancer leads (succession.py).
-
-Guarantees
-  - An entry is in the log once, at the next free position, and only if this balancer leads at that moment:
-    the transaction that puts it says so.
-  - A transaction without an answer is asked again as it was, of another member of the store if that was just
-    late: the first answer counts. Whether it had taken effect is read from the log, never guessed.
+Guarantees:
+  - Each entry is written once, at the next free position, and only while this balancer is the leader. The
+    transaction that writes the entry checks these conditions.
+  - A transaction without a response is retried unchanged, on another etcd member if the first is slow, and
+    the first response counts. Whether an attempt took effect is read from the log, never guessed.
 """
 
 from collections import deque
@@ -22,13 +19,14 @@ from dws.messages import encode
 from dws.stores.interface import Decision, Entry, Position, Step
 from dws.stores.shared_log import Has, Put, Read, Transacted, Transaction
 
-#: Of one entry, about, if it has more than one decision. One decision alone may have more: a thousand names.
+#: The approximate size limit of a log entry. Further decisions go into the next entry. A single decision,
+#: which can have a thousand page names, may exceed the limit.
 GROUP_BYTES: Final = 256 << 10
-#: Entries that are in the log and not yet in the own catalog.
+#: The maximum number of entries that are in the log but not yet in the local catalog.
 AHEAD_MAX: Final = 4
-#: etcd itself gives up what it cannot write for so long.
+#: etcd itself abandons a write after this long.
 _ANSWER_S: Final = 5.0
-#: Until the same is asked a second time, while the first may still be answered.
+#: The delay before a transaction is sent a second time while the first attempt is still pending.
 _LATE_S: Final = 2.0
 _TRIES_MAX: Final = 2
 _AGAIN_S: Final = 0.05
@@ -36,7 +34,7 @@ _FULL_AGAIN_S: Final = 1.0
 
 
 class Appended(Purpose, frozen=True):
-    """What becomes of an entry."""
+    """Tags the transaction that appends the log entry with this number."""
 
     number: int
 
@@ -47,7 +45,7 @@ class _Group(Struct):
 
 
 class Appending:
-    """leader: this balancer's own word that it leads, as it is in the shared store."""
+    """The leader's writer for the shared log. `leader` is this balancer's value of the `leader` key."""
 
     def __init__(self, lane: int, leader: bytes, start: Entry, position: Position) -> None:
         self._lane = lane
@@ -57,7 +55,7 @@ class Appending:
         self._waiting: deque[tuple[Decision, int]] = deque()
         self._group: _Group | None = None
         self._tries = 0
-        """Of the group, without an answer so far."""
+        """The number of attempts in flight for the current entry."""
         self._again_at = 0.0
         self._ahead = 0
         self._owed_since = 0.0
@@ -70,14 +68,14 @@ class Appending:
         self._owed_since = now
 
     def owed_s(self, now: float) -> float:
-        """How long the own catalog has owed an entry."""
+        """Return how long the local catalog has been behind the log without making progress."""
         return now - self._owed_since if self._ahead else 0.0
 
     def wake_at(self) -> float | None:
         return self._again_at if self._group is not None and self._tries < _TRIES_MAX else None
 
     def poll(self, now: float) -> Effects:
-        """The next group, if none is on its way."""
+        """Send the next log entry if none is in flight, or retry the current entry if a retry is due."""
         if self._tries == _TRIES_MAX or now < self._again_at:
             return []
         if self._group is None:
@@ -109,12 +107,12 @@ class Appending:
         return _Group(next_step(self._position, entry, value), value)
 
     def answered(self, number: int, answer: Transacted, now: float) -> Effects | None:
-        """None: this balancer does not lead any more, and the decisions that wait are none."""
+        """Handle an append's response. Return None if leadership is lost, which voids queued decisions."""
         group = self._group
         if group is None or group.step.position.number != number:
-            return []  # another try was faster
+            return []  # another attempt finished first
         if not answer.done:
-            # An earlier try of the same may have taken effect, even if another balancer leads since.
+            # An earlier attempt may have succeeded, even if another balancer has become leader since.
             (found,) = answer.found
             if not found or found[0].value != group.value:
                 return None
@@ -128,10 +126,10 @@ class Appending:
         return [TakeIn([group.step]), *self.poll(now)]
 
     def unanswered(self, number: int, is_refused: bool, now: float) -> Effects:
-        """It is asked again. is_refused: nothing was done, since the store has no room, say."""
+        """Schedule a retry of a failed append. `is_refused` means etcd rejected it, e.g. when full."""
         if self._group is not None and self._group.step.position.number == number:
             self._tries -= 1
-            # Where nothing listens the next answer comes as soon.
+            # Wait before retrying, because a refused connection fails immediately.
             self._again_at = now + (_FULL_AGAIN_S if is_refused else _AGAIN_S)
         return []
 

@@ -1,12 +1,9 @@
-"""The balancer: routes events to its parts.
+"""The balancer's top-level state machine, which dispatches events to its components and does no I/O.
 
-What lives here: which part hears of what, in which order. What must not:
-sockets, threads, clocks, disks; nor rules, which belong to the parts.
-
-    effects = balancer.handle(event, now)    never blocks, never sleeps
-    balancer.wake_at()                       when it wants a Tick at the latest
-    reply = balancer.locate(request, now)    lookup.py's plain method: no object per hop
-    balancer.check()                         invariants
+    effects = balancer.handle(event, now)    never blocks or sleeps
+    balancer.wake_at()                       the latest time for the next Tick
+    reply = balancer.locate(request, now)    a direct call, so lookups allocate no events or effects
+    balancer.check()                         asserts the invariants
 """
 
 from collections import Counter
@@ -96,13 +93,16 @@ from dws.messages import (
 )
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
 
-#: The longest time between two ticks: silence is judged at this grain.
+#: The maximum time between two ticks, and therefore the resolution of all timeouts.
 TICK_S: Final = 0.1
 
 
 class Balancer:
-    """head, records, outcome_of, knows_start: the opened catalog store (a CatalogStore). Of a balancer that
-    stood by before, what it knows is there already, in place of records."""
+    """The state machine of an active balancer.
+
+    `head`, `records`, `outcome_of` and `knows_start` come from the open CatalogStore. A standby that becomes
+    the leader passes its in-memory state as `records`.
+    """
 
     def __init__(
         self,
@@ -118,14 +118,14 @@ class Balancer:
         self._knows_start = knows_start
         self._config = config
         self.rng = Random(rng.getrandbits(64))
-        """Of lookups alone, so that how many there were decides nothing else: a recording leaves them out."""
+        """Used only by lookups. Recordings omit lookups, so they must not affect other random choices."""
         self.counters: Counter[str] = Counter()
         self.counted_elsewhere: Mapping[str, Mapping[str, int]] = {}
-        """Where → what the shell's sockets counted, for reports."""
+        """Socket counters of the I/O layer, by source, for status reports."""
         self.standing: Callable[[], tuple[list[BalancerStatus], str]] = lambda: ([], "")
-        """Of several balancers each, and what is wrong with their log, for reports."""
+        """Returns the status of each HA balancer and any problem with their log, for status reports."""
         self.apps: Callable[[float], list[AppStatus]] = lambda now: []
-        """The processes of apps, for reports."""
+        """Returns the status of all app processes, for status reports."""
         warm = records if isinstance(records, Warm) else Warm(Catalog(records), {})
         self.catalog = warm.catalog
         self.loads = Loads(config)
@@ -135,7 +135,7 @@ class Balancer:
         self.decisions = Decisions(head)
         self.leases = Leases(head, config.lease_s, self.counters)
         self.inherits_leases = head.epoch > 1 and config.lease_s > 0
-        """Whether an earlier start may have given some."""
+        """True if an earlier run of the balancer may have granted cache leases."""
         self.pairs = Pairs(self.members, now)
         parts = (self.catalog, self.members, self.loads, self.orders, self.pairs)
         placement = Placement(*parts, config.copies, rng)
@@ -170,7 +170,7 @@ class Balancer:
         self.listings = Listings(self.catalog)
         self.report = Report(self, head, config, now)
         self._next_tick = self._wake_at = now
-        self._told: dict[int, str] = {}  # server → the state that was logged last
+        self._told: dict[int, str] = {}  # server → last logged state
         for server in self.members.by_number.values():
             self._add(server)
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
@@ -194,10 +194,8 @@ class Balancer:
         return self._wake_at
 
     def hears(self, now: float) -> int:
-        """How many web servers send heartbeats."""
+        """Return the number of web servers whose heartbeats are arriving."""
         return sum(server.heard == ALIVE and server.incarnation > 0 for server in self.members.by_id.values())
-
-    # -- requests ------------------------------------------------------------------------------
 
     def _client_asked(self, event: ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
@@ -263,7 +261,7 @@ class Balancer:
         if silence:
             failed += silence + self.batches.servers_changed(now)
         if not failed:
-            # Late, most often: it was ordered from another source since, or decided.
+            # Usually a late report: the job has since got another source, or the batch was committed.
             failed = self.plausibility.refuse(server, NO_ORDER, message.text)
         return [Answer(event.token, Pong("balancer", 0, self._head.epoch)), *failed]
 
@@ -308,7 +306,7 @@ class Balancer:
         return effects + self.maintenance.greeted(server) + self._changed([server], now)
 
     def _renounce(self, proof: DwsError, now: float) -> Effects:
-        """The catalog is an old copy. Servers that took it for the newest may hold what it does not name."""
+        """Disconnect all servers because the catalog is outdated: they may hold pages that it lacks."""
         effects: Effects = []
         followers = self.members.renounce(proof)
         for server in followers:
@@ -319,11 +317,9 @@ class Balancer:
         return effects + self._changed(followers, now)
 
     def _by_incarnation(self, incarnation: int) -> Server | None:
-        # Incarnations end in 32 random bits; a collision is answered like a stranger's.
+        # Incarnation numbers end in 32 random bits. A collision is treated as an unknown server.
         same = [s for s in self.members.by_number.values() if s.incarnation == incarnation and incarnation]
         return same[0] if len(same) == 1 else None
-
-    # -- what servers and their links tell --------------------------------------------------------
 
     def _beaten(self, event: Beaten, now: float) -> Effects:
         server, changed = self.members.beat(event.peer, event.incarnation, event.sequence, now)
@@ -352,7 +348,7 @@ class Balancer:
         return self._asked(event.tag, None, now)
 
     def _asked(self, purpose: Any, answer: Any, now: float) -> Effects:
-        """What came of a question to a server, by what it was for. An answer of another kind is none."""
+        """Dispatch a server's reply by the request's purpose. A reply of the wrong type is a timeout."""
         server = self.members.by_number[purpose.server]
         match purpose:
             case Probe():
@@ -399,25 +395,25 @@ class Balancer:
         return self._changed([server] if self.health.unanswered(server, asked_at, now) else [], now)
 
     def _compared(self, server: Server, effects: Effects, now: float) -> Effects:
-        """The picture of a server was brought nearer to its disk: it may be in sync now."""
+        """Update a server's state if the latest comparison step brought its inventory in sync."""
         if self.sync.is_live(server.number):
             self._drops(server.number)
             effects += self._changed([server], now)
         return effects
 
     def _holds(self, number: int, records: list[Record], now: float) -> Effects:
-        """Records that a server was reported to hold."""
+        """Notify the components that a server has reported storing these records."""
         doubted = self.plausibility.records(self.members.by_number[number], records)
         self.repair.stored(number, records, now)
         return doubted + self.batches.stored(number, records, now)
 
     def _forgotten(self, number: int) -> None:
-        """Nothing of a forgotten server is left in the picture, and no order for it matters."""
+        """Cancel the pending deletions on a forgotten server, whose inventory is now empty."""
         self.surplus.restarted(number)
         self.garbage.reported(number)
 
     def _drops(self, number: int) -> None:
-        """A server was reported to hold records no longer."""
+        """Notify the components that a server has reported deleting records."""
         self.garbage.reported(number)
         self.surplus.reported(number)
 
@@ -425,7 +421,7 @@ class Balancer:
         return self.leases.persisted(event.number, self.decisions.names(event.number), now) + self._show(now)
 
     def _show(self, now: float) -> Effects:
-        """Durable decisions take effect, as far as no holder of a lease has yet to hear of them."""
+        """Make durable decisions visible, except those that a lease holder has yet to acknowledge."""
         effects: Effects = []
         while (number := self.leases.due(now)) is not None:
             effects += self.decisions.persisted(number, now)
@@ -438,7 +434,7 @@ class Balancer:
         return []
 
     def _link_down(self, event: LinkDown, now: float) -> Effects:
-        # What was queued on the PUSH is lost with it: issued again when the worker is back.
+        # Jobs queued on the PUSH socket are lost. They are sent again when the server reconnects.
         self.orders.worker(event.server, None)
         return self._changed(self.members.link_down(event.server, now), now)
 
@@ -471,7 +467,7 @@ class Balancer:
         return effects + self.health.probes(now)
 
     def _changed(self, changed: list[Server], now: float) -> Effects:
-        """Servers' states changed, or may have: bring everything that depends on them in line."""
+        """Update everything that depends on the state of these servers, which may have changed."""
         if not changed:
             return []
         effects: Effects = []
@@ -484,7 +480,7 @@ class Balancer:
                 self.pairs.renewed(server.number)
                 effects.append(Disconnect(server.number))
             elif server.incarnation and server.number not in self.health:
-                # Back from the dead without a new hello: its links were closed, its picture is old.
+                # A dead server came back without a Hello: its sockets are closed and its inventory is stale.
                 effects.append(Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
                 effects += self.sync.begin(server)
                 self.orders.worker(server.number, server.incarnation)

@@ -1,9 +1,4 @@
-"""One batch: the unit of upload, and the states it passes through.
-
-What lives here: the record of a batch, the table of its transitions, and faults
-that show in the request for one alone. What must not: which servers store it
-(placement.py), its conditions, and when it is decided (batches.py).
-"""
+"""A batch (pages that are written or removed atomically), its state machine and request validation."""
 
 import itertools
 from collections.abc import Iterator
@@ -25,11 +20,11 @@ VISIBLE: Final = "visible"
 CONFLICT: Final = "conflict"
 NEVER: Final = "never"
 
-#: What a batch, and each name of it, takes beside the name's own characters: counted high.
+#: Generous estimates of the memory used per batch and per page name, excluding the name's characters.
 _BATCH_BYTES: Final = 2_000
 _NAME_BYTES: Final = 1_000
 
-#: (state, event) → state. An abort or a deadline in DECIDING or DOOMED waits for the write's result.
+#: (state, event) → next state. In DECIDING or DOOMED, an abort or a deadline waits for the pending write.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (OPEN, "enough copies"): DECIDING,
     (OPEN, "condition fails"): CONFLICT,
@@ -47,63 +42,63 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 class Batch(Struct):
     id: bytes
     version: int
-    pages: dict[str, PutPage]  # what is to be stored: skipped pages are not in it
-    conditions: dict[str, int]  # name → version it must have (0: none)
+    pages: dict[str, PutPage]  # pages to store, excluding skipped ones
+    conditions: dict[str, int]  # name → required version (0: must not exist)
     removes: list[str]
     copies: int
     deadline: float
-    copies_asked: int = 0  # 0: as many as the cluster is set to
-    keep_s: float = 0.0  # 0: for good
+    copies_asked: int = 0  # 0: the cluster default
+    keep_s: float = 0.0  # time to live; 0: forever
     skipped: list[PutPage] = []
-    renewed: dict[str, Record] = {}  # skipped pages that get another end
-    origins: list[tuple[str, int]] = []  # as in its Reserve
+    renewed: dict[str, Record] = {}  # skipped pages whose expiry time changes
+    origins: list[tuple[str, int]] = []  # copied from the Reserve request
     is_awaited: bool = False
     targets: list[int] = []  # primary first
     state: str = OPEN
     records: dict[str, Record] = {}
-    found: dict[int, set[str]] = {}  # server → names of this batch that it reported
-    ordered: dict[int, int] = {}  # backup → the source it was told to copy from
-    failed: dict[int, float] = {}  # backup that could not copy → when it may be asked again
+    found: dict[int, set[str]] = {}  # server → pages of this batch that it has reported
+    ordered: dict[int, int] = {}  # backup server → source of its copy job
+    failed: dict[int, float] = {}  # backup whose copy failed → earliest retry time
     failures: dict[int, int] = {}  # backup → number of its failed copies
     full: set[int] = set()  # backups whose last copy failed for lack of disk space
-    direct_until: float = 0.0  # until then the client is expected to bring it to all targets itself
-    waiters: list[tuple[int, int, float]] = []  # token, seen, until
-    after: int = 0  # decision whose fsync ends DECIDING or DOOMED
-    opened: int = 0  # the last decision when it was opened
-    alive: int = -1  # the last decision after which its client was still there; -1: as when it was opened
-    asked: int = 0  # the last decision when its client was asked whether it still waits; 0: it was not
-    answers: int = 0  # how often it said so
-    answer_until: float = 0.0  # until then it may
+    direct_until: float = 0.0  # until then, the client itself is expected to upload to all targets
+    waiters: list[tuple[int, int, float]] = []  # pending requests: (token, copies seen, timeout)
+    after: int = 0  # the decision whose fsync ends DECIDING or DOOMED
+    opened: int = 0  # the latest decision when the batch was opened
+    alive: int = -1  # the latest decision that the client is known to have outlived; -1: use `opened`
+    asked: int = 0  # the latest decision when the client was asked to confirm that it waits; 0: never
+    answers: int = 0  # confirmations received from the client
+    answer_until: float = 0.0  # deadline for the next confirmation
     text: str = ""
     names: list[str] = []
     history: list[str] = []
 
     @property
     def size_bytes(self) -> int:
-        """As far as sizes were told."""
+        """The total size of the pages, ignoring pages of unknown size."""
         return sum(max(0, page.size) for page in self.pages.values())
 
     @property
     def changes(self) -> Iterator[str]:
-        """Names of the pages that its decision would put, renew or remove."""
+        """The names of the pages that committing this batch would write, renew or remove."""
         return itertools.chain(self.pages, self.renewed, self.removes)
 
     @property
     def is_unanswered(self) -> bool:
-        """Whether its client has yet to say that it still waits."""
+        """True if the client was asked to confirm that it is still waiting and has not replied yet."""
         return self.asked > self.alive
 
     @property
     def may_be_direct(self) -> bool:
-        """Whether it is small enough for the client to send it to each target."""
+        """True if the batch is small enough for the client to upload it to every target itself."""
         sizes = [page.size for page in self.pages.values()]
         return bool(sizes) and min(sizes) >= 0 and sum(sizes) <= DIRECT_MAX_BYTES
 
     @property
     def memory_bytes(self) -> int:
-        """About what it takes in memory; does not change while it is open."""
+        """The approximate memory used by the batch. The value is constant while the batch is open."""
         names = itertools.chain(self.pages, self.conditions, self.removes, (name for name, _ in self.origins))
-        # Each is in the request and in a record.
+        # User metadata is held twice: in the request and in a record.
         extras_bytes = 2 * sum(len(page.packed_extra) for page in (*self.pages.values(), *self.skipped))
         return _BATCH_BYTES + extras_bytes + sum(_NAME_BYTES + len(name) for name in names)
 
@@ -117,7 +112,7 @@ class Batch(Struct):
 
 
 def fault_of_names(names: list[str]) -> Error | None:
-    """The first name that is none, and the rule that it breaks."""
+    """Return an error for the first invalid page name, or None if all names are valid."""
     for name in names:
         fault = name_fault(name)
         if fault:
@@ -135,7 +130,7 @@ def fault_of_removal(request: Remove) -> Error | None:
 
 
 def fault_of_pages(request: Reserve) -> Error | None:
-    """What is wrong with the pages of a Reserve: names, digests, types, sizes, extras."""
+    """Return an error if a page of the request has an invalid name, digest, type, size or metadata."""
     names = [page.name for page in request.pages]
     if len(set(names)) != len(names):
         return Error(BadRequest.code, "a batch names a page twice")

@@ -1,22 +1,15 @@
-"""Batches from Reserve to their decision.
+"""The lifecycle of write batches, from the Reserve request to the commit.
 
-What lives here: requests about batches, when one is decided, and the answers
-that are owed. What must not: sockets, the order of decisions and the writer
-(decisions.py), which servers store a batch (placement.py).
+A batch is committed once enough live servers have stored it. Its conditions are checked against the catalog
+*and* against decisions that are still being written. It becomes visible when its own decision is fsynced. A
+failure is final: the id of a failed batch is rejected for the rest of the epoch.
 
-A batch is decided when enough live servers have stored it: conditions are
-checked against the catalog *and* the decisions already handed to the writer,
-its entries go to the writer, and with their fsync it is visible. What was told
-never stays never: ids that ended otherwise are refused for this epoch.
-
-An abandoned batch never replaces what came after its client was gone. If others
-decided on one of its pages since the batch was opened, it is decided only after
-its client has shown that it outlived the last such decision: it is asked by an
-Outcome, and answers by its next Await. Any other batch is decided without its
+An abandoned batch never overwrites data written after its client went away. If another write changed one of
+its pages since it was opened, the batch commits only after its client confirms that it outlived that write.
+The balancer asks in an Outcome, and the client confirms in its next Await. Other batches commit without their
 client.
 
-A put gives all its pages their end, or takes it away: also those that need no
-bytes, which keep their version.
+A put sets or clears the expiry time of all its pages, including unchanged pages, which keep their version.
 """
 
 from collections import OrderedDict
@@ -64,23 +57,23 @@ from dws.messages import (
 from dws.names import make_version
 from dws.stores.interface import CatalogHead, Decision, RememberedBatch
 
-#: Ids that ended as conflict or never, remembered in memory; the oldest go first.
+#: The maximum number of failed batch ids (conflict or never) kept in memory. The oldest are dropped first.
 _REFUSED_MAX: Final = 100_000
-_REFUSED_NAMES: Final = 3  # enough to say why, few enough to remember
+_REFUSED_NAMES: Final = 3  # conflicting page names kept per failed batch: enough to explain it
 _RETRY_S: Final = 0.1
-#: A client that does not answer for so long whether it still waits is gone. One that is there asks for the
-#: outcome every second.
+#: A client that does not confirm within this time that it is still waiting is considered gone. A running
+#: client polls for the outcome every second.
 _ANSWER_S: Final = 60.0
-#: After so many answers in vain, since others changed its pages again each time, a batch has its turn: they
-#: wait for its next answer, for so long at the most.
+#: Prevents starvation: after this many confirmations were overtaken by other writes, a batch gets priority.
+#: Competing writes then wait up to _PRIORITY_S for its next confirmation.
 _ANSWERS_MAX: Final = 8
 _TURN_S: Final = 1.0
-#: Copies seen and patience of a client that waits for the last word, however long a write takes.
+#: (copies seen, timeout) for a request that waits for the final outcome, however long the write takes.
 _THE_END: Final = (1 << 30, inf)
 
 
 class Batches:
-    """outcome_of: the decision that the catalog's store remembers of a batch id."""
+    """Manages all open write batches. `outcome_of` looks up a committed batch id in the catalog store."""
 
     def __init__(
         self,
@@ -104,15 +97,14 @@ class Batches:
         self._counter = 0
         self._batches: dict[bytes, Batch] = {}
         self._by_version: dict[int, Batch] = {}
-        self._names_bytes = 0  # of open batches: what their names and records take in memory, about
+        self._names_bytes = 0  # approximate memory used by all open batches
         self._turn: Batch | None = None
         self._turn_until = 0.0
-        self._in_line: dict[int, Batch] = {}  # complete, while another one has its turn
-        self._renewing: dict[str, Record] = {}  # as the last decision that is being written has them
+        self._in_line: dict[int, Batch] = {}  # ready to commit, but waiting for the batch that has priority
+        # page → record in the latest pending change of its expiry time
+        self._renewing: dict[str, Record] = {}
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
         self._effects: Effects = []
-
-    # -- requests --------------------------------------------------------------------
 
     def reserve(self, token: int, request: Reserve, now: float) -> Effects:
         return self._collect(Answer(token, self._reserve(request, now)))
@@ -164,7 +156,7 @@ class Batches:
         batch.waiters.append((token, request.seen, now + request.patience_s))
         batch.is_awaited = True
         if batch.asked:
-            # A client that does not know the question would not have asked again if it were gone.
+            # An older client does not echo `asked`, but any new Await proves that it is still there.
             answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
             if answered > batch.alive:
                 batch.alive = answered
@@ -202,19 +194,17 @@ class Batches:
         conditions = {page.name: page.condition for page in request.pages if page.condition != ANY}
         deadline = now + request.deadline_s
         batch = Batch(request.batch, self._next_version(), {}, conditions, names, 0, deadline)
-        # It may have been on its way for long: it is a sign of life only if it knows the last decision.
+        # The request may have been delayed, so it only proves that the client outlived the decision it cites.
         batch.alive = min(request.decision, self._decisions.handed)
         batch.waiters.append((token, *_THE_END))
         self._open(batch)
         self._review(batch, now)
         return self._collect()
 
-    # -- what servers report -------------------------------------------------------------
-
     def stored(self, number: int, records: list[Record], now: float) -> Effects:
-        """Records that a server holds: of open batches they count, all others are no news."""
+        """Count the records that a server reports toward their open batches, and ignore all other records."""
         touched: dict[int, Batch] = {}
-        differing: dict[int, str] = {}  # version of a batch → a page of it whose copies are not the same
+        differing: dict[int, str] = {}  # batch version → a page whose replicas differ
         for record in records:
             batch = self._by_version.get(record.version)
             if batch is not None and record.name in batch.pages:
@@ -230,7 +220,7 @@ class Batches:
         return self._collect()
 
     def dropped(self, number: int, records: list[Dropped]) -> None:
-        """Records that a server holds no longer: a damaged one of an open batch is not stored there."""
+        """Stop counting records of open batches that a server has deleted, for example as corrupt."""
         self._placement.lost(self._by_version, number, records)
 
     def copy_failed(self, number: int, report: CopyFailed, text: str, now: float) -> Effects:
@@ -241,15 +231,15 @@ class Batches:
         return self._collect()
 
     def servers_changed(self, now: float) -> Effects:
-        """Some server's copies began or ceased to count."""
+        """Re-evaluate all open batches after a server's state has changed."""
         for batch in list(self._batches.values()):
             self._review(batch, now)
         return self._collect()
 
     def _persisted(self, batch: Batch, number: int, now: float) -> Effects:
-        """The batch's decision is durable: with that it is visible."""
+        """Make a batch visible now that its decision is durable."""
         for record in batch.records.values():
-            # Any server that reported it, dead or alive by now: presence is the disks' word.
+            # Include servers that have died since they reported the record: it is still on their disks.
             self._catalog.show(record, batch.found, now)
         for name, record in batch.renewed.items():
             self._catalog.renew(record)
@@ -262,15 +252,13 @@ class Batches:
         return self._collect()
 
     def decided(self, number: int) -> Effects:
-        """Decisions up to this number are durable: conflicts that rest on them can be told."""
+        """Report the conflicts that were waiting for decisions up to `number` to become durable."""
         for doomed in list(self._batches.values()):
             if doomed.state == DOOMED and doomed.after <= number:
                 self._end(doomed, "persisted")
         oldest = next(iter(self._batches.values()), None)
         self._decisions.forget(number if oldest is None else oldest.opened)
         return self._collect()
-
-    # -- time -----------------------------------------------------------------------------
 
     def tick(self, now: float) -> Effects:
         in_line, self._in_line = self._in_line, {}
@@ -304,14 +292,12 @@ class Batches:
 
     @property
     def newest_version(self) -> int:
-        """The last one that was given to a batch."""
+        """The version that was most recently assigned to a batch."""
         return make_version(self._head.epoch, self._counter)
 
     @property
     def open_batches(self) -> Collection[Batch]:
         return self._batches.values()
-
-    # -- a batch's life --------------------------------------------------------------------
 
     def _open(self, batch: Batch) -> None:
         batch.opened = self._decisions.handed
@@ -322,7 +308,7 @@ class Batches:
         self._names_bytes += batch.memory_bytes
 
     def _review(self, batch: Batch, now: float) -> None:
-        """Order missing copies, tell waiting clients, decide if it can be decided."""
+        """Advance an open batch: request missing replicas, commit it if possible, and notify its clients."""
         if batch.state != OPEN:
             return
         holders = self._placement.holders(batch)
@@ -354,7 +340,7 @@ class Batches:
         expires = self._expiry.end_after(batch.keep_s, now) if batch.keep_s else 0
         batch.renewed = self._renewed(batch, expires)
         if batch.renewed and not batch.pages and not batch.is_awaited:
-            # A Reserve alone changes nothing: it may come long after its client gave up.
+            # Wait for an Await. A Reserve alone must change nothing, as it may arrive after its client quit.
             return
         if not batch.removes and self._gives_way(batch, now):
             self._in_line[batch.version] = batch
@@ -365,7 +351,7 @@ class Batches:
         self._hand(batch, expires, now)
 
     def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
-        """Its skipped pages whose end is to be another one. Only while its conditions hold."""
+        """Return new records for skipped pages whose expiry changes. The batch's conditions must hold."""
         renewed = {}
         for page in batch.skipped:
             name, wanted = page.name, page.expires or expires
@@ -375,11 +361,11 @@ class Batches:
         return renewed
 
     def _hand(self, batch: Batch, expires: int, now: float) -> None:
-        """Give its decision to the writer. expires: of pages that name no end of their own."""
+        """Submit the batch's decision for writing. `expires` applies to pages without their own expiry."""
         batch.step("enough copies")
         memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
         for name, record in batch.records.items():
-            # How many copies to keep, and how long, is the catalog's to remember.
+            # The catalog is the authority for the replica count and the expiry time.
             end = batch.pages[name].expires or expires
             if (record.copies, record.expires) != (batch.copies_asked, end):
                 batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
@@ -391,15 +377,17 @@ class Batches:
         self._effects += effects
 
     def _gives_way(self, batch: Batch, now: float) -> bool:
-        """Whether another batch that changes one of the same pages has its turn. (Removals do not ask:
-        their clients may not know how to wait.)"""
+        """Return True if another batch that changes one of the same pages has priority.
+
+        Removals skip this check, because their clients may not support waiting.
+        """
         other = self._turn
         if other is None or other is batch or other.state != OPEN or now >= self._turn_until:
             return False
         return not set(other.changes).isdisjoint(batch.changes)
 
     def _ask(self, batch: Batch, now: float) -> None:
-        """Have the batch's client confirm that it still waits: now, or in reply to its next Await."""
+        """Ask the batch's client to confirm that it is still waiting, now or in reply to its next Await."""
         if not batch.is_unanswered:
             batch.answer_until = now + _ANSWER_S
         batch.asked = self._decisions.handed
@@ -411,7 +399,7 @@ class Batches:
         self._effects += [Answer(token, outcome) for token, _, _ in waiters]
 
     def _end(self, batch: Batch, event: str) -> None:
-        """The batch reached a last state: tell waiting clients, forget it."""
+        """Move the batch to a final state, notify waiting clients and release it."""
         batch.step(event)
         outcome = self._outcome(batch)
         for token, _, _ in batch.waiters:
@@ -423,8 +411,6 @@ class Batches:
         self._names_bytes -= batch.memory_bytes
         if batch.state != VISIBLE:
             self._remember(batch.id, outcome)
-
-    # -- checks of a request ----------------------------------------------------------------------
 
     def _fault_of(self, request: Reserve) -> Error | None:
         if request.epoch != self._head.epoch:
@@ -439,7 +425,7 @@ class Batches:
         return fault_of_pages(request)
 
     def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
-        """Names whose visible version is not the wanted one."""
+        """Return the names of the pages whose current version is not the required one."""
         failing = []
         for name, wanted in conditions.items():
             visible = self._catalog.visible(name)
@@ -451,15 +437,13 @@ class Batches:
                 failing.append(name)
         return failing
 
-    # -- answers -------------------------------------------------------------------------------------
-
     def _reserve_again(self, batch: Batch, request: Reserve, now: float) -> Reserved | Error:
-        """The same Reserve once more: the same version, and a new primary if the old one is of no use."""
+        """Handle a repeated Reserve: keep the version, and replace the primary if it is unusable."""
         if batch.state == OPEN and batch.pages:
             refusal = self._placement.place_again(batch, set(request.avoid))
             if refusal is not None:
                 return refusal
-            # It is about to stage again, which may take long.
+            # The client is about to upload the data again, which may take a long time.
             batch.answer_until = batch.deadline
         skip = [index for index, page in enumerate(request.pages) if page.name not in batch.pages]
         return self._reserved(batch, request, skip, now)
@@ -493,7 +477,7 @@ class Batches:
         )
 
     def _ended(self, batch_id: bytes) -> Outcome | None:
-        """The outcome of a batch that is not open: refused in this epoch, or in the catalog."""
+        """Return the outcome of a batch that failed in this epoch or was committed, or None if unknown."""
         refused = self._refused.get(batch_id)
         if refused is not None:
             return refused
@@ -501,7 +485,7 @@ class Batches:
         return Outcome(VISIBLE, remembered.version, 0, 0) if remembered else None
 
     def _refuse(self, batch_id: bytes) -> Outcome:
-        """First heard of in Await: it is not to be, and stays so."""
+        """Permanently reject a batch id that was never reserved in this epoch."""
         outcome = Outcome(NEVER, 0, 0, 0, text="no such batch in this epoch; nothing of it is visible")
         self._remember(batch_id, outcome)
         return outcome
@@ -512,7 +496,7 @@ class Batches:
             self._refused.popitem(last=False)
 
     def _tell(self, batch: Batch) -> None:
-        """Answer clients that wait for more copies, or that should know that the primary is lost."""
+        """Reply to waiting clients if more replicas have been stored or the primary server is lost."""
         if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
             return
         outcome = self._outcome(batch)
@@ -537,8 +521,7 @@ class Batches:
         return effects
 
     def check(self) -> None:
-        """Open batches are indexed and accounted for, a decision that is waited for is still to come, and
-        batches are in the order in which they were opened."""
+        """Assert that open batches are indexed, counted and in order, and await no finished decision."""
         assert {batch.version for batch in self._batches.values()} == set(self._by_version)
         assert self._names_bytes == sum(batch.memory_bytes for batch in self._batches.values())
         for batch in self._batches.values():
@@ -546,4 +529,4 @@ class Batches:
             assert batch.state == OPEN or batch.after > self._decisions.durable
             assert max(batch.opened, batch.alive, batch.asked) <= self._decisions.handed
         opened = [batch.opened for batch in self._batches.values()]
-        assert opened == sorted(opened)  # or `decided` would forget what the oldest needs
+        assert opened == sorted(opened)  # otherwise `decided` would discard history that the oldest needs

@@ -1,13 +1,11 @@
-"""Pages → visible versions and the servers that hold them.
+"""The in-memory catalog: the visible version of each page, and the servers that store it.
 
-What lives here: the balancer's picture, as two truths side by side: what the
-durable catalog names (`pages`), and what each server was reported to hold
-(holders of the visible version, and *strays*: everything else on a disk). What
-must not: which servers are alive or chosen, when garbage goes.
+It combines the committed pages (`pages`) with the records that each server has reported. A reported record is
+either a replica of a visible version or a *stray*, which is any other record on the server's disk.
 
-Sums over each server's manifest are kept as records come and go, so that the
-picture can be compared with the server's own sums at any moment. Pages are
-grouped by holders, so that what a server's loss concerns is found without a walk.
+Per-bucket checksums of each server's records are updated incrementally, so they can be compared with the
+server's own at any time. Pages are grouped by their servers, so the pages affected by the loss of a server
+are found without a full scan.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -22,19 +20,18 @@ from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
 
 _MASK_64 = (1 << 64) - 1
-#: What unpack_page would say of a page that is not in the catalog: no version is 0.
+#: Stands in for the result of unpack_page when a page is not in the catalog. No real version is 0.
 _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
-#: Pages that go from one group to another: both groups, the pages' slots, their sizes.
+#: A pending move of pages between groups: (old group, new group, page slots, page sizes).
 _Move = tuple[Group, Group, list[int], list[int]]
 
 
 class Picture:
-    """What one server is believed to hold, beyond what entries say of it.
+    """The balancer's view of one server's disk: checksums, a record count and the records that do not count.
 
-    strays: (name, version) → when it was found to be no copy of a visible version; in that order. One of
-        a visible version is a copy that was disowned, or has other bytes.
-    disowned: (name, version) of copies that are about to be dropped. Whatever is reported of them, they
-        count for nothing.
+    `strays` maps (name, version) to the time when the record was found not to be a valid replica, oldest
+    first. A stray of a visible version is either disowned or has the wrong digest. `disowned` holds the
+    replicas that are about to be deleted. They never count, even if the server reports them again.
     """
 
     __slots__ = ("count", "disowned", "strays", "sums")
@@ -52,8 +49,7 @@ class Picture:
 
 
 class _Joining:
-    """Pages that a server was found to hold too: they go to the group of those that it holds beside their
-    other holders, each group's at once."""
+    """Collects the pages that gained a replica on one server, and moves them to their new groups in bulk."""
 
     __slots__ = ("_groups", "_moves", "_server")
 
@@ -63,7 +59,7 @@ class _Joining:
         self._moves: dict[int, _Move] = {}
 
     def take(self, number: int, slot: int, size: int) -> int | None:
-        """A page of this group: the number of its group from now on; None if the server had it already."""
+        """Queue a page's move and return its new group number, or None if the server already had it."""
         move = self._moves.get(number)
         if move is None:
             move = self._moves[number] = self._joined(self._groups.numbered[number])
@@ -81,23 +77,23 @@ class _Joining:
         return group, joined, [], []
 
     def end(self) -> None:
-        """Not earlier: the number of a group that ended, given anew, would lead to another group's move."""
+        """Apply the queued moves. Moving earlier could free a group number that `_moves` still uses."""
         for old, new, slots, sizes in self._moves.values():
             if slots:
                 self._groups.move(slots, sum(sizes), old, new)
 
 
 class Ends:
-    """The ends of those pages that have one, the earliest first. Other pages take no memory here."""
+    """An index of page expiry times, earliest first. Pages that never expire use no memory here."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, int] = {}
-        """Seconds since 1970."""
+        """Page name → expiry as Unix time."""
         self._heap: list[tuple[int, str]] = []
-        """Also ends that were changed since: at most as many as the others."""
+        """May contain outdated entries, but never more of them than current entries."""
 
     def note(self, name: str, expires: int) -> None:
-        """The page's end from now on; 0: none."""
+        """Set a page's expiry time. 0 means that the page never expires."""
         if expires:
             self.by_name[name] = expires
             heappush(self._heap, (expires, name))
@@ -108,7 +104,7 @@ class Ends:
             heapify(self._heap)
 
     def due(self, wall: float, limit: int) -> list[str]:
-        """Pages whose end has come, as far as `limit` steps find them. They are due until noted otherwise."""
+        """Return expired pages, examining at most `limit` entries. They stay in the index until changed."""
         found: dict[str, int] = {}
         for _ in range(limit):
             if not self._heap or self._heap[0][0] > wall:
@@ -128,11 +124,11 @@ class Ends:
 class Catalog:
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.packed: dict[str, bytes] = {}
-        """Name → page, as in entries.py: what lookups read."""
+        """Name → page, packed as described in entries.py. Lookups read this directly."""
         self.groups = Groups()
-        """All pages; copies are counted from it."""
+        """All pages, grouped by the servers that store them. Used to count replicas."""
         self.pages: Mapping[str, Entry] = Pages(self.packed, self.groups.numbered)
-        """The same pages for everybody else."""
+        """An unpacked view of `packed`, for all code except lookups."""
         self.pictures: dict[int, Picture] = {}
         self.ends = Ends()
         self.reservations: set[str] = set()
@@ -142,10 +138,8 @@ class Catalog:
         for record in records:
             self._insert(record.name, record, ())
 
-    # -- what is visible ------------------------------------------------------------
-
     def show(self, record: Record, holders: Iterable[int], now: float) -> None:
-        """Make a version visible; `holders` had it reported as a stray before."""
+        """Make a version visible. Servers in `holders` that reported it as a stray become its holders."""
         name = self._retire(record.name, now) or record.name
         holding = []
         for server in holders:
@@ -155,14 +149,14 @@ class Catalog:
         self._insert(name, record, tuple(sorted(holding)))
 
     def renew(self, record: Record) -> None:
-        """The visible version has another end, and lies where it lay."""
+        """Change the expiry time of a page's visible version, keeping its replicas."""
         version, _, _, _, number, _, slot = unpack_page(self.packed[record.name])
         assert version == record.version
         self.packed[record.name] = pack(record, number, slot)
         self.ends.note(record.name, record.expires)
 
     def hide(self, name: str, now: float) -> bool:
-        """Take a page out of the catalog. False if it was not in it."""
+        """Remove a page from the catalog. Return False if it did not exist."""
         kept = self._retire(name, now)
         if kept is None:
             return False
@@ -185,8 +179,10 @@ class Catalog:
             self._order.note(name, is_new)
 
     def _retire(self, name: str, now: float) -> str | None:
-        """The visible version of `name`, if any, becomes a stray wherever it lies. Returns the object that
-        is kept of the name, None if there is no such page."""
+        """Turn all replicas of the page's visible version into strays.
+
+        Return the catalog's own string object for the name, or None if the page does not exist.
+        """
         packed = self.packed.get(name)
         if packed is None:
             return None
@@ -201,8 +197,7 @@ class Catalog:
         return name
 
     def visible(self, name: str) -> tuple[int, bytes] | None:
-        """(version, digest) of a page, None if it is not in the catalog: what most want to know, at less
-        than its entry costs."""
+        """Return a page's (version, digest), or None if it does not exist. Cheaper than `pages[name]`."""
         packed = self.packed.get(name)
         if packed is None:
             return None
@@ -210,23 +205,22 @@ class Catalog:
         return version, digest
 
     def group_of(self, name: str) -> GroupKey | None:
-        """What a page has in common with others of its group; None if it is not in the catalog."""
+        """Return the key of the page's placement group, or None if the page does not exist."""
         packed = self.packed.get(name)
         return None if packed is None else self.groups.numbered[unpack_head(packed)[-1]].key
 
-    # -- holders ---------------------------------------------------------------------
-
     def hold(self, server: int, record: Record, now: float) -> bool:
-        """The server was reported to hold this record. False if that was known.
+        """Record that a server stores this record. Return False if that was already known.
 
-        A record of the visible version with other bytes is none of its copies, but a stray; so is one that
-        was disowned.
+        A record of the visible version becomes a stray if its digest is wrong or it was disowned.
         """
         return self.hold_all(server, [record], now) == 1
 
     def hold_all(self, server: int, records: Iterable[Record], now: float) -> int:
-        """The same of many: how many were not known. One call for a report or a manifest's page, since
-        millions of records come so when a balancer starts."""
+        """Record that a server stores these records, and return how many of them were new.
+
+        This is a bulk operation because a balancer loads millions of records when it starts.
+        """
         picture, pages = self.pictures[server], self.packed
         strays, disowned, sums = picture.strays, picture.disowned, picture.sums
         known = picture.count
@@ -256,16 +250,16 @@ class Catalog:
         return picture.count - known
 
     def release(self, server: int, name: str, version: int) -> bool:
-        """The server was reported to hold this record no longer. False if that was known."""
+        """Record that a server no longer stores this record. Return False if that was already known."""
         return self.release_all(server, [(name, version)]) == 1
 
     def release_all(self, server: int, copies: Iterable[tuple[str, int]]) -> int:
-        """The same of many: of how many it was news."""
+        """Record that a server no longer stores these records, and return how many were removed."""
         picture = self.pictures[server]
         strays, sums = picture.strays, picture.sums
         known = picture.count
         for name, version in copies:
-            # Most are garbage that was dropped. A stray is never a copy, too.
+            # Most are deleted garbage. A record is never both a stray and a replica.
             if strays.pop((name, version), None) is None:
                 if not self._is_copy(server, name, version):
                     continue
@@ -279,7 +273,7 @@ class Catalog:
         return self._is_copy(server, name, version) or (name, version) in self.pictures[server].strays
 
     def _is_copy(self, server: int, name: str, version: int) -> bool:
-        """Whether the server holds this version, and it is the visible one."""
+        """Return True if this version is the visible one and the server holds a replica of it."""
         packed = self.packed.get(name)
         if packed is None:
             return False
@@ -287,21 +281,21 @@ class Catalog:
         return visible == version and server in self.groups.numbered[number].holders
 
     def disown(self, server: int, name: str, version: int, now: float) -> None:
-        """A copy of the visible version counts no more, though it is there: it is about to be dropped."""
+        """Stop counting a replica of the visible version, because it is about to be deleted."""
         assert self._is_copy(server, name, version)
         self.pictures[server].disowned.add((name, version))
         self.pictures[server].strays[(name, version)] = now
         self._take_from(server, name)
 
     def drop_over(self, server: int, name: str, version: int) -> None:
-        """No drop of what was disowned can come any more: from the next report on it counts again."""
+        """Let a disowned replica count again if it is reported. Call this once its delete job has ended."""
         self.pictures[server].disowned.discard((name, version))
 
     def add_server(self, server: int) -> None:
         self.pictures.setdefault(server, Picture())
 
     def forget(self, server: int, limit: int) -> bool:
-        """Take a server that will not come back out of the picture, `limit` pages at a time. True: done."""
+        """Remove a forgotten server from up to `limit` pages. Return True when no pages are left."""
         self.pictures[server] = Picture()
         for key in [key for key in self.groups if server in key[1]]:
             for name in list(islice(self.groups.names(key), limit)):
@@ -312,8 +306,10 @@ class Catalog:
         return True
 
     def held_in(self, server: int, buckets: set[int]) -> dict[int, set[tuple[str, int]]]:
-        """Bucket → records that the picture shows there. Walks the whole catalog: for a server
-        whose picture is wrong, which is rare."""
+        """Return the server's known records in each of the given buckets.
+
+        This scans the whole catalog, but is needed only in the rare case that an inventory is wrong.
+        """
         held: dict[int, set[tuple[str, int]]] = {bucket: set() for bucket in buckets}
         if buckets and self.pictures[server].count:
             for name, version in self._records_of(server):
@@ -330,7 +326,7 @@ class Catalog:
         yield from list(self.pictures[server].strays)
 
     def _take_from(self, server: int, name: str) -> None:
-        """The server's copy of a page counts no more."""
+        """Remove the server from the holders of a page."""
         packed = self.packed[name]
         _, size, _, _, number, known_hash, slot = unpack_page(packed)
         old = self.groups.numbered[number]
@@ -338,17 +334,17 @@ class Catalog:
         self.packed[name] = regroup(packed, new.number, known_hash)
         self.groups.move([slot], size, old, new)
 
-    # -- listing -------------------------------------------------------------------------
-
     def order_names(self) -> bool:
-        """One step of what is to be done before `names_from`. Whether that was the last."""
+        """Do one step of sorting the page names for listings. Return True if the index is up to date."""
         if self._order is None:
             self._order = Order(self.packed, self.groups)
         return self._order.work()
 
     def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
-        """Names with a prefix, in order, after `after`; and whether more follow. Does at once what
-        `order_names` has not done. With a delimiter: as `Order.folded_from`."""
+        """Return sorted names that start with `prefix` and follow `after`, and whether there are more.
+
+        Any remaining sorting is done first. A delimiter groups names as in `NameIndex.folded_from`.
+        """
         while not self.order_names():
             pass
         assert self._order is not None
@@ -357,7 +353,7 @@ class Catalog:
         return self._order.names_from(prefix, after, limit)
 
     def check(self) -> None:
-        """The whole picture adds up. Costs a walk: for tests and simulators."""
+        """Assert that the catalog is consistent. This scans every page, so use it only in tests."""
         pictures = {server: Picture() for server in self.pictures}
         for name, entry in self.pages.items():
             assert list(entry.holders) == sorted(set(entry.holders))

@@ -1,9 +1,6 @@
-"""Decisions on their way to the catalog's disk: the order in which they take effect.
+"""The commit queue: numbers catalog changes (decisions) and applies them in order once they are durable.
 
-What lives here: decision numbers, the queue of what the writer has in hand, what
-the catalog will name once that is durable, and which pages were decided on lately.
-What must not: what a decision is made for; the caller says what is to
-happen when it is durable.
+It also tracks the page versions in pending decisions, and which pages were changed recently.
 """
 
 from collections import deque
@@ -14,10 +11,11 @@ from dws.balancer.effects import Persist
 from dws.effects import Effects
 from dws.stores.interface import CatalogHead, Decision
 
-#: What follows from a decision that is durable now: (its number, now) → effects.
+#: A callback that runs when a decision is durable: (decision number, now) → effects.
 Done = Callable[[int, float], Effects]
 
-#: Names of durable decisions that are remembered for batches that are open as long; then the oldest go.
+#: The maximum number of recently changed page names kept for open batches. Beyond it the oldest are dropped,
+#: and the clients of batches that are equally old must confirm that they are still waiting.
 NAMES_MAX: Final = 100_000
 _NO_CONDITIONS: Final[Mapping[str, int]] = {}
 
@@ -25,23 +23,26 @@ _NO_CONDITIONS: Final[Mapping[str, int]] = {}
 class Decisions:
     def __init__(self, head: CatalogHead) -> None:
         self.durable = head.decision
-        """The last decision that is durable and shown; later ones may be durable, and wait (leases.py)."""
+        """The last decision that is durable and visible. Later ones may be waiting for lease holders."""
         self.handed = head.decision
-        """The last one that was given to the writer."""
+        """The last decision that was submitted for writing."""
         self._writing: deque[tuple[int, list[str], Done]] = deque()
         self._remembered: deque[tuple[int, list[str]]] = deque()
-        """Durable ones up to the last, with the pages that they named."""
+        """The most recent durable decisions, each with the pages that it affected."""
         self._forgotten = head.decision
-        """The last one that is not remembered any more."""
-        self._names = 0  # of those that are remembered
+        """The last decision that was dropped from `_remembered`."""
+        self._names = 0  # total page names in `_remembered`
         self._last: dict[str, tuple[int, int]] = {}
-        """Name → (decision, version) of the last one that is being written or remembered."""
+        """Page name → (decision, version) of its latest pending or remembered decision."""
 
     def hand(
         self, decision: Decision, done: Done, conditions: Mapping[str, int] = _NO_CONDITIONS
     ) -> tuple[int, Effects]:
-        """Give it the next number and hand it to the writer. conditions: page → version that it rests on:
-        a client that put the bytes that a page already had has put them all the same."""
+        """Number a decision and submit it for writing. Return its number and the effects.
+
+        Pages in `conditions` (name → version) count as written too, because putting unchanged content is
+        still a write.
+        """
         self.handed = number = self.handed + 1
         decision.number = number
         versions = dict(conditions)
@@ -55,11 +56,11 @@ class Decisions:
         return number, [Persist(decision)]
 
     def names(self, number: int) -> list[str]:
-        """The pages that a decision names, which is not shown yet."""
+        """Return the pages affected by a decision that is not visible yet."""
         return self._writing[number - self.durable - 1][1]
 
     def persisted(self, number: int, now: float) -> Effects:
-        """The next decision is durable, and to be shown."""
+        """Mark the next decision as durable and visible, and run its callback."""
         handed, names, done = self._writing.popleft()
         assert handed == number, f"decision {number} came back where {handed} was due"
         self.durable = number
@@ -68,12 +69,12 @@ class Decisions:
         return done(number, now)
 
     def unwritten(self, name: str) -> tuple[int, int] | None:
-        """(decision, version) that the last decision in the writer's hand gives the page; version 0: none."""
+        """Return (decision, version) of the page's last pending write, or None. Version 0 is a removal."""
         last = self._last.get(name)
         return last if last is not None and last[0] > self.durable else None
 
     def decided_since(self, names: Iterable[str], since: int) -> bool:
-        """Whether a decision after this one named one of the pages. Of what is forgotten it may have."""
+        """Return True if a decision after `since` affected one of the pages, or if that is unknown."""
         if since >= self.handed:
             return False
         if since < self._forgotten:
@@ -82,7 +83,7 @@ class Decisions:
         return any(name in last and last[name][0] > since for name in names)
 
     def forget(self, until: int) -> None:
-        """Nobody will ask about what was decided up to this one."""
+        """Discard the history up to decision `until`, and any history beyond NAMES_MAX page names."""
         while self._remembered and (self._remembered[0][0] <= until or self._names > NAMES_MAX):
             self._forgotten, names = self._remembered.popleft()
             self._names -= len(names)
@@ -91,7 +92,7 @@ class Decisions:
                     del self._last[name]
 
     def check(self) -> None:
-        """Of each page that a decision named the last one is known, until it is forgotten."""
+        """Assert that `_last` holds the latest decision for every page in the history."""
         named = [*self._remembered, *((number, names) for number, names, _ in self._writing)]
         assert [number for number, _ in named] == list(range(self._forgotten + 1, self.handed + 1))
         last = {name: number for number, names in named for name in names}

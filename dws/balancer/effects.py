@@ -1,7 +1,4 @@
-"""What the balancer, and the rebuild that runs before it, asks its shell to do.
-
-What lives here: effects as plain values. What must not: doing them.
-"""
+"""The effects (I/O actions) that the balancer's state machines ask the I/O layer to perform."""
 
 from dws.effects import Effect, Purpose
 from dws.messages import Record
@@ -17,7 +14,7 @@ class Push(Effect):
 
 
 class Ask(Effect):
-    """Send a request to the server's ROUTER; the answer or its absence comes back with `tag`."""
+    """Send a request to a web server. The reply or the timeout comes back as an event with `tag`."""
 
     server: int
     message: object
@@ -26,7 +23,7 @@ class Ask(Effect):
 
 
 class Connect(Effect):
-    """Open a PUSH to the server's jobs endpoint, watched, and a DEALER to its pages endpoint."""
+    """Open a monitored PUSH socket to the server's jobs endpoint and a DEALER to its pages endpoint."""
 
     server: int
     pages_endpoint: str
@@ -34,21 +31,22 @@ class Connect(Effect):
 
 
 class Disconnect(Effect):
-    """Close both; what is queued on them is lost, and sent again by its owner."""
+    """Close both sockets to a server. Queued messages are lost, and their senders must retry."""
 
     server: int
 
 
 class Persist(Effect):
-    """Hand a decision to the writer; `Persisted` comes back, in order, once it is durable."""
+    """Write a decision to the catalog on disk. `Persisted` events confirm the writes, in order."""
 
     decision: Decision
 
 
 class Rebuilt(Effect):
-    """A rebuild has gathered everything: write this catalog, then start on it.
+    """Write the catalog that a rebuild has collected, then start the balancer on it.
 
-    epoch: of its first start; decision, starts: at least what any server was told.
+    `epoch` is the new catalog's first epoch. `decision` and `starts` cover every decision number and balancer
+    start that any server has seen.
     """
 
     cluster: bytes
@@ -59,13 +57,13 @@ class Rebuilt(Effect):
     records: list[Record]
 
 
-# -- of several balancers (succession.py) -----------------------------------------------------
+# Effects used only in HA mode.
 
 
 class Transact(Effect):
-    """Ask the store that balancers share. What it answers, or that it did not, comes back with `tag`.
+    """Run a transaction on etcd. The response or the failure is reported back with `tag`.
 
-    lane: those of one lane are asked one after the other; those of another do not wait for them.
+    `lane` selects the worker pool. A transaction never waits for transactions in another pool.
     """
 
     lane: int
@@ -75,26 +73,26 @@ class Transact(Effect):
 
 
 class Compact(Effect):
-    """The shared store may forget what was before this revision. Nobody waits for it."""
+    """Let etcd discard its history before this revision. The result is not awaited."""
 
     revision: int
 
 
 class TakeIn(Effect):
-    """Make these entries of the log durable in the own catalog; `taken_in` is to be called then."""
+    """Write these log entries durably to the local catalog, then call `LeaderElection.entries_applied`."""
 
     steps: list[Step]
 
 
 class Lead(Effect):
-    """From now on this balancer decides. Its catalog has all that was decided, and this start."""
+    """Start acting as the leader. The local catalog holds the whole log, including the takeover entry."""
 
 
 class Leave(Effect):
-    """This life is over: begin anew, from the disk.
+    """End this run of the balancer and restart it from the catalog on disk.
 
-    error: a person has to look at it first.
-    copy: whether the catalog is to be replaced by another balancer's first.
+    If `error` is set, an operator must intervene first. If `copy` is set, the catalog must first be replaced
+    by a copy of another balancer's catalog.
     """
 
     text: str

@@ -1,24 +1,20 @@
-"""A visible page as the balancer keeps it in memory: one bytes object.
+"""The compact in-memory format of a visible page: one bytes object per page.
 
-What lives here: how it is packed, and the entry that is made of it for code that wants
-more than lookups do. What must not: which pages there are and where they are (catalog.py).
+There may be millions of pages, so most lookups miss the CPU cache. One Python object per field used twice the
+memory and caused twice as many cache misses. The fields that lookups need come first:
 
-There may be millions, and a lookup finds each in memory that no cache holds: as an
-object with one more for each of its fields a page took twice the bytes, and a lookup
-waited for memory twice as often. What lookups need comes first:
-
-| bytes | what |
+| bytes | field |
 | --- | --- |
 | 8 | version |
 | 8 | size |
 | 32 | digest |
 | 1 | length of the list digest |
-| 4 | number of the group it is in (groups.py) |
-| 8 | its record hash (names.py), 0 until it was needed |
-| 4 | its slot in the group |
+| 4 | placement group number |
+| 8 | record hash (names.py), 0 until first needed |
+| 4 | slot in the placement group |
 | 0 to 32 | list digest |
-| 16 | batch |
-| the rest | content type, modified, format, and its end and extra as far as it has them, in msgpack |
+| 16 | batch id |
+| the rest | msgpack: content type, modification time, format, and optionally expiry and user metadata |
 """
 
 from collections.abc import Iterator, Mapping
@@ -33,14 +29,14 @@ from dws.messages import Record, encode
 
 _HEAD: Final = Layout("<QQ32sBIQI")
 HEAD_BYTES: Final = _HEAD.size
-#: What changes when another server holds the page: the group; and the record hash is kept then.
+#: The fields that are rewritten when a page changes groups: the group number and the cached record hash.
 _MOVED: Final = Layout("<IQ")
 _MOVED_AT: Final = Layout("<QQ32sB").size
 _MOVED_END: Final = _MOVED_AT + _MOVED.size
 _BATCH_BYTES: Final = 16
-#: (version, size, digest, length of the list digest, which follows at HEAD_BYTES, group, record hash, slot)
+#: Returns (version, size, digest, list digest length, group number, record hash, slot).
 unpack_page: Final = _HEAD.unpack_from
-#: The same up to the group: what lookups need.
+#: Returns the same fields up to the group number, which is all that lookups need.
 unpack_head: Final = Layout("<QQ32sBI").unpack_from
 
 
@@ -56,10 +52,10 @@ _decode_rest = msgspec.msgpack.Decoder(_Rest).decode
 
 
 class Entry(Struct, gc=False):
-    """A visible page, as it was when somebody asked.
+    """A snapshot of a visible page's metadata.
 
-    copies: how many it is to have; 0: as many as the cluster is set to.
-    holders: numbers of the servers that hold this version, ascending.
+    `copies` is the requested replica count, or 0 for the cluster default. `holders` lists the numbers of the
+    servers that store this version, in ascending order.
     """
 
     version: int
@@ -95,12 +91,12 @@ def pack(record: Record, group: int, slot: int) -> bytes:
 
 
 def regroup(packed: bytes, group: int, known_hash: int) -> bytes:
-    """The same page in another group; and its record hash, if it is known by now."""
+    """Return the packed page with a new group number and record hash (0 if not yet computed)."""
     return b"".join((packed[:_MOVED_AT], _MOVED.pack(group, known_hash), packed[_MOVED_END:]))
 
 
 class Pages(Mapping[str, Entry]):
-    """Packed pages, by name, as entries: each is made when it is asked for, and follows no later change."""
+    """A read-only mapping that unpacks pages on access. Returned entries do not reflect later changes."""
 
     def __init__(self, packed: Mapping[str, bytes], groups: Mapping[int, Group]) -> None:
         self._packed = packed

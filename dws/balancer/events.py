@@ -1,7 +1,4 @@
-"""What can happen to a balancer (and to the rebuild that runs before it).
-
-What lives here: events as plain values. What must not: handling them.
-"""
+"""The input events of the balancer's state machines."""
 
 from typing import Any
 
@@ -29,7 +26,7 @@ class Beaten(Struct):
 
 
 class Answered(Struct):
-    """An Ask's answer came; `tag` is the Ask's."""
+    """A web server replied to an `Ask` effect. `tag` is the tag of that effect."""
 
     tag: Any
     message: Any
@@ -52,13 +49,13 @@ class LinkDown(Struct):
 
 
 class Tick(Struct):
-    """wall: seconds since 1970; 0: not told, and no page expires."""
+    """A timer event. `wall` is the Unix time, or 0 if it is unknown, in which case no page expires."""
 
     wall: float = 0.0
 
 
 class Decided(Struct):
-    """Another balancer's decisions are in the own catalog."""
+    """Decisions made by the leading balancer have been written to this balancer's catalog."""
 
     decisions: list[Decision]
 

@@ -1,10 +1,7 @@
-"""Pages that go by themselves: each is removed after its end, by a decision like any other.
+"""Removes pages whose expiry time has passed, by committing an ordinary removal.
 
-What lives here: the wall clock, as ticks tell it, and when pages are removed. What must not: which end a put
-gives a page (batches.py), and the order of ends (catalog.py).
-
-A page stays while a decision on it is being written: that may be a new version or a new end. Nothing expires
-while the catalog may be an old copy, nor for a while after the clock has jumped ahead.
+A page does not expire while a write to it is pending, since that may set a new version or expiry time.
+Nothing expires while the catalog may be outdated, or for a while after the clock has jumped ahead.
 """
 
 from functools import partial
@@ -18,9 +15,9 @@ from dws.effects import Effects, Log
 from dws.limits import BATCH_MAX_PAGES, TIME_MAX
 from dws.stores.interface import Decision
 
-#: A wall clock that gains more on the monotonic one between two ticks was set.
+#: If the wall clock gains more than this on the monotonic clock between two ticks, it has jumped.
 _JUMP_S: Final = 60.0
-#: Time to set it right again, at the most.
+#: The longest time for which expiry is suspended after a jump, so that an operator can correct the clock.
 HOLD_MAX_S: Final = 3600.0
 
 
@@ -30,22 +27,22 @@ class Expiry:
         self._members = members
         self._decisions = decisions
         self._offset_s: float | None = None
-        """The wall clock less the monotonic one."""
+        """Wall-clock time minus monotonic time."""
         self._held_until = -inf
         self._last = 0
-        """Its last decision: one is written at a time."""
+        """The number of the last expiry decision. Only one is written at a time."""
 
     @property
     def knows_time(self) -> bool:
         return self._offset_s is not None
 
     def end_after(self, keep_s: float, now: float) -> int:
-        """The end of what is kept for so long from now on. Only once the time is known."""
+        """Return the Unix time `keep_s` seconds from now. `knows_time` must be True."""
         assert self._offset_s is not None
         return min(TIME_MAX, ceil(now + self._offset_s + keep_s))
 
     def tick(self, wall: float, now: float) -> Effects:
-        """wall: as of Tick."""
+        """Remove expired pages. `wall` is the Unix time, or 0 if it is unknown."""
         if not wall:
             return []
         return self._set_clock(wall, now) + self._remove_due(wall, now)

@@ -1,13 +1,9 @@
-"""When records that the catalog does not name are deleted.
+"""Garbage collection: deletes stray records, which are stored on a server but not listed in the catalog.
 
-What lives here: the wait of a minute, what is spared, and the drops on the way.
-What must not: what is visible (catalog.py), how a job travels (jobs.py).
-
-A stray is spared while its batch is open; while it is younger than garbage_s;
-on a catalog made by --rebuild, if it is older than the rebuild and the catalog
-names no higher version of its page: it may be the only trace of a page whose
-holder was absent; and if it claims an epoch that is still to come. A rebuild is no
-reason to spare a deploy lock or a part of a multipart upload.
+A stray is kept while its batch is open, while it is younger than garbage_s, or if its epoch is in the future.
+After --rebuild, a stray from before the rebuild is also kept unless the catalog has a newer version of its
+page, because it may be the only trace of a page whose server was offline. That exception does not apply to
+deploy locks or to parts of multipart uploads.
 """
 
 from collections.abc import Callable
@@ -22,12 +18,12 @@ from dws.names import epoch_of
 from dws.stores.interface import CatalogHead
 from dws.temporary_pages import is_temporary
 
-#: Strays looked at for one server in one sweep: a bound on the time that a sweep takes.
+#: The maximum number of strays examined per server and sweep. This limits the duration of a sweep.
 _SWEEP_MAX = 20_000
 
 
 class Garbage:
-    """is_open: whether a version belongs to a batch that may still be decided."""
+    """The garbage collector for stray records. `is_open` tests whether a version's batch may still commit."""
 
     def __init__(
         self,
@@ -44,12 +40,12 @@ class Garbage:
         self._is_open = is_open
         self._serial = 0
         self._dropping: dict[int, dict[int, list[tuple[str, int]]]] = {}  # server → serial → (name, version)
-        self._reached: dict[int, tuple[int, int]] = {}  # server → strays that this round passed, and spared
+        self._reached: dict[int, tuple[int, int]] = {}  # server → strays (skipped, kept) so far in this pass
         self.spared: dict[int, int] = {}
-        """Server → strays from before a rebuild, or of no epoch that was, that are kept and reported."""
+        """Server → the number of strays kept because they predate a rebuild or have a future epoch."""
 
     def sweep(self, number: int, decision: int, now: float) -> None:
-        """Order drops of what is due on one server, a synced one."""
+        """Send a delete job for the collectable strays on one server, which must be in sync."""
         if self._dropping.get(number) or not self._orders.has_room(number):
             return
         due: list[tuple[str, int]] = []
@@ -66,7 +62,7 @@ class Garbage:
             elif not self._is_open(version) and not self._is_visible(name, version):
                 due.append(copy)
         if looked_at == _SWEEP_MAX:
-            # Those that stay must not hide what lies behind them from every sweep.
+            # Resume here next time, so that strays which are kept do not block those behind them.
             self._reached[number] = (begin + looked_at - len(due), spared)
         else:
             self._reached.pop(number, None)
@@ -78,9 +74,9 @@ class Garbage:
             self._orders.drop(number, ("drop", self._serial), records, decision)
 
     def reported(self, number: int) -> None:
-        """The server's picture changed: drops that it shows as done are done."""
+        """Complete the delete jobs whose records have disappeared from the server's inventory."""
         drops = self._dropping.get(number, {})
-        # What is neither visible nor of an open batch is a stray, or not held; it will never be a copy.
+        # A record that is neither visible nor in an open batch can never become a replica again.
         strays = self._catalog.pictures[number].strays.keys()
         for serial, copies in list(drops.items()):
             if strays.isdisjoint(copies):
@@ -88,8 +84,10 @@ class Garbage:
                 self._orders.done(number, ("drop", serial))
 
     def _is_visible(self, name: str, version: int) -> bool:
-        """A copy of the visible version that differs from it counts for nothing; but which one is damaged
-        is not for this part to say."""
+        """Return True if this is the page's visible version.
+
+        Such a stray is kept even if its digest differs, because the collector cannot know which is corrupt.
+        """
         visible = self._catalog.visible(name)
         return visible is not None and visible[0] == version
 

@@ -1,13 +1,9 @@
-"""Pages by what they want and where they lie: which lie on the same servers.
+"""Placement groups: sets of pages that have the same replica count and are stored on the same servers.
 
-What lives here: the groups, their sums, and their pages in the order in which they came. What
-must not: what else is known of a page (entries.py), and when it moves (catalog.py).
-
-Each page has a slot, a number that it keeps for as long as its version is visible, and so has
-each group. A group's pages are a ring of slots that is linked both ways and closed by the
-group's own, as in Knuth's circular lists: whichever page it is, to move it costs the same few
-steps, and neither a dictionary for each group nor an object for each page. All rings are two
-arrays. A slot that is free is given anew before there are more.
+Each group has a slot number, and so has each page while its version is visible. A group's pages form a
+circular doubly linked list of slots, headed by the group's own slot (Knuth's circular lists). All lists share
+two arrays. Moving a page therefore takes constant time and needs neither a dictionary per group nor an object
+per page. Free slots are reused before the arrays grow.
 """
 
 from array import array
@@ -15,15 +11,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-#: (copies wanted, 0 for as many as the cluster is set to; numbers of the holders, ascending)
+#: (requested replica count or 0 for the cluster default, server numbers in ascending order)
 GroupKey = tuple[int, tuple[int, ...]]
 
 
 class Group(Struct):
-    """Pages that want the same number of copies and lie on the same servers.
+    """A set of pages with the same requested replica count, stored on the same servers.
 
-    number: its slot in its ring; no other group has it.
-    pages, size_bytes: how many, and of how many bytes together.
+    `number` is the group's unique slot. `pages` and `size_bytes` are totals over its pages.
     """
 
     number: int
@@ -38,13 +33,13 @@ class Group(Struct):
 
 
 class Groups(Mapping[GroupKey, Group]):
-    """All groups that have pages, by what their pages have in common."""
+    """All non-empty placement groups, by key."""
 
     def __init__(self) -> None:
         self.numbered: dict[int, Group] = {}
-        """The same groups by their numbers, which is what pages have of them."""
+        """The same groups by number. Packed pages refer to their group by this number."""
         self._by_key: dict[GroupKey, Group] = {}
-        # All by slot; a group's name is empty.
+        # These are indexed by slot. A group's own slot has an empty name.
         self._next = array("I")
         self._previous = array("I")
         self._names: list[str] = []
@@ -60,7 +55,7 @@ class Groups(Mapping[GroupKey, Group]):
         return len(self._by_key)
 
     def of(self, copies: int, holders: tuple[int, ...]) -> Group:
-        """The group of such pages. One that was not there is made; it ends with its last page."""
+        """Return the group for this key, creating it if needed. A group is deleted with its last page."""
         group = self._by_key.get((copies, holders))
         if group is None:
             slot = self._take_slot("")
@@ -69,7 +64,7 @@ class Groups(Mapping[GroupKey, Group]):
         return group
 
     def add(self, name: str, size: int, group: Group) -> int:
-        """A page that was in none. Returns its slot."""
+        """Add a new page to a group and return the page's slot."""
         slot, ring = self._take_slot(name), group.number
         last = self._previous[ring]
         self._next[last] = self._previous[ring] = slot
@@ -79,7 +74,7 @@ class Groups(Mapping[GroupKey, Group]):
         return slot
 
     def remove(self, slot: int, size: int, group: Group) -> str:
-        """A page leaves its group, for none. Returns the object that was kept of its name."""
+        """Remove a page from its group and return the stored string object of its name."""
         before, after = self._previous[slot], self._next[slot]
         self._next[before], self._previous[after] = after, before
         name, self._names[slot] = self._names[slot], ""
@@ -90,7 +85,7 @@ class Groups(Mapping[GroupKey, Group]):
         return name
 
     def move(self, slots: Sequence[int], size_bytes: int, old: Group, new: Group) -> None:
-        """Pages of `old`, of so many bytes together, are those of `new`, another group, from now on."""
+        """Move the pages in `slots`, whose total size is `size_bytes`, from group `old` to group `new`."""
         assert slots and old is not new
         after, before, ring = self._next, self._previous, new.number
         last = before[ring]
@@ -110,7 +105,7 @@ class Groups(Mapping[GroupKey, Group]):
         self._end_if_empty(old)
 
     def names(self, key: GroupKey) -> Iterator[str]:
-        """A group's pages, those first that have been in it longest. Nothing may move meanwhile."""
+        """Yield a group's page names, oldest member first. No page may move during the iteration."""
         group = self._by_key.get(key)
         if group is None:
             return
@@ -125,7 +120,7 @@ class Groups(Mapping[GroupKey, Group]):
         return len(self._names)
 
     def names_at(self, start: int, end: int) -> list[str]:
-        """The pages at these slots, whatever their groups: to go through all, a piece at a time."""
+        """Return the page names in a range of slots, so that all pages can be scanned in chunks."""
         return [name for name in self._names[start:end] if name]
 
     def _end_if_empty(self, group: Group) -> None:
@@ -144,7 +139,7 @@ class Groups(Mapping[GroupKey, Group]):
         return len(self._names) - 1
 
     def check(self) -> None:
-        """Every slot is free or in one ring, and every ring reads the same both ways. Costs a walk."""
+        """Assert that every slot is free or in exactly one well-linked list. This scans every slot."""
         slots = list(self._free)
         for key, group in self._by_key.items():
             assert group.pages > 0 and key == group.key and self.numbered[group.number] is group

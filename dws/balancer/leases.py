@@ -1,11 +1,9 @@
-"""Leases, as the balancer sees them: who is told of a durable decision before it is shown.
+"""Cache leases: lease holders are notified of each durable decision before it becomes visible.
 
-What it promises: `due` gives decisions in their order, each once all who had a lease when it became durable
-have confirmed it, or that lease is over. Later leases need no waiting: the answer that gives one tells of the
-decision. To all other parts a decision that waits here is still being written.
-
-What must not live here: leases that another start gave (front.py, succession.py), and what a holder remembers
-(dws/client/lease.py).
+`due` releases decisions in order. A decision is released once every lease that was valid when it became
+durable has expired or its holder has acknowledged the decision. Later leases cause no wait, because the reply
+that grants them includes the decision. Other components treat a waiting decision as still being written.
+Leases granted by an earlier run of the balancer are handled in request_router.py.
 """
 
 from collections import Counter, deque
@@ -20,15 +18,15 @@ from dws.limits import HELD_MAX_NAMES, HOLDERS_MAX
 from dws.messages import Error, Held, Hold, Mark
 from dws.stores.interface import CatalogHead
 
-#: A Hold for which there is no news is answered by the first tick after so long: before its sender takes the
-#: balancer for silent, and in time for the next one to be answered within the lease.
+#: A Hold request with no changes to report gets its reply on the first tick after this delay. That is before
+#: the holder times out, and early enough for its next request to complete within the lease.
 RENEW_S: Final = 0.12
-#: How long a holder gets no lease after a decision has waited for it in vain.
+#: How long a holder is refused leases after it failed to acknowledge a decision in time.
 BARRED_S: Final = 10.0
 
 
 class _Poll(Struct):
-    """A Hold that waits for news."""
+    """A long-polling Hold request that is waiting for changes."""
 
     token: int
     heard: Mark | None
@@ -45,7 +43,7 @@ class _Holder(Struct, eq=False):
 
 
 class _Unshown(Struct):
-    """awaited: who has yet to confirm it, and until when at most."""
+    """A durable decision that is not visible yet. `awaited` maps lease holders to their lease expiry."""
 
     number: int
     names: list[str]
@@ -63,11 +61,11 @@ class Leases:
         self._states = 0
 
     def shown(self) -> Mark | None:
-        """What a lookup's answer rests on; None while that is of use to nobody."""
+        """Return the catalog position to attach to lookup replies, or None if there are no lease holders."""
         return Mark(self._start, self._shown, self._states) if self._holders else None
 
     def asked(self, token: int, hold: Hold, now: float) -> Effects:
-        """`due` may have more afterwards."""
+        """Handle a request to take, renew or release a lease. Call `due` afterwards."""
         if not self._lease_s:
             return [Answer(token, Error(BadRequest.code, "this balancer gives no leases: lease_s is 0"))]
         if hold.holder not in self._holders and len(self._holders) >= HOLDERS_MAX:
@@ -90,18 +88,18 @@ class Leases:
         return effects if can_wait else effects + self._answer(holder)
 
     def persisted(self, number: int, names: list[str], now: float) -> Effects:
-        """The next decision is durable, and may change these pages."""
+        """Notify lease holders that the next decision is durable and may change the pages in `names`."""
         awaited = {holder: holder.until for holder in self._holders.values() if now < holder.until}
         self._unshown.append(_Unshown(number, names, awaited))
         return self._answer_all()
 
     def states_changed(self) -> Effects:
-        """Lookups name other servers from now on. Nothing waits for that to be heard."""
+        """Notify lease holders that server states have changed. No acknowledgement is awaited."""
         self._states += 1
         return self._answer_all()
 
     def due(self, now: float) -> int | None:
-        """The next decision, if it is to be shown now."""
+        """Return the number of the next decision if it may become visible now, otherwise None."""
         if not self._unshown:
             return None
         first = self._unshown[0]
@@ -115,7 +113,7 @@ class Leases:
         return self._shown
 
     def tick(self, now: float) -> Effects:
-        """Renews leases, and forgets holders that are gone."""
+        """Renew leases, and forget holders that have gone away."""
         effects: Effects = []
         for key, holder in list(self._holders.items()):
             if holder.poll is not None:
@@ -137,7 +135,7 @@ class Leases:
         return [Answer(poll.token, Held(self._told(), self._changed_since(poll.heard), poll.lease_s))]
 
     def _changed_since(self, heard: Mark | None) -> list[str] | None:
-        """None: any page may have."""
+        """Return the pages changed since position `heard`, or None if any page may have changed."""
         if heard is None or (heard.start, heard.states) != (self._start, self._states):
             return None
         news = [each.names for each in self._unshown if each.number > heard.decision]
@@ -150,7 +148,7 @@ class Leases:
         return [Answer(token, Error(Refused.code, text))]
 
     def check(self) -> None:
-        """No decision is left out, and no Hold waits while there is news for it."""
+        """Assert that no decision is skipped and that no Hold request waits while changes are unreported."""
         told = self._told()
         assert [each.number for each in self._unshown] == list(range(self._shown + 1, told.decision + 1))
         assert all(each.poll is None or each.poll.heard == told for each in self._holders.values())

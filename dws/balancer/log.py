@@ -1,18 +1,16 @@
-"""The log that several balancers share: its keys, and how entries follow each other.
-
-What lives here: what succession.py and appending.py both have to know of it. What must not: when to write.
+"""The keys and values of the replicated log that HA balancers share in etcd.
 
 | key | value |
 | --- | --- |
-| `cluster` | Founding: which cluster's log this is, and which log |
-| `leader` | Leader: which balancer leads; changes when another one does |
-| `alive` | changes as long as the leader is there; GONE: it has left on purpose |
-| `end` | number of the last entry, as 16 hexadecimal digits |
-| `log/NUMBER` | Entry; numbers have 16 hexadecimal digits, without a gap from the oldest that is kept |
-| `balancer/ENDPOINT` | Standing: a balancer that did not lead when it wrote that, and how far it was |
+| `cluster` | LogIdentity: the ids of the cluster and of this log |
+| `leader` | Leader: the current leader; changes at each takeover |
+| `alive` | rewritten at each lease renewal; GONE after the leader has resigned |
+| `end` | the number of the last entry, as 16 hexadecimal digits |
+| `log/NUMBER` | one log entry; numbers have 16 hexadecimal digits and no gaps |
+| `balancer/ENDPOINT` | FollowerStatus: the progress that a balancer last reported as a follower |
 
-An entry is put on the condition that `end` is still the number before its own. That its position is empty
-would not do: once the log is trimmed, that is true again for a question that was long on its way.
+An entry is appended only if `end` still holds the previous number. Checking that the entry's key is absent
+would not be enough: after the log is trimmed, a long-delayed request would pass that check.
 """
 
 from collections import deque
@@ -31,11 +29,11 @@ LEADER: Final = "leader"
 ALIVE: Final = "alive"
 END: Final = "end"
 GONE: Final = b"gone"
-#: Beginning and end of a range: "0" comes after "/".
+#: Key ranges as (start, end). "0" is the character after "/".
 LOG: Final = ("log/", "log0")
 BALANCERS: Final = ("balancer/", "balancer0")
 
-#: Entries that the log may have, however small they are.
+#: The maximum number of log entries, however small they are. Older entries are trimmed.
 ENTRIES_MAX: Final = 50_000
 _DIGEST_BYTES: Final = 16
 
@@ -46,7 +44,7 @@ class Founding(Struct, array_like=True, frozen=True):
 
 
 class Leader(Struct, array_like=True, frozen=True):
-    """id: of one life of a balancer. endpoint: where it takes the requests of clients."""
+    """The current leader. `id` identifies one run of that balancer, and `endpoint` is its client port."""
 
     id: bytes
     epoch: int
@@ -56,13 +54,13 @@ class Leader(Struct, array_like=True, frozen=True):
 
 
 class Standing(Struct, array_like=True, frozen=True):
-    """id: as of a Leader."""
+    """The progress that a follower balancer publishes in etcd. `id` identifies one run of that balancer."""
 
     id: bytes
     name: str
     endpoint: str
-    number: int  # of the last entry that it has taken in
-    hears: int = 0  # web servers, by their heartbeats
+    number: int  # the last log entry that it has applied
+    hears: int = 0  # the number of web servers whose heartbeats it receives
 
 
 decode_founding = msgspec.msgpack.Decoder(Founding).decode
@@ -88,17 +86,19 @@ def digest_of(value: bytes) -> bytes:
 
 
 def next_step(position: Position, entry: Entry, value: bytes) -> Step:
-    """Where a catalog is after this entry, the next one."""
+    """Return the step that applies `entry` to a catalog at `position`."""
     return Step(Position(position.log, position.number + 1, digest_of(value)), entry, len(value))
 
 
 class Sizes:
-    """Of the last entries that were taken in: how far back the log may reach in so many bytes. What was there
-    before is not known, and was within the same bound."""
+    """Tracks the sizes of recently applied log entries, so that the log can be trimmed to a byte limit.
+
+    Entries from before this run are not counted. They were kept within the same limit.
+    """
 
     def __init__(self) -> None:
         self._sizes: deque[tuple[int, int]] = deque()
-        """Number of an entry, and its size."""
+        """(entry number, size in bytes), oldest first."""
         self._bytes = 0
 
     def add(self, steps: Iterable[Step]) -> None:
@@ -107,7 +107,7 @@ class Sizes:
             self._bytes += step.size_bytes
 
     def oldest(self, most_bytes: int) -> int:
-        """The first of those that have no more bytes together; the others are forgotten. 0: all have."""
+        """Return the oldest entry number to keep within `most_bytes`, or 0 if nothing needs trimming."""
         forgotten = 0
         while (self._bytes > most_bytes and len(self._sizes) > 1) or len(self._sizes) > ENTRIES_MAX:
             forgotten, size_bytes = self._sizes.popleft()

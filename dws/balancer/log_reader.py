@@ -1,10 +1,7 @@
-"""How a balancer that stands by reads the log that all share: entry after entry, as fast as they come.
+"""Reads the shared log for a standby balancer and checks that it continues the local catalog.
 
-What lives here: which entries are asked for, how many at once, and whether they follow those that the own
-catalog has. What must not: when it is time to read, and which balancer leads (succession.py).
-
-An entry may have over a megabyte, and the line to etcd little more than that a second. So the first question
-is for one entry, and as long as answers are there in QUICK_S each is for twice as many.
+An entry can exceed 1 MB, and the link to etcd may carry little more than 1 MB/s. The first request therefore
+reads one entry, and the count doubles as long as responses arrive within QUICK_S.
 """
 
 from typing import Final
@@ -18,15 +15,15 @@ from dws.messages import encode
 from dws.stores.interface import Position, Step
 from dws.stores.shared_log import Has, Item, Read, Transacted, Transaction
 
-#: Entries asked for at once.
+#: The maximum number of entries per request.
 ENTRIES_MAX: Final = 8
 QUICK_S: Final = 2.0
-#: Until an answer begins to come: what it reads is in etcd's memory.
+#: The timeout for the start of a response. It is short because etcd serves reads from memory.
 _BEGINS_S: Final = 3.0
 
 
 class Entries(Purpose, frozen=True):
-    """What the log has after this position. checks: the majority was asked, also for the entry there."""
+    """Tags a read of the log after `position`. If `checks` is set, a quorum also verifies that position."""
 
     position: Position
     checks: bool
@@ -34,7 +31,7 @@ class Entries(Purpose, frozen=True):
 
 
 class Found(Struct, frozen=True):
-    """is_known: whether the log is still the one that was asked for."""
+    """The entries read from the log. `is_known` is False if etcd now holds a different log, or none."""
 
     steps: list[Step]
     is_known: bool = True
@@ -47,7 +44,7 @@ class LogReader:
         self.is_asking = False
 
     def ask(self, founding: Founding, position: Position, checks: bool, now: float) -> Transact:
-        """One question at a time."""
+        """Return a request for the entries after `position`. Only one request may be in flight."""
         assert not self.is_asking
         self.is_asking = True
         checks_own = checks and bool(position.digest)
@@ -63,7 +60,7 @@ class LogReader:
         self._count = 1
 
     def answered(self, tag: Entries, answer: Transacted, now: float) -> Found | Leave:
-        """Leave: the own catalog cannot follow this log."""
+        """Return the entries in etcd's response, or `EndRun` if the local catalog cannot follow the log."""
         self.is_asking = False
         if not answer.done:
             return Found([], is_known=False)
@@ -76,7 +73,7 @@ class LogReader:
 
 
 def _other_position(position: Position, items: list[Item]) -> Leave | None:
-    """Whether the log has another entry at the own position, or none; if it is the same, it is taken off."""
+    """Return `EndRun` if the log contradicts the local position. Remove a matching entry from `items`."""
     if not items:
         return Leave(
             f"etcd's log ends before entry {position.number}, which this catalog has: etcd was "

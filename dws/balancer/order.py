@@ -1,15 +1,13 @@
-"""The names of the catalog in order, for listings, brought up to date step by step.
+"""A sorted index of page names for listings, maintained in small steps.
 
-What lives here: where each name belongs. What must not: requests, and when there is time for a step
-(listing.py). Python orders texts by code points, which is the order of their bytes in UTF-8.
+Names are kept in sorted blocks, which are found by binary search. Python sorts strings by code point, which
+matches UTF-8 byte order. An added or removed name goes into its block's buffer, and the block is rebuilt when
+the buffer reaches half the block's size. A step therefore takes the same time for any number of names. A
+buffered name only marks a change: the catalog says whether it exists. The index is created by the first
+listing, so writes cost nothing extra until then.
 
-Names lie in blocks, each in order, and are found by halving. A name that came or went is noted, and laid
-beside the block that it belongs to; a block with half as many beside it is made anew. So a step takes as long
-however many names there are. Whether a name is there only the catalog says: what is noted is that one has to
-look. Before the first listing nobody has an order, and no put pays for one.
-
-Blocks are tuples, and the lists beside them stay the same objects, since Python's garbage collector looks at
-each name of a list again and again, but for lists that were there when it was told to leave all alone.
+Blocks are tuples and the buffer lists are reused, because Python's garbage collector repeatedly scans every
+item of a list unless the list already existed at `gc.freeze()`.
 """
 
 from bisect import bisect_left, bisect_right
@@ -20,21 +18,21 @@ from typing import Final
 from dws.balancer.groups import Groups
 from dws.limits import NAME_MAX_BYTES
 
-#: Names that one step lays beside their blocks, if no block is made anew.
+#: The names buffered per step, if no block is rebuilt. Lookups are served between steps.
 STEP: Final = 250
-#: Making a block anew takes about as long as so many names.
+#: The cost of rebuilding a block, measured in buffered names.
 _RENEWAL: Final = 300
-#: Names of one block; one of fewer than _FEW joins the one before it.
+#: A block is split above _MANY names, and merged into the previous block below _FEW.
 _MANY: Final = 2048
 _FEW: Final = 512
-#: Blocks that one step of a listing by folders makes anew.
+#: The number of block rebuilds after which one step of a folder listing returns.
 _RENEWALS: Final = 4
-#: Appended to a folder, it is behind every name in it: none has room for so many of the last letter.
+#: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
 _BEHIND: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 
 
 class Order:
-    """pages: what there is, by name. groups: the same names, which can be gone through in pieces."""
+    """A sorted index of page names. `pages` tests whether a name exists; `groups` is scanned to fill it."""
 
     def __init__(self, pages: Container[str], groups: Groups) -> None:
         self._pages = pages
@@ -42,26 +40,26 @@ class Order:
         self._blocks: list[tuple[str, ...]] = [()]
         self._beside: list[list[str]] = [[]]
         self._firsts = [""]
-        """No name of a block comes before this, and all of the block before it do."""
+        """The lower bound of each block. All names in the previous block sort before it."""
         self._doubted = [False]
-        """Whether something beside a block may be gone, or in it already."""
+        """For each block, True if a buffered name may have been removed or may already be in the block."""
         self._noted: deque[str] = deque()
         self._are_new: deque[bool] = deque()
-        """The same for each that is noted. No pairs: hundreds of them would wake the garbage collector."""
+        """Parallel to `_noted`. Allocating hundreds of pairs would trigger the garbage collector."""
         self._seen = 0
         self.is_complete = False
-        """Whether all names were gone through once. Until then pages that are overwritten are to be noted,
-        too: they may have moved to where this was already."""
+        """True after the initial scan. Before that, overwritten pages must be noted too, because they may
+        have moved to a slot that was already scanned."""
 
     def note(self, name: str, is_new: bool) -> None:
-        """It came or went: the object that the catalog keeps of it."""
+        """Note that a page was added or removed. Pass the catalog's own string object as `name`."""
         self._noted.append(name)
         self._are_new.append(is_new)
         if len(self._noted) % STEP == 0:
             self.work()
 
     def work(self) -> bool:
-        """One step. Whether the order is that of the catalog."""
+        """Do one step of indexing. Return True if the index is up to date with the catalog."""
         left = STEP
         while self._noted or self._look_on():
             if left <= 0:
@@ -70,7 +68,7 @@ class Order:
         return True
 
     def _look_on(self) -> bool:
-        """Note some more of the names that were there before anybody listed them. False if that was all."""
+        """Queue more names from the initial scan of the catalog. Return False if none are left."""
         while not self._noted and not self.is_complete:
             names = self._groups.names_at(self._seen, self._seen + STEP)
             self._noted.extend(names)
@@ -80,7 +78,7 @@ class Order:
         return bool(self._noted)
 
     def _lay(self, name: str, is_new: bool) -> int:
-        """Lay it beside its block; what that took."""
+        """Add a name to its block's buffer, and return the cost of doing so."""
         at = bisect_right(self._firsts, name) - 1
         beside = self._beside[at]
         beside.append(name)
@@ -92,7 +90,7 @@ class Order:
         return _RENEWAL
 
     def _names(self, at: int) -> tuple[str, ...] | list[str]:
-        """A block with what lies beside it."""
+        """Return the sorted names of a block, with its buffered changes applied."""
         if not self._beside[at]:
             return self._blocks[at]
         beside = self._beside[at][::-1]
@@ -103,7 +101,7 @@ class Order:
         else:
             names = [*beside, *self._blocks[at]]
         names.sort()
-        # Of a name that went and came again the newest object, which the catalog keeps, is the first.
+        # If a name was removed and added again, the first object is the newest, which the catalog also holds.
         return list(dict.fromkeys(names))
 
     def _renew(self, at: int) -> None:
@@ -124,8 +122,10 @@ class Order:
         self._doubted[at] = False
 
     def names_from(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
-        """Names with a prefix, in order, after `after`; and whether more follow. Only once `work` has said
-        that all is done."""
+        """Return sorted names that start with `prefix` and follow `after`, and whether there are more.
+
+        Call this only after `work` has returned True.
+        """
         find, start = (bisect_right, after) if after >= prefix else (bisect_left, prefix)
         found: list[str] = []
         for at in range(bisect_right(self._firsts, start) - 1, len(self._blocks)):
@@ -140,15 +140,17 @@ class Order:
         return found, False
 
     def folded_from(self, prefix: str, after: str, limit: int, delimiter: str) -> tuple[list[str], bool]:
-        """As `names_from`, with each name cut behind its first delimiter after the prefix, and told once. A
-        folder costs one search, whatever is in it. One step: it may tell fewer though more follow, but
-        never none."""
+        """List names like `names_from`, but collapse each folder (up to the next delimiter) into one name.
+
+        A folder costs one search, whatever its size. To limit the work per call, the result may be shorter
+        than `limit` although more names follow, but it is never empty in that case.
+        """
         found: list[str] = []
         start, renewals = max(prefix, after), 0
         while True:
             at = bisect_right(self._firsts, start) - 1
             if self._beside[at]:
-                # For good, or each listing would sort all blocks in which a folder begins.
+                # Rebuild the block now, or every listing would sort each block in which a folder begins.
                 self._renew(at)
                 renewals += 1
                 continue
@@ -168,7 +170,7 @@ class Order:
             start = name + (_BEHIND if cut else "\0")
 
     def check(self) -> None:
-        """All is where it belongs. Costs a walk."""
+        """Assert that every name is in the correct block. This scans the whole index."""
         assert self._firsts[0] == "" and self._firsts == sorted(set(self._firsts))
         assert len(self._firsts) == len(self._blocks) == len(self._beside)
         for at, first in enumerate(self._firsts):
@@ -181,6 +183,8 @@ class Order:
 
 
 def _most_beside(block: tuple[str, ...]) -> int:
-    """When it is made anew. Earlier, and each new name would cost more; later, and a listing might have to
-    pass many blocks of which no name is left."""
+    """Return the buffer size at which a block is rebuilt.
+
+    A smaller size makes inserts slower. A larger one could make listings skip many blocks of deleted names.
+    """
     return max(_FEW, len(block)) // 2

@@ -1,9 +1,4 @@
-"""Which servers store a batch, and which must still copy it.
-
-What lives here: the choice of primary and backups, the live holders of an open
-batch, and copy orders. What must not: conditions, decisions, answers to clients
-(batches.py).
-"""
+"""Replica placement for uploads: chooses a batch's primary and backup servers and issues its copy jobs."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice
@@ -26,22 +21,23 @@ from dws.messages import DEAD, Dropped, Error, PutPage, Record, ServerRef
 from dws.places import nearness
 
 _RETRY_S: Final = 0.1
-#: How long a backup that could not copy a batch is not asked again: its trouble may pass.
+#: The retry delay for a backup server that failed to copy a batch. The failure may be temporary.
 _FAILED_REST_S: Final = 1.0
 #: After this many failed copies on one backup, its retries no longer count as progress of the batch.
 _FAILURES_MAX: Final = 3
-#: How long after its Reserve a client is expected to bring a small batch to all its targets; then those that
-#: lack it copy it. Longer than that takes on a slow disk, or it would be stored twice.
+#: How long after Reserve a client has to upload a small batch to all targets itself. Targets that still lack
+#: it then copy it from another server. This must exceed a slow disk's write time, or the batch is stored
+#: twice.
 _DIRECT_S: Final = 1.0
-#: How many small batches in a row go to the same servers, and for how long at most. Those that come to a
-#: server at one time are synced and reported together, which takes a quarter less CPU. Longer runs would gain
-#: little, and leave the work to few servers.
+#: The maximum number of consecutive small batches sent to the same servers, and the maximum duration of such
+#: a run. Batches that arrive together are synced and reported together, which saves a quarter of the CPU
+#: time. Longer runs would gain little and concentrate the load on few servers.
 _RUN_BATCHES: Final = 32
 _RUN_S: Final = 0.05
 
 
 class _Run(Struct):
-    """Where the small batches of a moment go."""
+    """The servers that currently receive small batches, and the limits of this run."""
 
     targets: list[int]
     left: int
@@ -49,7 +45,7 @@ class _Run(Struct):
 
 
 class Placement:
-    """default_copies: of pages whose put asked for no number."""
+    """Chooses the servers that store uploads. `default_copies` applies if a put gives no replica count."""
 
     def __init__(
         self,
@@ -71,7 +67,7 @@ class Placement:
         self._run = _Run([], 0, 0.0)
 
     def holders(self, batch: Batch) -> list[int]:
-        """Live servers that hold the whole batch, as far as the picture shows now."""
+        """Return the live servers that are known to store the whole batch."""
         wanted = len(batch.pages)
         return [
             number
@@ -82,10 +78,10 @@ class Placement:
         ]
 
     def found(self, batch: Batch, number: int, record: Record) -> bool:
-        """A server reported this record of the batch. False if its bytes are not those of the others."""
+        """Record that a server stores a page of the batch. Return False if it differs from other replicas."""
         asked = batch.pages[record.name]
         if record.packed_extra != asked.packed_extra and (asked.packed_extra or len(batch.pages) > 1):
-            # The Reserve's counts: it was held to the bound, and a server of an earlier release keeps none.
+            # Use the metadata from Reserve: its size was validated, and older servers do not store any.
             record = replace(record, packed_extra=asked.packed_extra)
         first = batch.records.setdefault(record.name, record)
         if not _is_copy(first, record) or (asked.digest and asked.digest != record.digest):
@@ -94,15 +90,18 @@ class Placement:
         return True
 
     def lost(self, batches: dict[int, Batch], number: int, records: list[Dropped]) -> None:
-        """A server reported that it holds these no longer. batches: the open ones, by version."""
+        """Record that a server deleted these records. `batches` holds the open batches by version."""
         for record in records:
             batch = batches.get(record.version)
             if batch is not None:
                 batch.found.get(number, set()).discard(record.name)
 
     def has_already(self, page: PutPage, copies: int) -> bool:
-        """Whether the visible version has these bytes, this type and this extra, on enough live servers, and
-        is to stay on as many."""
+        """Return True if the upload of a page can be skipped.
+
+        The visible version must have the same content, type and metadata. Both its live and its requested
+        replica count must be at least `copies`.
+        """
         visible = self._catalog.visible(page.name)
         if visible is None or not page.digest or page.digest != visible[1]:
             return False
@@ -114,15 +113,18 @@ class Placement:
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
     def bring(self, batch: Batch, now: float) -> list[ServerRef]:
-        """The backups that the client is to bring it to beside the primary; none if it is not small."""
+        """Return the backups that the client should upload to directly, or [] if the batch is too large."""
         if not batch.may_be_direct:
             return []
         batch.direct_until = now + _DIRECT_S
         return [self._members.by_number[number].ref() for number in batch.targets[1:]]
 
     def order_copies(self, batch: Batch, holders: list[int], decision: int, now: float) -> None:
-        """Have the copies made that are missing; orders to or from servers that died are replaced, and where
-        one is suspect, or cannot talk with its source, another is asked as well: what comes first counts."""
+        """Issue copy jobs for the batch's missing replicas, replacing jobs to or from dead servers.
+
+        If a target is suspect or cannot reach its source, an extra job is issued and the first to finish
+        wins.
+        """
         by_number, pairs = self._members.by_number, self._pairs
         sources = [number for number in holders if by_number[number].sure] or holders
         for number, source_number in list(batch.ordered.items()):
@@ -149,9 +151,12 @@ class Placement:
     def _backups(
         self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
     ) -> list[int]:
-        """Servers to copy it: its own targets, then others that may take it, then targets that are suspect,
-        then those that reach no source, as far as is known. The last two are not asked only because others
-        are slow, which make up `slow` of the missing."""
+        """Choose up to `missing` servers to copy the batch to.
+
+        The order of preference is: the batch's own targets, other eligible servers, suspect targets, and
+        servers that cannot reach any source. The last two kinds are not used for the `slow` extra jobs that
+        only hedge against slow servers.
+        """
         by_number, reaches = self._members.by_number, self._pairs.reaches
         targets = [number for number in batch.targets if by_number[number].stays]
         unasked = [number for number in targets if number not in taken]
@@ -172,8 +177,10 @@ class Placement:
         return backups
 
     def copy_failed(self, batch: Batch, number: int, source: int, code: str, now: float) -> bool:
-        """A backup could not copy it from this source (0: it did not say): for a while others are asked.
-        False if that was not ordered, or is not any more."""
+        """Record a failed copy from `source` (0: unknown), and avoid that backup server for a while.
+
+        Return False if no such copy job is pending.
+        """
         if number not in batch.ordered or source not in (0, batch.ordered[number]):
             return False
         self.cancel(batch, number)
@@ -211,9 +218,11 @@ class Placement:
     def undecided_on(
         self, number: int, batches: Iterable[Batch], counting: Callable[[Iterable[int]], int]
     ) -> tuple[int, int]:
-        """(pages, bytes) of batches that would have too few copies without this server, or are staged there.
+        """Return (pages, bytes) of the uncommitted batches that still depend on this server.
 
-        batches: those that are not visible yet; counting: how many of some holders' copies count."""
+        A batch depends on it if it is being uploaded there or would otherwise have too few replicas.
+        `counting` returns how many of the given servers count toward the replication factor.
+        """
         pages = size_bytes = 0
         for batch in batches:
             holders = self.holders(batch)
@@ -241,13 +250,13 @@ class Placement:
         )
 
     def is_lost(self, batch: Batch) -> bool:
-        """Nobody holds it and its primary will not: the client must stage it again elsewhere."""
+        """Return True if no server has the batch and its primary is gone, so it must be uploaded again."""
         if not batch.pages or self.holders(batch):
             return False
         return not self._members.by_number[batch.targets[0]].stays
 
     def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
-        """Where the client is still uploading it. One that is suspect is not waited for."""
+        """Return the targets that the client is still uploading to directly, excluding suspect servers."""
         if now >= batch.direct_until:
             return []
         by_number = self._members.by_number
@@ -255,8 +264,10 @@ class Placement:
         return [number for number in targets if by_number[number].stays and by_number[number].sure]
 
     def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
-        """Primary and backups for a new batch, or why there are none. A small one goes where the last one
-        went, if that was a moment ago."""
+        """Return the primary and backup servers for a new batch, or an error if there are too few.
+
+        A small batch reuses the servers of the previous small batch if that was very recent.
+        """
         run, size_bytes = self._run, batch.size_bytes
         if not batch.may_be_direct:
             return self.targets(size_bytes, batch.copies, avoid | self._without_origin(batch, avoid))
@@ -270,7 +281,8 @@ class Placement:
         return targets
 
     def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
-        """Servers that would have to fetch what others can link; none if there are no such others."""
+        """Return the servers that lack the batch's source page, unless no candidate has it to link locally.
+        """
         if not batch.origins:
             return set()
         candidates = set(self.candidates(batch.size_bytes)) - avoid
@@ -287,8 +299,10 @@ class Placement:
         )
 
     def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
-        """Primary and backups for an upload, or why there are none. A server to avoid is no primary, and
-        a backup only where no other lies as far away."""
+        """Return the primary and backup servers for an upload, or an error if there are too few.
+
+        A server in `avoid` is never the primary. It is a backup only if no other is equally well separated.
+        """
         candidates = self.candidates(size_bytes)
         targets = self._pairs.choose(self._in_order(candidates, copies, [], avoid), copies)
         if targets and targets[0] in avoid:
@@ -299,8 +313,11 @@ class Placement:
         return targets
 
     def _in_order(self, numbers: list[int], count: int, beside: list[int], avoid: set[int]) -> Iterator[int]:
-        """These servers by upload load. The first `count` lie as far from `beside`, and from one another, as
-        servers do that can talk."""
+        """Yield the servers in order of upload load.
+
+        The first `count` are spread across failure domains, away from each other and from `beside`, as far as
+        network partitions allow.
+        """
         loads, pairs, chosen = self._loads.upload(numbers), self._pairs, list(beside)
         while loads:
             best = list(loads)
@@ -314,13 +331,12 @@ class Placement:
             yield chosen[-1]
 
     def nearest_first(self, targets: list[int], place: str, avoid: Collection[int]) -> list[int]:
-        """For a writer that has a place: with the near one as primary its bytes cross over only once."""
+        """Sort targets by distance from the writer, so that its data crosses between regions only once."""
         by_number = self._members.by_number
         return sorted(targets, key=lambda each: (each in avoid, -nearness(by_number[each].place, place)))
 
     def hindrance(self, batch: Batch) -> str:
-        """Why copies of it may be missing though servers are there, to be added to a text; empty if nobody
-        knows."""
+        """Return an error message suffix that lists partitions between the batch's servers, or ""."""
         torn = self._pairs.text({*batch.targets, *self.holders(batch), *batch.failed, *batch.ordered})
         return f": {torn}" if torn else ""
 
@@ -329,8 +345,10 @@ class Placement:
             self._loads.reserve(number, size_bytes)
 
     def place_again(self, batch: Batch, avoid: set[int]) -> Error | None:
-        """New targets if the primary, which does not have it yet, is of no use; or why there are none.
-        A server that has it is the primary then: it answers for what it has at once."""
+        """Choose new targets if the primary lacks the batch and is unusable. Return an error on failure.
+
+        A server that already has the batch becomes the primary, because it can acknowledge immediately.
+        """
         primary, holders = batch.targets[0], self.holders(batch)
         if primary in holders or (primary not in avoid and self._members.by_number[primary].stays):
             return None
@@ -346,7 +364,7 @@ class Placement:
         return None
 
     def candidates(self, size_bytes: int) -> list[int]:
-        """Servers that may take this much."""
+        """Return the servers that can accept `size_bytes` of new data."""
         servers = self._members.by_number.values()
         return [server.number for server in servers if self._may_take(server, size_bytes)]
 
@@ -355,7 +373,7 @@ class Placement:
         return server.takes and self._orders.has_room(number) and self._loads.bytes_free(number) >= size_bytes
 
     def by_upload_load(self, numbers: list[int]) -> Iterator[int]:
-        """The same servers as an upload should take them; each is drawn when it is asked for."""
+        """Lazily yield the given servers in order of preference for an upload."""
         return draw_targets(self._loads.upload(numbers), self._rng)
 
     def _no_targets(self, copies: int, size_bytes: int) -> Error:
@@ -370,8 +388,8 @@ class Placement:
                 text = f"{size_bytes:,} bytes wanted on {copies} servers, room for "
                 return Error(Full.code, f"{text}{max(0, room[copies - 1]):,}: remove pages, or add a server")
             return Error(TryAgain.code, "the servers that have room are the ones to avoid", _RETRY_S)
-        # Any but the dead may yet be of use: a server that the catalog knows and that has still to come,
-        # after a start, or one that is silent for the moment.
+        # Any server that is not dead may become usable soon: it may not have registered since the balancer
+        # started, or it may be briefly unresponsive.
         if sum(server.heard != DEAD and not server.draining for server in servers) >= copies:
             text = f"{len(alive)} of the {copies} servers that {copies} copies need are in sync"
             return Error(TryAgain.code, text, _RETRY_S)
@@ -380,6 +398,6 @@ class Placement:
 
 
 def _is_copy(first: Record, record: Record) -> bool:
-    """Of one page of one batch: every server that serves it must say the same of it."""
+    """Return True if two records of one page version agree in size, digest, type and modification time."""
     told = (record.size, record.digest, record.content_type, record.modified)
     return told == (first.size, first.digest, first.content_type, first.modified)

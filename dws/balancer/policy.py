@@ -1,13 +1,8 @@
-"""Which server to choose: pure functions behind one name each.
+"""Load-balancing policies: the order of replicas for a read, and the choice of servers for an upload.
 
-What lives here: the order of a page's live holders for a reader, and the draw of
-servers for an upload. What must not: how loads come about (load.py).
-
-A policy takes the numbers of the live holders (at least one), the download load
-of every server by number, and a source of randomness; it returns the holders,
-best first. Callers pass holders with more than one element only, since a single
-one needs no policy. A new one is a function here, its entries in POLICIES and
-REASONS, and its name in dws/config.py.
+A policy takes the numbers of a page's live holders (at least two), the download load of every server by
+number, and a random generator. It returns the holders, best first. To add a policy, write a function here,
+add it to POLICIES and REASONS, and add its name to dws/config.py.
 """
 
 from collections.abc import Callable, Iterator, Sequence, Set
@@ -19,7 +14,7 @@ Policy = Callable[[Sequence[int], Sequence[float], Random], list[int]]
 
 
 def least_load(holders: Sequence[int], loads: Sequence[float], rng: Random) -> list[int]:
-    """The least download load first."""
+    """Order the holders by download load, lowest first."""
     if len(holders) == 2:
         first, second = holders
         return [first, second] if loads[first] <= loads[second] else [second, first]
@@ -29,8 +24,9 @@ def least_load(holders: Sequence[int], loads: Sequence[float], rng: Random) -> l
 def gather(
     holders: list[int], chosen: Set[int], loads: Sequence[float], now: float, behind_s: float
 ) -> list[int]:
-    """The same holders, first one that this request goes to anyway: one message less. Unless its work ends
-    more than behind_s after the best one's, so that no more than that skews the loads.
+    """Move a server that this request already uses (`chosen`) to the front, which saves one message.
+
+    A server qualifies only if its backlog is at most `behind_s` longer than that of the best holder.
     """
     ends = loads[holders[0]]
     ends_by = (ends if ends > now else now) + behind_s
@@ -43,19 +39,19 @@ def gather(
 
 
 def random_choice(holders: Sequence[int], loads: Sequence[float], rng: Random) -> list[int]:
-    """Any order, each equally likely."""
+    """Return the holders in random order."""
     return rng.sample(holders, len(holders))
 
 
 def two_choices(holders: Sequence[int], loads: Sequence[float], rng: Random) -> list[int]:
-    """The better of two drawn at random (Mitzenmacher 2001), then the rest by load."""
+    """Put the less loaded of two random holders first (Mitzenmacher 2001), then the rest by load."""
     pair = rng.sample(holders, 2)
     best = min(pair, key=loads.__getitem__)
     return [best, *sorted((h for h in holders if h != best), key=loads.__getitem__)]
 
 
 class RoundRobin:
-    """Each call starts one further."""
+    """A policy that rotates the holders by one more position on each call."""
 
     def __init__(self) -> None:
         self._turn = 0
@@ -66,7 +62,7 @@ class RoundRobin:
         return [*holders[start:], *holders[:start]]
 
 
-#: name → maker of the policy (round-robin has state of its own).
+#: Policy name → factory. Factories are needed because round-robin keeps state.
 POLICIES: Final[dict[str, Callable[[], Policy]]] = {
     "least-load": lambda: least_load,
     "round-robin": RoundRobin,
@@ -74,7 +70,7 @@ POLICIES: Final[dict[str, Callable[[], Policy]]] = {
     "two-choices": lambda: two_choices,
 }
 
-#: name → why the first of `count` holders was chosen, in words for people.
+#: Policy name → the explanation shown to users for choosing one of `count` holders.
 REASONS: Final = {
     "least-load": "least download load of {count}",
     "round-robin": "its turn among {count}",
@@ -82,16 +78,15 @@ REASONS: Final = {
     "two-choices": "the better of two drawn from {count}",
 }
 
-#: Upload targets are drawn among those whose load is within this share of the least.
+#: Upload targets are chosen at random among servers whose load is within this fraction of the lowest.
 NEAR_LEAST: Final = 0.10
 
 
 def draw_targets(loads: dict[int, float], rng: Random) -> Iterator[int]:
-    """All servers in the order in which an upload should take them, each drawn when it is asked for.
+    """Yield all servers in order of preference for an upload.
 
-    Drawn at random among those within 10 % of the least, so that pairs spread over
-    all servers; when those are used up, among those near the next least. A draw
-    looks at all servers, so callers stop when they have enough.
+    Each is chosen at random among the remaining servers within 10 % of the lowest load, so that replica sets
+    spread over all servers. Each choice scans all servers, so callers should stop when they have enough.
     """
     left = dict(loads)
     while left:
@@ -102,5 +97,5 @@ def draw_targets(loads: dict[int, float], rng: Random) -> Iterator[int]:
 
 
 def choose_targets(loads: dict[int, float], count: int, rng: Random) -> list[int]:
-    """`count` different servers for an upload, primary first; fewer if there are fewer."""
+    """Return up to `count` distinct servers for an upload, primary first."""
     return list(islice(draw_targets(loads, rng), count))

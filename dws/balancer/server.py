@@ -1,12 +1,8 @@
-"""One web server as the balancer sees it: what is the matter with it, and what it is good for meanwhile.
+"""The balancer's record of one web server: its conditions, its state and what it may be used for.
 
-What lives here: the facts of a server, the table of what they allow, and all code that
-changes them. What must not: how they are found out (membership.py, health.py, sync.py),
-and which is chosen among the servers that may be (policy.py, placement.py).
-
-A server is *joining* from the moment it is known until the picture of its copies is that
-of its disk; then it is what the watcher says: alive, suspect or dead. One that beats and
-is not well is suspect too; one that an operator wants emptied is draining.
+A server is *joining* until the balancer's inventory of it matches its disk. After that, its heartbeats make
+it alive, suspect or dead. A server that sends heartbeats but fails health checks is suspect too, and a server
+that an operator is emptying is draining.
 """
 
 from collections import deque
@@ -19,29 +15,29 @@ from dws.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hel
 from dws.places import whole_place
 from patterns.errors import LocalError
 
-#: Its pages can be read, by clients and by servers that copy them.
+#: Clients and other servers can read pages from the server.
 LIVE: Final = "live"
-#: It is asked before others that are live.
+#: Reads go to this server before other live servers.
 SURE: Final = "sure"
-#: It goes on with the batches that it was chosen for.
+#: The server continues the uploads that were already assigned to it.
 STAYS: Final = "stays"
-#: New pages go there, and a copy too many may go from there.
+#: The server receives new pages, and excess replicas may be deleted from it.
 TAKES: Final = "takes"
-#: Its copies are some of those that a page is to have.
+#: The server's replicas count toward the replication factor.
 COUNTS: Final = "counts"
 USES: Final = frozenset({LIVE, SURE, STAYS, TAKES, COUNTS})
 
 
 class Matter(Struct, frozen=True):
-    """Something that may be the matter with a server, and what it is good for all the same."""
+    """An abnormal condition of a server, with the resulting state and the capabilities that remain."""
 
     of: "Callable[[Server], bool]"
     state: str
     uses: frozenset[str]
 
 
-#: A server is good for what all that is the matter with it allows, and its state has the name that the first
-#: of it gives. With nothing the matter it is alive, and good for everything.
+#: A server's capabilities are the intersection of those its active conditions allow. The first active
+#: condition determines its state. With no active condition, it is alive and has all capabilities.
 MATTERS: Final = (
     Matter(lambda server: server.contested, CONTESTED, frozenset({LIVE, SURE, COUNTS})),
     Matter(lambda server: server.heard == DEAD, DEAD, frozenset()),
@@ -55,7 +51,7 @@ _HISTORY: Final = 32
 
 
 class Server(Struct, eq=False):
-    """Fields are changed by its own methods alone."""
+    """A web server as the balancer sees it. Only the methods of this class may change its fields."""
 
     number: int
     id: bytes
@@ -66,26 +62,26 @@ class Server(Struct, eq=False):
     http_endpoint: str = ""
     level: int = 0
     place: str = ""
-    """Its whole place; empty if neither the catalog nor a hello has told it."""
+    """The server's full failure-domain path. Empty until the catalog or a Hello provides it."""
     joined_at: float = 0.0
 
-    # Facts.
+    # Observed facts.
     heard: str = DEAD
     synced: bool = False
     compared: bool = False
-    """It was synced in this epoch: the picture shows what it had."""
+    """True if the server was in sync at some time in this epoch, so its contents are known."""
     contested: bool = False
     draining: bool = False
     paused_until: float = 0.0
-    """Until then an operator expects it to be away now and then."""
+    """The end of the maintenance window in which an operator expects the server to be offline."""
     unhealthy: str = ""
-    """Why it is suspect though it beats."""
+    """The reason why the server is suspect although it sends heartbeats, or "" if it is healthy."""
     unhealthy_since: float = 0.0
     long_unhealthy: bool = False
     disk_full: bool = False
-    """That changes no state: it has no bytes free, so it gets no new pages, and serves those it has."""
+    """A full disk does not change the state: the server gets no new pages but still serves reads."""
 
-    # What follows from them, by MATTERS.
+    # Derived from the facts by CONDITIONS.
     state: str = DEAD
     live: bool = False
     sure: bool = False
@@ -96,13 +92,11 @@ class Server(Struct, eq=False):
     history: deque[str] = field(default_factory=lambda: deque(maxlen=_HISTORY))
 
     def is_at(self, hello: Hello) -> bool:
-        """Whether it is reached where it was."""
+        """Return True if `hello` announces the endpoints that are already recorded for this server."""
         return (hello.pages_endpoint, hello.jobs_endpoint) == (self.pages_endpoint, self.jobs_endpoint)
 
-    # -- what happens to it ------------------------------------------------------------------
-
     def join(self, hello: Hello, now: float) -> None:
-        """It follows this start of the balancer, perhaps in a new life."""
+        """Record that the server has registered with this balancer run, possibly as a new incarnation."""
         if hello.incarnation != self.incarnation:
             self.synced = self.contested = False
             self.unhealthy = ""
@@ -119,15 +113,15 @@ class Server(Struct, eq=False):
         self._settle("joined")
 
     def hear(self, heard: str) -> None:
-        """The watcher's verdict: alive, suspect or dead."""
+        """Record the failure detector's verdict: alive, suspect or dead."""
         self.heard = heard
         if heard == DEAD:
-            # Whatever it does meanwhile, it says hello and is compared before it counts again.
+            # A dead server must register and be compared again before its replicas count.
             self.synced = False
         self._settle(f"heard of as {heard}")
 
     def sync(self, synced: bool) -> None:
-        """Whether the picture of its copies is that of its disk."""
+        """Record whether the balancer's inventory of the server matches the server's disk."""
         if synced and self.heard == DEAD:
             raise LocalError(f"{self.name} is dead, and in sync", self.history)
         self.synced = synced
@@ -135,12 +129,12 @@ class Server(Struct, eq=False):
         self._settle("in sync" if synced else "out of sync")
 
     def contest(self) -> None:
-        """Two processes have its identity."""
+        """Record that two processes are using this server's identity."""
         self.contested = True
         self._settle("contested")
 
     def set_health(self, why: str, now: float) -> bool:
-        """What is wrong with it though it beats; empty: nothing. True if that began or ended."""
+        """Set why the server is unhealthy ("" if healthy). Return True if it fell ill or recovered."""
         changed = bool(why) != bool(self.unhealthy)
         self.unhealthy = why
         if changed:
@@ -150,12 +144,12 @@ class Server(Struct, eq=False):
         return changed
 
     def fill_up(self, disk_full: bool) -> bool:
-        """Whether its disk is full. True if that changed."""
+        """Record whether the server's disk is full. Return True if the value changed."""
         changed, self.disk_full = disk_full != self.disk_full, disk_full
         return changed
 
     def expire(self, long_s: float, now: float) -> None:
-        """Time passes: after long_s the copies of an unhealthy server count no more."""
+        """Stop counting the server's replicas once it has been unhealthy for `long_s` seconds."""
         for_long = bool(self.unhealthy) and now - self.unhealthy_since >= long_s
         if for_long != self.long_unhealthy:
             self.long_unhealthy = for_long
@@ -166,21 +160,21 @@ class Server(Struct, eq=False):
         self._settle("to be emptied" if draining else "to be filled")
 
     def pause(self, until: float) -> None:
-        """It may be away until then. That changes nothing of what it is good for while it is there."""
+        """Allow the server to be offline until the given time. Its capabilities do not change."""
         self.paused_until = until
 
     def paused_s(self, now: float) -> float:
-        """What is left of a pause."""
+        """Return the seconds left in the server's maintenance pause."""
         return max(0.0, self.paused_until - now)
 
     def end_membership(self) -> None:
-        """It is counted on no more, as before its hello."""
+        """Reset the server to the state it had before it registered."""
         self.incarnation = 0
         self.heard, self.synced = ALIVE, False
         self._settle("to be left alone")
 
     def leave(self) -> None:
-        """It is known no more. It may have come back while that was decided."""
+        """Mark a forgotten server as dead, even if it came back while its removal was being committed."""
         self.incarnation = 0
         self.heard, self.synced = DEAD, False
         self._settle("forgotten")
@@ -197,7 +191,7 @@ class Server(Struct, eq=False):
         self.counts = COUNTS in uses
 
     def ref(self) -> ServerRef:
-        """As others are told of it."""
+        """Return the description of this server that is sent to clients and other servers."""
         return ServerRef(
             self.number, self.name, self.pages_endpoint, self.incarnation, self.http_endpoint, self.level,
             self.place,
