@@ -241,7 +241,7 @@ class Balancer:
         server = self._by_incarnation(message.incarnation)
         if server is None:
             self.counters["reports of strangers"] += 1
-            return [Answer(event.token, Error(Refused.code, "say hello first"))]
+            return [Answer(event.token, Error(Refused.code, "server is not registered: send Hello first"))]
         if isinstance(message, Stored):
             applied, fresh = self.sync.stored(server.number, message.incarnation, message.changes, now)
             effects: Effects = [Answer(event.token, applied)]
@@ -332,7 +332,7 @@ class Balancer:
             if self.health.beat(server, event.beat, now) and server not in changed:
                 changed.append(server)
             if server.fill_up(event.beat.disk_full):
-                what = "is full: it gets no new pages" if server.disk_full else "has room again"
+                what = "is full: it gets no new pages" if server.disk_full else "has free space again"
                 effects.append(
                     Log("warning" if server.disk_full else "info", f"the disk of {server.name} {what}")
                 )
@@ -383,7 +383,7 @@ class Balancer:
             case Reaching():
                 found = self.pairs.answered(purpose, answer, now)
                 return found + self.batches.servers_changed(now) if found else []
-        raise AssertionError(f"nothing is asked for a {type(purpose).__name__}")
+        raise AssertionError(f"no reply handler for {type(purpose).__name__}")
 
     def _probed(self, server: Server, asked_at: float, answer: Any, now: float) -> Effects:
         if isinstance(answer, Pong) and is_from(server, answer):

@@ -105,8 +105,8 @@ class Batch(Struct):
     def step(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))
         if after is None:
-            text = f"batch {self.id.hex()[:8]}, {format_version(self.version)}: {event!r} while {self.state}"
-            raise LocalError(text, self.history)
+            text = f"batch {self.id.hex()[:8]}, {format_version(self.version)}: unexpected event {event!r}"
+            raise LocalError(f"{text} in state {self.state}", self.history)
         self.history.append(f"{self.state} --{event}--> {after}")
         self.state = after
 
@@ -133,34 +133,34 @@ def fault_of_pages(request: Reserve) -> Error | None:
     """Return an error if a page of the request has an invalid name, digest, type, size or metadata."""
     names = [page.name for page in request.pages]
     if len(set(names)) != len(names):
-        return Error(BadRequest.code, "a batch names a page twice")
+        return Error(BadRequest.code, "a batch must not contain the same page name twice")
     fault = fault_of_names(names)
     if fault is not None:
         return fault
     for page in request.pages:
         if len(page.digest) not in (0, 32) or not is_content_type(page.content_type):
-            text = "wanted: a digest of 32 bytes or none, a content type of printable ASCII"
+            text = "the digest must be 32 bytes or empty, and the content type must be printable ASCII"
             return Error(BadRequest.code, f"{page.name}: {text}")
     total = sum(max(0, page.size) for page in request.pages)
     bound = PAGE_MAX_BYTES if len(names) == 1 else BATCH_MAX_BYTES
     if total > bound:
-        return Error(OverBound.code, f"the batch has {total:,} bytes, over the bound of {bound:,}")
+        return Error(OverBound.code, f"batch too large: {total:,} bytes (limit: {bound:,})")
     if len(names) > 1 and any(page.size < 0 for page in request.pages):
-        return Error(BadRequest.code, "a page of unknown size is a batch by itself")
+        return Error(BadRequest.code, "a page of unknown size must be the only page in its batch")
     return _fault_of_extras(request.pages)
 
 
 def _fault_of_extras(pages: list[PutPage]) -> Error | None:
     for page in pages:
         if page.packed_extra and not is_extra(page.packed_extra):
-            return Error(BadRequest.code, f"{page.name}: an extra is a msgpack map of texts to texts")
+            return Error(BadRequest.code, f"{page.name}: extra must be a msgpack map of strings to strings")
     total = sum(len(page.name.encode()) + len(page.packed_extra) for page in pages)
     if total > BATCH_METADATA_MAX_BYTES:
-        bound = f"{total:,} bytes, over the bound of {BATCH_METADATA_MAX_BYTES:,}"
-        return Error(OverBound.code, f"the names and extras of the batch have {bound}: put fewer at once")
+        size = f"{total:,} bytes (limit: {BATCH_METADATA_MAX_BYTES:,})"
+        return Error(OverBound.code, f"the batch's page names and extras take {size}; put fewer at once")
     return None
 
 
 def conflict_text(names: list[str]) -> str:
     shown = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-    return f"the visible version is not the expected one: {shown}"
+    return f"version conflict: the current version is not the expected one: {shown}"

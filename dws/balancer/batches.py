@@ -174,7 +174,7 @@ class Batches:
         if batch.state == OPEN:
             stored = len(self._placement.holders(batch))
             why = self._placement.hindrance(batch)
-            batch.text = f"{stored} of {batch.copies} copies were stored when the client gave up{why}"
+            batch.text = f"{stored} of {batch.copies} copies were stored when the client aborted{why}"
             self._end(batch, "abort")
         return self._collect()
 
@@ -266,7 +266,7 @@ class Batches:
             self._review(batch, now)
         for batch in list(self._batches.values()):
             if batch.state == OPEN and batch.is_unanswered and now >= min(batch.answer_until, batch.deadline):
-                batch.text = "others have changed its pages since, and its client did not say that it waits"
+                batch.text = "a newer write changed these pages, and the client did not confirm this batch"
                 self._end(batch, "client gone")
                 continue
             if batch.state == OPEN and now >= batch.deadline:
@@ -416,12 +416,12 @@ class Batches:
         if request.epoch != self._head.epoch:
             return self._stale()
         if len(self._batches) >= self._config.open_batches_max:
-            return Error(TryAgain.code, f"{len(self._batches)} batches are open, the bound", _RETRY_S)
+            return Error(TryAgain.code, f"too many open batches (limit: {len(self._batches)})", _RETRY_S)
         if self._names_bytes >= self._config.open_batches_bytes:
-            bound = f"{self._names_bytes:,} bytes, over the bound"
-            return Error(TryAgain.code, f"the names of open batches take {bound}", _RETRY_S)
+            text = f"open batches have reached their memory limit: {self._names_bytes:,} bytes in use"
+            return Error(TryAgain.code, text, _RETRY_S)
         if request.keep_s and not self._expiry.knows_time:
-            return Error(TryAgain.code, "the balancer has yet to read its clock", _RETRY_S)
+            return Error(TryAgain.code, "the balancer is starting and cannot set expiry times yet", _RETRY_S)
         return fault_of_pages(request)
 
     def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
@@ -486,7 +486,7 @@ class Batches:
 
     def _refuse(self, batch_id: bytes) -> Outcome:
         """Permanently reject a batch id that was never reserved in this epoch."""
-        outcome = Outcome(NEVER, 0, 0, 0, text="no such batch in this epoch; nothing of it is visible")
+        outcome = Outcome(NEVER, 0, 0, 0, text="no such batch in this epoch; none of its pages are visible")
         self._remember(batch_id, outcome)
         return outcome
 
@@ -506,13 +506,13 @@ class Batches:
                 self._effects.append(Answer(waiter[0], outcome))
 
     def _stale(self) -> Error:
-        text = f"the balancer's epoch is {self._head.epoch}: ask for the outcome, then reserve anew"
+        text = f"stale epoch (current: {self._head.epoch}): query the batch's outcome, then reserve again"
         return Error(Stale.code, text)
 
     def _next_version(self) -> int:
         self._counter += 1
         if self._counter >= 1 << COUNTER_BITS:
-            raise OverflowError("all versions of this epoch are used: restart the balancer")
+            raise OverflowError("this epoch has run out of version numbers: restart the balancer")
         return make_version(self._head.epoch, self._counter)
 
     def _collect(self, *more: Effect) -> Effects:

@@ -375,7 +375,7 @@ class Catalog:
         for key, group in self.groups.items():
             entries = [self.pages[name] for name in self.groups.names(key)]
             assert all((entry.copies, entry.holders) == key for entry in entries)
-            assert all(kept[name] is name for name in self.groups.names(key)), "one object of a name"
+            assert all(kept[name] is name for name in self.groups.names(key)), "name is stored twice"
             assert group.size_bytes == sum(entry.size for entry in entries)
         assert sum(group.pages for group in self.groups.values()) == len(self.packed)
         assert sum(entry.size for entry in self.pages.values()) == self.bytes_visible

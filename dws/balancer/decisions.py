@@ -62,7 +62,7 @@ class Decisions:
     def persisted(self, number: int, now: float) -> Effects:
         """Mark the next decision as durable and visible, and run its callback."""
         handed, names, done = self._writing.popleft()
-        assert handed == number, f"decision {number} came back where {handed} was due"
+        assert handed == number, f"decision {number} was persisted out of order, expected {handed}"
         self.durable = number
         self._remembered.append((number, names))
         self._names += len(names)

@@ -113,7 +113,7 @@ class Groups(Mapping[GroupKey, Group]):
         for _ in range(group.pages):
             slot = self._next[slot]
             yield self._names[slot]
-        assert self._next[slot] == group.number, "pages moved while they were told"
+        assert self._next[slot] == group.number, "pages moved during iteration"
 
     @property
     def slots(self) -> int:

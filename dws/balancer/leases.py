@@ -67,12 +67,12 @@ class Leases:
     def asked(self, token: int, hold: Hold, now: float) -> Effects:
         """Handle a request to take, renew or release a lease. Call `due` afterwards."""
         if not self._lease_s:
-            return [Answer(token, Error(BadRequest.code, "this balancer gives no leases: lease_s is 0"))]
+            return [Answer(token, Error(BadRequest.code, "leases are disabled: the balancer's lease_s is 0"))]
         if hold.holder not in self._holders and len(self._holders) >= HOLDERS_MAX:
-            return self._refuse(token, f"{HOLDERS_MAX} processes hold a lease, the bound")
+            return self._refuse(token, f"lease refused: too many lease holders (limit: {HOLDERS_MAX})")
         holder = self._holders.setdefault(hold.holder, _Holder())
         if hold.serial < holder.serial:
-            return self._refuse(token, "a later request of this holder has come")
+            return self._refuse(token, "lease request superseded by a newer request from the same holder")
         effects = self._answer(holder)
         holder.serial = hold.serial
         if not hold.lease_s:
@@ -80,7 +80,7 @@ class Leases:
         elif hold.heard is not None and hold.heard.start == self._start:
             holder.confirmed = max(holder.confirmed, hold.heard.decision)
         if now < holder.barred_until:
-            return effects + self._refuse(token, "this holder did not confirm a change in time")
+            return effects + self._refuse(token, "lease refused: a change was not acknowledged in time")
         lease_s = min(hold.lease_s, self._lease_s)
         can_wait = hold.heard == self._told() and holder.until - now > self._lease_s / 2
         holder.until = max(holder.until, now + lease_s)

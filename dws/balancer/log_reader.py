@@ -76,9 +76,9 @@ def _other_position(position: Position, items: list[Item]) -> Leave | None:
     """Return `EndRun` if the log contradicts the local position. Remove a matching entry from `items`."""
     if not items:
         return Leave(
-            f"etcd's log ends before entry {position.number}, which this catalog has: etcd was "
+            f"the log in etcd ends before entry {position.number}, which this catalog already has: etcd was "
             "restored from a backup. Nothing was dropped. Start the balancer with the newest "
-            "catalog once with `--peers none`, then again with --peers on another prefix",
+            "catalog once with `--peers none`, then again with --peers and a new etcd prefix",
             error=True,
         )
     if number_of(items[0]) == position.number and digest_of(items.pop(0).value) != position.digest:
@@ -90,7 +90,7 @@ def _follow(position: Position, items: list[Item]) -> Found | Leave:
     steps: list[Step] = []
     for item in items:
         if number_of(item) != position.number + 1:
-            return Leave("this catalog is behind the beginning of the log: copying another", copy=True)
+            return Leave("this catalog is older than the oldest log entry: copying a newer one", copy=True)
         entry = decode_entry(item.value)
         if entry.previous != position.digest:
             return _other_entry(position.number)
@@ -101,8 +101,8 @@ def _follow(position: Position, items: list[Item]) -> Found | Leave:
 
 def _other_entry(number: int) -> Leave:
     return Leave(
-        f"entry {number} of etcd's log is not the one that this catalog has: etcd was restored from a "
-        "backup, and went on. Nothing was dropped. Move this catalog away, to have it copied from "
-        "another balancer; or start it once with `--peers none`, if it is the one to go on with",
+        f"log entry {number} in etcd differs from the entry in this catalog: etcd was restored from a backup "
+        "and written to since. Nothing was dropped. Move this catalog away so that it is copied from "
+        "another balancer, or, to keep this catalog, start the balancer once with `--peers none`",
         error=True,
     )

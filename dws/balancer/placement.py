@@ -381,17 +381,17 @@ class Placement:
         alive = [server for server in servers if server.takes]
         if len(alive) >= copies:
             if any(self._loads.servers[server.number].beat is None for server in alive):
-                text = "servers that have just joined have yet to tell their room"
+                text = "servers that have just joined have not reported their free space yet"
                 return Error(TryAgain.code, text, _RETRY_S)
             room = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
             if room[copies - 1] < size_bytes:
-                text = f"{size_bytes:,} bytes wanted on {copies} servers, room for "
-                return Error(Full.code, f"{text}{max(0, room[copies - 1]):,}: remove pages, or add a server")
-            return Error(TryAgain.code, "the servers that have room are the ones to avoid", _RETRY_S)
+                text = f"not enough disk space for {size_bytes:,} bytes on each of {copies} servers, only for"
+                return Error(Full.code, f"{text} {max(0, room[copies - 1]):,}: remove pages, or add a server")
+            return Error(TryAgain.code, "all servers with free space are busy or being avoided", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer
         # started, or it may be briefly unresponsive.
         if sum(server.heard != DEAD and not server.draining for server in servers) >= copies:
-            text = f"{len(alive)} of the {copies} servers that {copies} copies need are in sync"
+            text = f"only {len(alive)} of the {copies} servers needed for {copies} copies are in sync"
             return Error(TryAgain.code, text, _RETRY_S)
         text = f"{copies} copies need {copies} live servers, there are {len(alive)}. "
         return Error(TooFewServers.code, text + "Start more web servers, or ask for fewer copies")

@@ -73,9 +73,9 @@ POLICIES: Final[dict[str, Callable[[], Policy]]] = {
 #: Policy name → the explanation shown to users for choosing one of `count` holders.
 REASONS: Final = {
     "least-load": "least download load of {count}",
-    "round-robin": "its turn among {count}",
-    "random": "drawn at random from {count}",
-    "two-choices": "the better of two drawn from {count}",
+    "round-robin": "round-robin among {count}",
+    "random": "chosen at random from {count}",
+    "two-choices": "the less loaded of two chosen at random from {count}",
 }
 
 #: Upload targets are chosen at random among servers whose load is within this fraction of the lowest.

@@ -18,11 +18,11 @@ from patterns.errors import LocalError
 #: Clients and other servers can read pages from the server.
 LIVE: Final = "live"
 #: Reads go to this server before other live servers.
-SURE: Final = "sure"
+SURE: Final = "preferred"
 #: The server continues the uploads that were already assigned to it.
-STAYS: Final = "stays"
+STAYS: Final = "keeps_uploads"
 #: The server receives new pages, and excess replicas may be deleted from it.
-TAKES: Final = "takes"
+TAKES: Final = "accepts_writes"
 #: The server's replicas count toward the replication factor.
 COUNTS: Final = "counts"
 USES: Final = frozenset({LIVE, SURE, STAYS, TAKES, COUNTS})
@@ -118,12 +118,12 @@ class Server(Struct, eq=False):
         if heard == DEAD:
             # A dead server must register and be compared again before its replicas count.
             self.synced = False
-        self._settle(f"heard of as {heard}")
+        self._settle(f"detected as {heard}")
 
     def sync(self, synced: bool) -> None:
         """Record whether the balancer's inventory of the server matches the server's disk."""
         if synced and self.heard == DEAD:
-            raise LocalError(f"{self.name} is dead, and in sync", self.history)
+            raise LocalError(f"{self.name} is dead and cannot be marked in sync", self.history)
         self.synced = synced
         self.compared = self.compared or synced
         self._settle("in sync" if synced else "out of sync")
@@ -140,7 +140,7 @@ class Server(Struct, eq=False):
         if changed:
             self.unhealthy_since = now
             self.long_unhealthy = False
-            self._settle(f"unhealthy: {why}" if why else "is well")
+            self._settle(f"unhealthy: {why}" if why else "healthy")
         return changed
 
     def fill_up(self, disk_full: bool) -> bool:
@@ -157,7 +157,7 @@ class Server(Struct, eq=False):
 
     def drain(self, draining: bool) -> None:
         self.draining = draining
-        self._settle("to be emptied" if draining else "to be filled")
+        self._settle("drain started" if draining else "drain cancelled")
 
     def pause(self, until: float) -> None:
         """Allow the server to be offline until the given time. Its capabilities do not change."""
@@ -171,7 +171,7 @@ class Server(Struct, eq=False):
         """Reset the server to the state it had before it registered."""
         self.incarnation = 0
         self.heard, self.synced = ALIVE, False
-        self._settle("to be left alone")
+        self._settle("unregistered")
 
     def leave(self) -> None:
         """Mark a forgotten server as dead, even if it came back while its removal was being committed."""
