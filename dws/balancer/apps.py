@@ -1,11 +1,8 @@
-"""Which processes of apps there are, and which of them get requests.
+"""The registry of app processes: which ones exist, which URL prefix they serve, and which are drained.
 
-What lives here: what a process says of itself, whose a prefix is where two apps want it, and drains. What
-must not: requests to apps, which never pass here (dws/http/apps.py spreads them).
-
-Nothing of it is kept on disk: each process says hello once a second, to every balancer, and says itself
-that it is drained. So a balancer that starts has the whole picture within `SETTLED_S`, and one that stands by
-has it when it takes the lead.
+Requests to apps never pass through the balancer. Nothing is stored on disk: each process sends a hello to
+every balancer once a second, including its drain state. A starting balancer therefore knows all processes
+within `SETTLED_S`, and a standby already knows them when it becomes the leader.
 """
 
 from collections.abc import Iterable, Iterator
@@ -35,22 +32,21 @@ from dws.messages import (
 from dws.names import reserved_app_prefix, site_name_fault
 from patterns.heartbeat import Watcher
 
-#: Silence until a process is suspect, and until it is dead. HTTP processes notice sooner what they ask.
+#: The heartbeat timeouts for suspect and dead. HTTP processes notice failures of their own requests sooner.
 SUSPECT_S: Final = 2.0
 DEAD_S: Final = 5.0
-#: How long a dead one is shown.
+#: How long a dead process stays in the status output.
 SHOWN_S: Final = 60.0
-#: After so long a balancer has heard of all that there are.
+#: After this long, a newly started balancer has heard from all processes.
 SETTLED_S: Final = 3.0
-#: After so long all HTTP processes know that a process gets no more requests: they ask once a second.
+#: After this long, all HTTP processes know that an app process is draining. They poll once a second.
 TOLD_S: Final = 2.0
 
 _IDLE: Final = AppBeat(0, 0, 0, 0, 0.0, [], 0.0)
 
 
 class _Process:
-    """text: why it gets no requests, if nobody wanted that. left_at: since when it gets none because somebody
-    did."""
+    """An app process. `text` explains a prefix conflict; `left_at` is when it began to drain or stop."""
 
     __slots__ = ("beat", "beat_at", "hello", "left_at", "text")
 
@@ -63,25 +59,26 @@ class _Process:
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has no request left, and gets none."""
+        """True if the process is draining, has finished its requests and will receive no more."""
         return self.left_at is not None and not self.beat.busy and self.beat_at >= self.left_at + TOLD_S
 
 
 class AppRegistry:
-    """table: a number that no other start of a balancer begins with, or HTTP processes would take what they
-    heard of that one for news of this one."""
+    """The registry of app processes.
+
+    `table` is the initial version of the routing table. It must differ for each balancer run, or HTTP
+    processes would mistake a cached table for the current one.
+    """
 
     def __init__(self, now: float, table: int) -> None:
         self.leads = False
-        """Whether drains are asked for here. Where they are not, processes say what is drained."""
+        """True on the leader, which receives drain commands. Standbys learn of drains from the processes."""
         self._settled_at = now + SETTLED_S
         self._processes: dict[bytes, _Process] = {}
         self._watcher = Watcher(SUSPECT_S, DEAD_S, DEAD_S)
         self._drained: set[str] = set()
         self._table = table
         self._has_changed = False
-
-    # -- processes -----------------------------------------------------------------------------------
 
     def hello(self, hello: AppHello, now: float) -> AppWelcome | Error:
         known = self._processes.get(hello.peer)
@@ -106,10 +103,10 @@ class AppRegistry:
             self._processes[peer].beat_at = now
 
     def poll(self, now: float) -> None:
-        """To be called a few times a second, after all heartbeats that wait were handed in."""
+        """Detect dead processes. Call this a few times per second, after processing queued heartbeats."""
         self._has_changed |= bool(self._watcher.poll(now))
         for peer, process in list(self._processes.items()):
-            # One that has ended in order is nobody's concern.
+            # A process that shut down cleanly need not stay in the status output.
             if now - self._heard_at(peer) >= (DEAD_S if process.hello.ending else SHOWN_S):
                 self._watcher.forget(peer)
                 del self._processes[peer]
@@ -117,18 +114,19 @@ class AppRegistry:
         self._look(now)
 
     def _look(self, now: float) -> None:
-        """Find out which processes get requests. Not with each hello: thousands may come at once."""
+        """Recompute which processes get requests. This is deferred, as thousands of hellos may come at once.
+        """
         if not self._has_changed:
             return
         self._has_changed = False
         self._table += 1
         if not self.leads or now < self._settled_at:
-            # One process that says so is enough: others may have started since.
+            # One draining process marks its name as drained, since others may have started after the drain.
             self._drained = {each.hello.name for each in self._live() if each.hello.draining}
-        # One that died may be started again, and is drained still; one that was stopped has ended its drain.
+        # A drain survives a crash and restart of the process, but ends with a clean shutdown.
         self._drained &= {each.hello.name for each in self._processes.values() if not each.hello.ending}
         owners: dict[str, AppHello] = {}
-        # The oldest process keeps a prefix, whichever a balancer hears of first.
+        # The oldest process owns a prefix, regardless of the order in which hellos arrived.
         for process in sorted(self._live(), key=lambda each: (each.hello.since, each.hello.peer)):
             hello = process.hello
             process.text = ""
@@ -149,7 +147,7 @@ class AppRegistry:
                 yield process
 
     def _is_leaving(self, hello: AppHello) -> bool:
-        """A process that was told to, or not to any more, says so in its next hello."""
+        """Return True if the process is stopping or draining. It confirms a drain in its next hello."""
         return hello.ending or hello.draining or hello.name in self._drained
 
     def _heard_at(self, peer: bytes) -> float:
@@ -157,12 +155,10 @@ class AppRegistry:
         assert heard_at is not None
         return heard_at
 
-    # -- requests ------------------------------------------------------------------------------------
-
     def told(self, request: Apps, now: float, reservations: Iterable[str] = ()) -> AppsAre:
         """Return all live processes, since drained ones may have requests to finish, and reserved prefixes.
 
-        reservations: the names of the pages that reserve prefixes.
+        `reservations` holds the names of the pages that reserve prefixes.
         """
         reserved = [reserved_app_prefix(name) for name in nsmallest(APPS_MAX, reservations)]
         self._look(now)
@@ -177,7 +173,7 @@ class AppRegistry:
         return AppsAre(self._table, refs, is_settled, reserved)
 
     def maintain(self, request: Drain | Resume, now: float) -> Maintained | Error:
-        """Drain an app's processes, by their name, or take that back."""
+        """Drain or resume the app processes with the requested name."""
         named = [process for process in self._live() if process.hello.name == request.server]
         if not named:
             return Error(NotFound.code, f"there is no app named {request.server}")
@@ -214,7 +210,7 @@ class AppRegistry:
 
 
 def _fault(hello: AppHello) -> str | None:
-    """What is wrong with what it announces; None if nothing is."""
+    """Return why the announced prefix or endpoint is invalid, or None if both are valid."""
     if hello.prefix != "/":
         if not hello.prefix.endswith("/"):
             return f"its prefix {hello.prefix[:200]!r} must end with '/'"

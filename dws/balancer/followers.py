@@ -1,10 +1,7 @@
-"""The balancers that do not lead, as the one that does knows them by their standings in the shared store.
+"""The leader's view of the follower balancers, based on the status records that they write to etcd.
 
-What lives here: which are there, which are away, and when one is forgotten. What must not: reading and
-deleting standings (succession.py).
-
-An operator is told that a balancer is forgotten only when its standing was seen to be gone, so no later
-leader misses it. One that writes its standing again is known again.
+A request to forget a balancer succeeds only once its record is confirmed deleted, so no later leader reports
+it as missing. A forgotten balancer that writes its status again is tracked again.
 """
 
 from collections.abc import Sequence
@@ -17,15 +14,15 @@ from dws.errors import Refused, TryAgain
 from dws.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
 from dws.stores.shared_log import Item
 
-#: A balancer without a word for so long is away: the log does not wait for it.
+#: A follower without a status update for this long is away. Log trimming no longer waits for it.
 AWAY_S: Final = 10.0
 FORGET_S: Final = 86_400.0
-#: A leader has read the standings again by then.
+#: The retry delay for a forget request. By then the leader has read the status records again.
 _ASK_AGAIN_S: Final = 0.3
 
 
 class _Follower(Struct):
-    """It is kept though forgotten: an older reading may yet come, and so may the same request."""
+    """A tracked follower. It is kept after being forgotten, to handle late reads and repeated requests."""
 
     standing: Standing
     revision: int
@@ -40,7 +37,7 @@ class Followers:
         self._by_key: dict[str, _Follower] = {}
 
     def read(self, standings: Sequence[Item], now: float) -> None:
-        """All that the store has, but the leader's own."""
+        """Update the followers from all status records in etcd, excluding the leader's own."""
         for item in standings:
             known = self._by_key.get(item.key)
             if known is None or known.revision != item.revision:
@@ -64,7 +61,7 @@ class Followers:
         return sorted(told, key=lambda each: each.name)
 
     def forget(self, name: str, now: float) -> Maintained | Error | None:
-        """Give up those of this name, or at this endpoint, that are away. None: no balancer is meant."""
+        """Forget the offline balancers with this name or endpoint. Return None if no balancer matches."""
         meant = [each for each in self._by_key.values() if _is_called(each.standing, name)]
         if not meant and not _is_called(self._leader, name):
             return None
@@ -79,7 +76,7 @@ class Followers:
         return Maintained(0, away[0].standing.name, "forgotten", False, 0, 0)
 
     def trim(self, now: float) -> list[str]:
-        """Drop those that have been away for long. The keys that are to be deleted in the store."""
+        """Drop followers that have been offline for FORGET_S, and return the etcd keys to delete."""
         old = [key for key, each in self._by_key.items() if now - each.heard_at >= FORGET_S]
         for key in old:
             del self._by_key[key]

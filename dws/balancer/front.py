@@ -1,14 +1,12 @@
-"""What becomes of each frame that reaches a balancer, whether it leads, stands by or rebuilds its catalog.
+"""Routes each frame that reaches a balancer, whether it is the leader, a standby or rebuilding its catalog.
 
-What lives here: which request is refused, answered at once, passed on to the leader, or made an event for the
-machine behind; and the registry of apps, which outlasts a change of that machine. What must not: sockets and
-clocks. The real process and the simulated one both carry out what this returns, and decide nothing.
+A request is rejected, answered directly, forwarded to the leader, or turned into an event for the current
+state machine. The real and the simulated I/O layer only carry out the result. Every request gets one reply,
+except for hellos that this balancer must not answer, which their senders repeat.
 
-A request gets one reply, except for hellos that this balancer must not answer: their senders repeat them.
-
-No lease outlives the time for which a leader may answer, so the next one need not wait. A balancer that is
-started again has no such proof, and its catalog may have decisions that holders were never told: it holds
-back clients' requests until all leases of its last life are over.
+Cache leases never outlast the leader lease, so a new leader need not wait for them. A restarted single
+balancer has no such guarantee, and its catalog may contain decisions that lease holders never saw. It
+therefore delays client requests until all leases from its previous run have expired.
 """
 
 from collections.abc import Callable, Sequence
@@ -54,12 +52,12 @@ from patterns.request_reply import HEADER_BYTES, Replier
 
 #: The two ports for requests.
 CLIENTS, SERVERS = 0, 1
-#: A request's route is its port, or this one: a client's request that another balancer has passed on to the
-#: port for servers. The route is in the lowest bits of a token, and the port in the lowest bit of the route.
+#: A request's route is its port, or this value for a client request that another balancer forwarded to the
+#: server port. The route is stored in the lowest bits of a token, and the port in the route's lowest bit.
 _RELAYED: Final = 3
 _ROUTE_BITS: Final = 2
 
-#: Requests that are held back after a start, with what each takes beside its frame.
+#: The memory limit for requests that are delayed after a restart, and the overhead counted per request.
 _HELD_BACK_BYTES: Final = 16 * MIB
 _REQUEST_BYTES: Final = 500
 _STARTING: Final = Error(TryAgain.code, "this balancer has just started, and too many requests wait", 0.1)
@@ -69,15 +67,15 @@ _ONLY_ONE: Final = Error(Refused.code, "this balancer shares its catalog with no
 
 Machine = Balancer | Rebuild | Standby
 
-#: Requests that are passed on at once, with what each takes beside its bytes.
+#: The limit on bytes being forwarded, and the overhead per request. Beyond it, clients get `try-again`.
 RELAYED_BYTES: Final = 16 << 20
 _HEAD_BYTES: Final = 500
-#: How long an answer is awaited at most, whatever the client says. No request of this release waits as long.
+#: The maximum wait for the leader's reply, whatever the client asks. No current request waits this long.
 RELAYED_S: Final = 10.0
 
 
 class Passed(Struct, frozen=True):
-    """A request that is on its way to the balancer that leads. leader: its clients' endpoint."""
+    """A request that is being forwarded to the leader. `leader` is the leader's client endpoint."""
 
     leader: str
     size_bytes: int
@@ -85,18 +83,17 @@ class Passed(Struct, frozen=True):
 
 
 class Relays:
-    """Bounds the requests that a balancer which does not lead passes on for clients.
+    """Limits the client requests that a standby balancer forwards to the leader.
 
-    The leader passes nothing on, so nothing goes in a circle. Each client gets one answer: that of the
-    leader, or an Error with an empty `leader` if none came in time.
+    The leader never forwards, so there are no loops. Each client gets one reply: the leader's, or an Error
+    with an empty `leader` after a timeout.
     """
 
     def __init__(self) -> None:
         self._on_the_way_bytes = 0
 
     def begin(self, relay: Relay, leader: str) -> Passed | Error:
-        """Either it is to be passed on, and `end` to be called in the time that is told; or its client gets
-        the error."""
+        """Admit a request for forwarding, or return an error. If admitted, call `end` within `within_s`."""
         size_bytes = len(relay.request) + _HEAD_BYTES
         if self._on_the_way_bytes + size_bytes > RELAYED_BYTES:
             text = f"this balancer passes on too much already: over {RELAYED_BYTES >> 20} MiB"
@@ -105,7 +102,7 @@ class Relays:
         return Passed(leader, size_bytes, min(relay.within_s, RELAYED_S))
 
     def end(self, passed: Passed, body: Any) -> bytes:
-        """What the client gets. body: the leader's reply; None: there came none."""
+        """Finish a forwarded request and return the client's reply. `body` is None after a timeout."""
         self._on_the_way_bytes -= passed.size_bytes
         try:
             answer = None if body is None else messages.decode_server_reply(body)
@@ -113,14 +110,13 @@ class Relays:
             answer = None
         if type(answer) is RelayReply:
             return answer.reply
-        # Or it is of the release before, and takes no such requests.
+        # This also happens if the leader runs an older release that does not accept forwarded requests.
         text = f"{passed.leader}, which leads, gives this balancer no answer either"
         return encode(Error(TryAgain.code, text, 0.1, leader=""))
 
 
 class Reply(Effect):
-    """Send a frame, and data if there is any, to a peer of a port. message: what the frame says, if this
-    balancer is its author."""
+    """Send a frame and optional data to a peer. `message` is the decoded reply, unless it was relayed."""
 
     port: int
     peer: Any
@@ -130,7 +126,7 @@ class Reply(Effect):
 
 
 class PassOn(Effect):
-    """Send a body to the leader's port for servers, and call `relayed` with this effect within the time."""
+    """Send `body` to the leader's server port, and call `relayed` with the reply or after the timeout."""
 
     body: bytes
     passed: Passed
@@ -139,20 +135,23 @@ class PassOn(Effect):
 
 
 class Front:
-    """repliers: of the two ports. table: as of AppRegistry."""
+    """Routes a balancer's incoming requests, and owns the app registry so that it survives a takeover.
+
+    `repliers` serve the client port and the server port. `table` is passed to `AppRegistry`.
+    """
 
     def __init__(self, machine: Machine, repliers: Sequence[Replier[Any]], table: int, now: float) -> None:
         self.apps = AppRegistry(now, table)
         self.key_refusal: Callable[[str, Any], Error | None] | None = None
-        """If there are keys: why a user may not send a message."""
+        """If authentication is enabled, returns an error when a user may not send a message."""
         self.log_refusal: Callable[[], Error | None] | None = None
-        """If there are other balancers: why this one may not answer clients now."""
+        """In HA mode, returns an error when this balancer may not serve clients."""
         self.grant: Callable[[float], float] = lambda lease_s: lease_s
-        """If there are other balancers: shortens a lease to the time for which this one may answer."""
+        """In HA mode, shortens a cache lease to the rest of the leader lease."""
         self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
-        """If there are other balancers: gives them a piece of the catalog."""
+        """In HA mode, reads a chunk of the catalog for another balancer."""
         self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
-        """Gives up one of several balancers; None: none has that name."""
+        """Forgets an HA balancer by name. Returns None if no balancer has that name."""
         self._repliers = repliers
         self._relays = Relays()
         self._old_leases_until = now + LEASE_MAX_S
@@ -161,20 +160,18 @@ class Front:
         self.take(machine)
 
     def take(self, machine: Machine) -> None:
-        """From now on this machine decides."""
+        """Route all further requests to this state machine."""
         self.machine = machine
         self.locate: Callable[[Locate, float], Any] = machine.locate
-        """Answers lookups; a recorder puts itself in between."""
+        """Handles lookups. A recorder may replace it with a wrapper."""
         self.apps.leads = isinstance(machine, Balancer)
         if isinstance(machine, Balancer):
             machine.apps = self.apps.status
 
-    # -- clients -----------------------------------------------------------------------------------
-
     def client_asked(
         self, peer: Any, frame: bytes, body: bytes | memoryview, user: str, now: float
     ) -> Reply | PassOn | ClientAsked | ServerAsked | None:
-        """user: the owner of the client's key, if there are keys."""
+        """Route a request from the client port. `user` owns the client's key, if keys are in use."""
         message = self._client_request(body)
         if type(message) is Relay:
             relay, message = message, self._unwrap(message, user)
@@ -183,12 +180,12 @@ class Front:
         return self._serve(CLIENTS, peer, frame, message, user, now)
 
     def relayed(self, asked: PassOn, body: bytes | memoryview | None) -> Reply:
-        """The leader's answer has come, or none has."""
+        """Return the client's reply to a forwarded request. `body` is None if the leader did not respond."""
         answer = self._relays.end(asked.passed, body)
         return Reply(CLIENTS, asked.peer, self._repliers[CLIENTS].reply(asked.header, answer))
 
     def _client_request(self, body: bytes | memoryview) -> Any:
-        """What is asked; an Error if it is nothing that this balancer can read."""
+        """Decode a client request, or return an Error if it is malformed."""
         try:
             return messages.decode_client_request(body)
         except messages.MalformedMessage as error:
@@ -197,7 +194,7 @@ class Front:
             return Error(BadRequest.code, text[:_TEXT_MAX])
 
     def _unwrap(self, relay: Relay, user: str) -> Any:
-        """Passed if another balancer leads, else the request inside; or an Error."""
+        """Return a `PendingRelay` if another balancer is the leader, else the inner request, or an Error."""
         if self.key_refusal is not None and (refusal := self.key_refusal(user, relay)):
             return refusal
         if self.log_refusal is not None and (away := self.log_refusal()) and away.leader:
@@ -207,7 +204,7 @@ class Front:
     def _serve(
         self, route: int, peer: Any, frame: bytes, message: Any, user: str, now: float
     ) -> Reply | ClientAsked | ServerAsked | None:
-        """None: it is held back, and comes of a later `poll`."""
+        """Return a reply or an event for a request, or None if it is delayed until a later `poll`."""
         if now < self._old_leases_until and self._awaits_old_leases(message):
             self._held_back_bytes += len(frame) + _REQUEST_BYTES
             if self._held_back_bytes > _HELD_BACK_BYTES:
@@ -224,7 +221,7 @@ class Front:
         return inherits and not isinstance(message, Error | Ping | Status | NodeStats | Apps)
 
     def _answer_now(self, message: Any, user: str, now: float) -> Any:
-        """None: the machine will have an answer."""
+        """Return the immediate reply to a request, or None if the state machine has to handle it."""
         if self.key_refusal is not None and (refusal := self.key_refusal(user, message)):
             return refusal
         if self.log_refusal is not None and (refusal := self.log_refusal()) and not self._is_report(message):
@@ -232,7 +229,7 @@ class Front:
         if type(message) is Locate:
             return self.locate(message, now)
         if type(message) is Hold and message.lease_s:
-            # In the event, so that a recording has it. Cut to nothing it would say that the holder has none.
+            # Shorten the lease in the event, so that recordings include it. Zero would mean "release".
             message.lease_s = self.grant(message.lease_s)
             return None if message.lease_s > 0 else Error(TryAgain.code, "this leader's time is over", 0.1)
         if type(message) is Relay:
@@ -240,25 +237,23 @@ class Front:
         return self._about_others(message, now)
 
     def _is_report(self, message: Any) -> bool:
-        """A leader that has lost touch with the log still says how it is: operators need that most then."""
+        """Return True for status requests, which a leader serves even without etcd to help operators."""
         return isinstance(message, Status | NodeStats) and isinstance(self.machine, Balancer)
 
     def _about_others(self, message: Any, now: float) -> Any:
-        """A leader's answer to what is about apps or other balancers; None for anything else."""
+        """Return the leader's reply to a request about apps or balancers, or None for other requests."""
         if not isinstance(self.machine, Balancer):
             return None
         if type(message) is Apps:
             return self.apps.told(message, now, self.machine.catalog.reservations)
         if not isinstance(message, Drain | Resume | Forget):
             return None
-        # Apps and balancers may be called anything: a web server of the same name comes first.
+        # Apps and balancers can have any name. A web server with the same name takes precedence.
         if message.number or any(each.name == message.server for each in self.machine.members.by_id.values()):
             return None
         if isinstance(message, Forget):
             return self.forget_balancer(message.server)
         return self.apps.maintain(message, now) if self.apps.knows(message.server) else None
-
-    # -- web servers, apps and other balancers -------------------------------------------------------
 
     def server_asked(
         self, peer: Any, frame: bytes, body: bytes | memoryview, now: float
@@ -273,7 +268,7 @@ class Front:
         match message:
             case AppHello():
                 welcome = self.apps.hello(message, now)
-                # Only the leader knows what is drained.
+                # Only the leader knows which apps are drained.
                 return self._reply(SERVERS, peer, frame, welcome) if self.apps.leads else None
             case ReadCatalog():
                 answer, data = self.read_catalog(message) if self.read_catalog else (_ONLY_ONE, b"")
@@ -282,20 +277,20 @@ class Front:
                 request = self._client_request(message.request)
                 return self._serve(_RELAYED, peer, frame, request, message.user, now)
             case Hello() if self._is_out_of_touch():
-                # The hello of a server that follows the next leader would prove this catalog an old copy.
+                # A Hello from a server that follows a newer leader would mark this catalog as outdated.
                 return None
         return self._defer(SERVERS, peer, frame, message)
 
     def _is_out_of_touch(self) -> bool:
-        """Whether another balancer may have taken over from this leader."""
+        """Return True if another balancer may have taken over from this leader."""
         return isinstance(self.machine, Balancer) and bool(self.log_refusal and self.log_refusal())
 
     def beaten(self, frame: bytes, now: float) -> Beaten | None:
-        """The event, if it is the heartbeat of one of this cluster's web servers."""
+        """Decode a heartbeat. Return an event only if it comes from a web server of this cluster."""
         try:
             realm, peer, incarnation, sequence, body = parse(frame)
             if realm != self._repliers[SERVERS].realm:
-                # Also the first beats of a new server, which knows no cluster yet.
+                # This includes the first heartbeats of a new server, which has no cluster id yet.
                 self.machine.counters["beats of another cluster"] += 1
                 return None
             beat = messages.decode_any_beat(body)
@@ -308,7 +303,7 @@ class Front:
         return Beaten(peer, incarnation, sequence, beat)
 
     def answered(self, tag: Any, body: bytes | memoryview) -> Answered | Unanswered:
-        """A web server has replied to the machine's Ask."""
+        """Decode a web server's reply to an `Ask` effect. A malformed reply counts as a timeout."""
         try:
             return Answered(tag, messages.decode_page_reply(body))
         except messages.MalformedMessage:
@@ -316,18 +311,18 @@ class Front:
             return Unanswered(tag)
 
     def poll(self, now: float) -> list[Reply | ClientAsked | ServerAsked]:
-        """To be called with each Tick of the machine, after the heartbeats that wait. Returns what comes
-        of requests that were held back."""
+        """Update the app registry, and return the results of delayed requests that may now be served.
+
+        Call this on every Tick, after processing the queued heartbeats.
+        """
         self.apps.poll(now)
         if now < self._old_leases_until:
             return []
         held_back, self._held_back = self._held_back, []
         return [step for serve in held_back if (step := serve(now))]
 
-    # -- replies -----------------------------------------------------------------------------------
-
     def resolve(self, answer: Answer) -> Reply:
-        """The machine has answered a request that was deferred."""
+        """Return the effect that sends the state machine's reply to a deferred request."""
         token, route = divmod(answer.token, 1 << _ROUTE_BITS)
         peer, frame = self._repliers[route & 1].resolve(token, _encoded(route, answer.message))
         return Reply(route & 1, peer, frame, answer.message)
@@ -345,6 +340,6 @@ class Front:
 
 
 def _encoded(route: int, answer: Any) -> bytes:
-    """Another balancer gives its client what is inside a RelayReply."""
+    """Encode a reply, wrapping it in a RelayReply if another balancer forwarded the request."""
     body = encode(answer)
     return encode(RelayReply(body)) if route == _RELAYED else body

@@ -1,10 +1,7 @@
-"""How much lies on each server, and what is to go from where to where for all to have as much.
+"""Computes the disk utilization of each server, and plans the transfers that even it out.
 
-What lives here: sums over the groups of pages, and the plan that they lead to. What
-must not: which server may take anything, copying, dropping (rebalance.py, surplus.py).
-
-What is compared is copies that count, each with its bytes and what it costs beside
-them, so that many small pages weigh something, too.
+Utilization includes only replicas that count toward the replication factor. Each page weighs its size plus a
+fixed overhead, so that many small pages matter too.
 """
 
 from collections import Counter
@@ -17,18 +14,18 @@ from dws.balancer.groups import Group, GroupKey
 from dws.balancer.spread import Spread
 from dws.limits import KIB
 
-#: What a page costs beside its bytes.
+#: The storage overhead assumed for each page.
 PAGE_BYTES: Final = 4_096
-#: Less than this is not shared out: one server gives all of it.
+#: Smaller amounts are not split between servers: one server deletes all of it.
 _SHARED_BYTES: Final = 64 * KIB
-#: Of one plan; the next one has the rest.
+#: The maximum number of transfers in one plan. The rest is left to the next plan.
 _TRANSFERS_MAX: Final = 1_000
 
 Fullness = dict[int, float]
 
 
 class Transfer(Struct):
-    """So many bytes of one group's pages are to get one more copy, on server `to`."""
+    """A planned transfer: `size_bytes` of one group's pages get an extra replica on server `to`."""
 
     key: GroupKey
     to: int
@@ -40,7 +37,7 @@ def weight(pages: int, size_bytes: int) -> int:
 
 
 def stored(groups: Mapping[GroupKey, Group], counting: Collection[int]) -> Fullness:
-    """What lies on each server whose copies count."""
+    """Return the weighted bytes stored on each of the servers in `counting`."""
     found = dict.fromkeys(counting, 0.0)
     for (_, holders), group in groups.items():
         for number in holders:
@@ -50,8 +47,10 @@ def stored(groups: Mapping[GroupKey, Group], counting: Collection[int]) -> Fulln
 
 
 def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
-    """How much of this, which is to go from servers that are so full, the fullest gives: what it has more
-    than the next one, and half of the rest."""
+    """Return how much of `size_bytes` the fullest server should delete, given all servers' utilization.
+
+    The share is its lead over the second fullest server plus half of the remainder.
+    """
     first, second, *_ = [*sorted(levels, reverse=True), 0.0, 0.0]
     return min(size_bytes, max(_SHARED_BYTES, (size_bytes + first - second) / 2))
 
@@ -59,7 +58,7 @@ def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
 def after_drops(
     full: Fullness, groups: Mapping[GroupKey, Group], surplus: Mapping[GroupKey, int], spread: Spread
 ) -> Fullness:
-    """How full they will be when the copies too many are gone. surplus: how many each page of a group has."""
+    """Predict utilization after excess replicas are deleted. `surplus` gives their number per group."""
     left = dict(full)
     for key, count in surplus.items():
         holders = spread.may_go([number for number in key[1] if number in left])
@@ -79,7 +78,7 @@ def fair_shares(
     surplus: Mapping[GroupKey, int],
     spread: Spread,
 ) -> Fullness:
-    """What each of these is to hold of what they have: the mean, unless its place asks for more or less."""
+    """Return each server's target utilization: the mean, unless failure domains require more or less."""
     pages: Counter[int] = Counter()
     for key, group in groups.items():
         copies = sum(number in servers for number in key[1]) - surplus.get(key, 0)
@@ -89,7 +88,7 @@ def fair_shares(
 
 
 def unevenness(full: Fullness, fair: Fullness) -> float:
-    """How far the server that differs most is from its fair share, as a part of that."""
+    """Return the largest relative deviation of any server from its target utilization."""
     return max((abs(full[number] - share) / share for number, share in fair.items() if share), default=0.0)
 
 
@@ -100,8 +99,10 @@ def plan(
     groups: Mapping[GroupKey, Group],
     may_move: Callable[[GroupKey, int, int], bool],
 ) -> list[Transfer]:
-    """What is to be copied for each server to have its fair share. room: what it may still take; may_move:
-    whether pages of a group may go from the first server to the second."""
+    """Return the transfers that bring each server to its target utilization.
+
+    `room` is each server's free space. `may_move(group, source, target)` says whether a move is allowed.
+    """
     excess = {number: full[number] - share for number, share in fair.items()}
     lack = {number: min(-over, room[number]) for number, over in excess.items() if over < 0}
     transfers: list[Transfer] = []
@@ -128,6 +129,6 @@ def plan(
 
 
 def _most_first(numbers: Iterable[int], amounts: Fullness) -> list[int]:
-    """Those whose amount is a page at least."""
+    """Return the servers whose amount is at least PAGE_BYTES, largest amount first."""
     some = [number for number in numbers if amounts.get(number, 0.0) >= PAGE_BYTES]
     return sorted(some, key=amounts.__getitem__, reverse=True)

@@ -1,12 +1,7 @@
-"""Whether servers that beat are well: probes, and what their disks owe.
+"""Health checks for servers that still send heartbeats: ping probes and detection of stalled disks.
 
-What lives here: when each server is probed, and the evidence that makes one
-suspect although it beats. What must not: silence and broken connections, which
-are the watcher's (membership.py), and what follows from a suspicion.
-
-Only the balancer's own evidence changes a state: a complaint of a client brings
-the next probe forward, no more. Probes that fell into a sleep of the balancer's
-own count for nothing.
+Only the balancer's own observations change a server's state. A client's complaint only triggers an early
+probe. Probes that time out while the balancer itself was stalled are ignored.
 """
 
 from typing import Final
@@ -20,14 +15,14 @@ from dws.effects import Effects, Purpose
 from dws.messages import Beat, Ping, Pong
 
 PROBE_TIMEOUT_S: Final = 1.0
-#: Probes without an answer, in a row, that make a server suspect: one may be lost with a connection.
+#: Consecutive failed probes that make a server suspect. A single probe may be lost with a connection.
 _FAILED_MAX: Final = 2
-#: A longer time between two ticks was the balancer's own sleep.
+#: A longer gap between two ticks means that the balancer itself was stalled.
 _ASLEEP_S: Final = 0.5
 
 
 class Probe(Purpose, frozen=True):
-    """What a Ping is for: the server's response time, and whether it answers at all."""
+    """Tags a Ping that checks whether a server responds and measures its round-trip time."""
 
     server: int
     asked_at: float
@@ -36,9 +31,9 @@ class Probe(Purpose, frozen=True):
 class _Evidence(Struct):
     probe_at: float
     since: float
-    asked: bool = False  # a probe is on its way: one at a time
-    failed: int = 0  # probes in a row
-    disk: str = ""  # what it owes, as the last beat told
+    asked: bool = False  # a probe is in flight; only one is sent at a time
+    failed: int = 0  # consecutive failed probes
+    disk: str = ""  # the disk problem reported by the last heartbeat, if any
 
 
 class Health:
@@ -52,21 +47,21 @@ class Health:
         return number in self._watched
 
     def watch(self, number: int, now: float) -> None:
-        """The server can be reached, as far as is known: probe it, now for the first time."""
+        """Start probing a server, beginning immediately."""
         self._watched[number] = _Evidence(now, now)
 
     def unwatch(self, number: int) -> None:
         self._watched.pop(number, None)
 
     def complaint(self, number: int, now: float) -> bool:
-        """A client could not use it. False if it is not watched."""
+        """Probe a server early because a client failed to use it. Return False if it is not monitored."""
         evidence = self._watched.get(number)
         if evidence is not None:
             evidence.probe_at = min(evidence.probe_at, now)
         return evidence is not None
 
     def probes(self, now: float) -> Effects:
-        """Probes that are due, a tick."""
+        """Return the probes that are due. Call this on every tick."""
         if now - self._ticked > _ASLEEP_S:
             self._excused_until = now + PROBE_TIMEOUT_S
         self._ticked = now
@@ -74,7 +69,7 @@ class Health:
         due = [number for number, evidence in watched if evidence.probe_at <= now and not evidence.asked]
         period = self._config.period_s
         for number in due:
-            # At the next of the period's fractions, or after probe_s if that is sooner.
+            # Probe again at the next configured fraction of the period, or after probe_s if that is sooner.
             age = now % period
             waits = [part * period - age for part in self._config.probe_fractions if part * period > age]
             self._watched[number].probe_at = now + min([self._config.probe_s, *waits])
@@ -82,7 +77,7 @@ class Health:
         return [Ask(number, Ping(), Probe(number, now), PROBE_TIMEOUT_S) for number in due]
 
     def answered(self, server: Server, now: float) -> bool:
-        """A probe was answered. True if the server's state may have changed."""
+        """Record a successful probe. Return True if the server's state may have changed."""
         evidence = self._watched.get(server.number)
         if evidence is None:
             return False
@@ -91,12 +86,12 @@ class Health:
         return self._judge(server, evidence, now)
 
     def counts(self, number: int, asked_at: float) -> bool:
-        """Whether a probe says something of the server as it is: not one of before it came back."""
+        """Return True if a probe sent at `asked_at` is relevant: the server has not reconnected since."""
         evidence = self._watched.get(number)
         return evidence is not None and asked_at >= evidence.since
 
     def unanswered(self, server: Server, asked_at: float, now: float) -> bool:
-        """A probe was not answered in time. True as above."""
+        """Record a probe timeout. Return True if the server's state may have changed."""
         if not self.counts(server.number, asked_at):
             return False
         evidence = self._watched[server.number]
@@ -104,17 +99,17 @@ class Health:
         if now < self._excused_until:
             return False
         evidence.failed += 1
-        # Once more at once: two in a row tell.
+        # Retry immediately, because it takes two consecutive failures to make the server suspect.
         evidence.probe_at = min(evidence.probe_at, now)
         return self._judge(server, evidence, now)
 
     def unanswered_probes(self, number: int) -> int:
-        """In a row, the last one included."""
+        """Return the number of consecutive probes that the server has failed."""
         evidence = self._watched.get(number)
         return evidence.failed if evidence is not None else 0
 
     def beat(self, server: Server, beat: Beat, now: float) -> bool:
-        """What a beat says of the server's disk. True as above."""
+        """Check a heartbeat for disk problems. Return True if the server's state may have changed."""
         evidence = self._watched.get(server.number)
         if evidence is None:
             return False
@@ -134,7 +129,7 @@ class Health:
 
 
 def is_from(server: Server, pong: Pong) -> bool:
-    """Whether that life of that server answered. One of an older version says its name alone."""
+    """Return True if `pong` is from the server's current incarnation. Older releases send only a name."""
     if not pong.incarnation:
         return pong.name == server.name
     return pong.incarnation == server.incarnation

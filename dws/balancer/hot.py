@@ -1,14 +1,12 @@
-"""Pages that many want have more copies, up to copies_max, for as long as they are hot.
+"""Gives frequently read (hot) pages extra replicas, up to copies_max, for as long as they stay hot.
 
-What lives here: which pages are hot, and until when. What must not: counting visits (webserver/loadbook.py),
-where the copies go (spread.py), the copying (repair.py), and their drop (surplus.py).
+Guarantees:
+  - At most HOT_MAX pages are hot, and their extra replicas use at most hot_bytes.
+  - Replicas do not flap. A page stays hot until its visits have been below half of hot_visits for hot_keep_s,
+    and that time doubles whenever it becomes hot again. A hot page never evicts another.
 
-Guarantees
-  - At most HOT_MAX pages are hot, and their further copies take at most hot_bytes.
-  - Nothing is copied to and fro. A page stays hot until it has had less than half of hot_visits for
-    hot_keep_s, and for twice as long each time it comes back. No page takes another one's room.
-All this is in memory alone. A balancer that starts again asks before garbage_s is over, so it drops no copy
-that is in demand.
+The state is kept in memory only. A restarted balancer queries the servers before garbage_s has passed, so it
+does not delete replicas that are in demand.
 """
 
 from collections import Counter
@@ -32,17 +30,17 @@ from dws.messages import HotPage, NodeStats
 _ASKS_A_PERIOD: Final = 3
 _TIMEOUT_S: Final = 2.0
 _REVIEW_S: Final = 1.0
-#: Whatever servers tell, the sum must fit a message.
+#: A cap on reported visits, so that their sum always fits in a message.
 _VISITS_MAX: Final = 1 << 40
-#: The share of hot_visits that keeps a page hot.
+#: The fraction of hot_visits that keeps a page hot.
 _STAYS_HOT: Final = 0.5
-#: A page that comes back is kept for at most so many times hot_keep_s; so many such pages are remembered.
+#: The maximum multiple of hot_keep_s for a page that becomes hot again, and how many such pages are tracked.
 _LONGER_MAX: Final = 8
 _COOLED_MAX: Final = 10 * HOT_MAX
 
 
 class Demand(Purpose, frozen=True):
-    """What a NodeStats is for: which pages cost this server the most visits."""
+    """Tags a request for a server's most visited pages, used to detect hot pages."""
 
     server: int
 
@@ -63,22 +61,22 @@ class Hot:
         self._lane = repair.hot
         self._config = config
         self._pages: dict[str, _Heat] = {}
-        self._cooled: dict[str, float] = {}  # page → how long it was kept
-        self._told: dict[int, dict[str, int]] = {}  # server → page → visits a period
-        self._visits: Counter[str] = Counter()  # their sums
+        self._cooled: dict[str, float] = {}  # formerly hot page → its last keep_s
+        self._told: dict[int, dict[str, int]] = {}  # server → page → visits per period
+        self._visits: Counter[str] = Counter()  # page → visits on all servers
         self._ask_at = self._review_at = now
 
     def keeps(self, name: str, key: GroupKey) -> bool:
-        """Whether this page, of this group, is hot and has no copy too many for that."""
+        """Return True if the page is hot and has at most copies_max replicas, so none may be deleted."""
         return name in self._pages and self._shortage.found(key[1]) <= self._config.copies_max
 
     def kept(self) -> Counter[GroupKey]:
-        """How many such pages each group has."""
+        """Return the number of hot pages in each group whose extra replicas must be kept."""
         keys = ((name, self._catalog.group_of(name)) for name in self._pages)
         return Counter(key for name, key in keys if key is not None and self.keeps(name, key))
 
     def status(self) -> list[HotPage]:
-        """The most visited first."""
+        """Return the hot pages, most visited first."""
         pages = [
             HotPage(name, self._visits[name], entry.size, self._shortage.found(entry.holders), self._wanted)
             for name in self._pages
@@ -91,7 +89,7 @@ class Hot:
         return min(self._config.copies_max, len(self._shortage.counting))
 
     def heard(self, number: int, demand: Iterable[tuple[str, int]]) -> None:
-        """A server's most visited pages, in place of what it told before."""
+        """Replace a server's reported visit counts with its latest report."""
         for name, visits in self._told.pop(number, {}).items():
             self._visits[name] -= visits
             if not self._visits[name]:
@@ -110,7 +108,7 @@ class Hot:
         return effects
 
     def _ask(self, now: float) -> Effects:
-        """Only servers whose heartbeats tell of enough visits: a quiet cluster is asked nothing."""
+        """Request visit counts from the servers whose heartbeats show enough traffic for a hot page."""
         config = self._config
         if now < self._ask_at or config.copies_max == 1:
             return []
@@ -131,7 +129,7 @@ class Hot:
         for name, heat in list(self._pages.items()):
             if self._visits[name] >= _STAYS_HOT * config.hot_visits:
                 heat.until = now + heat.keep_s
-            # It may have been removed, or replaced by a larger one.
+            # The page may have been removed, or replaced by a larger version.
             cost = self._cost_bytes(name)
             if cost is not None and cost <= room and now < heat.until:
                 room -= cost
@@ -147,7 +145,7 @@ class Hot:
         return effects
 
     def _cost_bytes(self, name: str) -> int | None:
-        """What the further copies of a page take; None if it can have none."""
+        """Return the bytes that a page's extra replicas would use, or None if it cannot have any."""
         entry = self._catalog.pages.get(name)
         if entry is None:
             return None

@@ -1,8 +1,6 @@
-"""Jobs for all servers: one dispatcher each (patterns/jobs.py).
+"""Sends copy and delete jobs to web servers, using one dispatcher (patterns/jobs.py) per server.
 
-What lives here: which server has which order open, and the stamps that every
-order carries against a wrong catalog. What must not: why a job is ordered
-(placement.py, repair.py, garbage.py, surplus.py).
+Each job carries the balancer's nonce and decision number, so servers can reject jobs from a wrong catalog.
 """
 
 from collections.abc import Sequence
@@ -22,11 +20,11 @@ class Orders:
         self._head = head
         self._config = config
         self._dispatchers: dict[int, Dispatcher[Key]] = {}
-        self._busy: dict[int, Dispatcher[Key]] = {}  # those that have jobs
+        self._busy: dict[int, Dispatcher[Key]] = {}  # dispatchers with pending jobs
 
     def add_server(self, number: int) -> None:
         if number not in self._dispatchers:
-            # At most one copy for each open batch, what repair may order, and a drop of each kind.
+            # One copy job per open batch, the repair jobs, and one delete job each for garbage and excess.
             backlog_max = self._config.open_batches_max + self._config.repair_jobs + 2
             self._dispatchers[number] = Dispatcher(
                 self._head.cluster, self._head.epoch, min(self._config.job_window, backlog_max), backlog_max,
@@ -34,7 +32,7 @@ class Orders:
             )  # fmt: skip
 
     def worker(self, number: int, incarnation: int | None) -> None:
-        """The server is reachable in this life of it, or (None) not at all."""
+        """Set the server incarnation that receives jobs, or None if the server is unreachable."""
         self._dispatchers[number].worker(incarnation)
 
     def has_room(self, number: int) -> bool:
@@ -65,7 +63,7 @@ class Orders:
         self._dispatchers[number].done(key)
 
     def poll(self, now: float) -> Effects:
-        # After every event: with a thousand servers a walk over all would cost more than the event.
+        # This runs after every event. With a thousand servers, scanning them all would dominate the cost.
         effects: Effects = []
         for number, dispatcher in list(self._busy.items()):
             if len(dispatcher):

@@ -1,8 +1,4 @@
-"""Pages that wait to be copied for one reason, and how fast they may go and have gone.
-
-What lives here: queues, the bound on a rate, and its meter. What must not: which pages wait (shortage.py,
-hot.py, separation.py, rebalance.py), and from where to where they are copied (repair.py).
-"""
+"""Queues of pages that are waiting to be copied, with rate limiting and throughput measurement."""
 
 from collections import deque
 from typing import Final
@@ -11,15 +7,18 @@ from msgspec import Struct
 
 from dws.balancer.groups import GroupKey
 
-#: Rates are those of the last so many seconds, in steps of one.
+#: Rates are averaged over this many seconds, in one-second steps.
 _WINDOW_S: Final = 5
-#: How long a bounded rate may be saved up.
+#: The burst size of a rate limit, in seconds at the full rate.
 _SAVED_S: Final = 0.25
 
 
 class Queue(Struct):
-    """Pages of one group, the next one last. None: all of the group, listed when they are wanted. to: the
-    server that is to have them; 0: any that may."""
+    """Pages of one placement group that are waiting to be copied.
+
+    `names` is consumed from the end. None means the whole group, which is listed on first use. `to` is the
+    target server, or 0 for any server.
+    """
 
     key: GroupKey
     names: list[str] | None = None
@@ -27,8 +26,7 @@ class Queue(Struct):
 
 
 class Budget:
-    """Bytes that may be ordered: they come at a rate, and are not saved up for long. An order may overdraw
-    it, so a page of any size has its turn."""
+    """A token bucket that limits bytes per second. A job may overdraw it, so any page size can proceed."""
 
     def __init__(self, bytes_s: int, job_bytes: int) -> None:
         self.left_bytes = 0.0
@@ -40,28 +38,28 @@ class Budget:
 
 
 class Lane:
-    """budget: lanes may share one."""
+    """The pages that need copying for one reason, such as repair. Several queues may share a budget."""
 
     def __init__(self, budget: Budget) -> None:
         self.budget = budget
         self.queues: list[Queue] = []
-        """The most urgent last. Pages in them may have been copied since."""
+        """The most urgent item is last. Items may contain pages that have already been copied."""
         self.meter = Meter()
         self.jobs = 0
-        """Orders on the way."""
+        """The number of copy jobs in flight."""
         self.passed = 0
-        """Queues that the last look passed in vain."""
+        """The number of items that the last search skipped without finding a job."""
         self.why = ""
-        """What hindered the last page that was looked at, if anything did."""
+        """The reason why the last examined page could not be copied, or ""."""
 
 
 class Meter:
-    """How much was done in all, and how fast it has gone lately."""
+    """Measures the total pages and bytes copied, and the recent throughput."""
 
     def __init__(self) -> None:
         self.pages = 0
         self.size_bytes = 0
-        self._steps: deque[tuple[float, int, int]] = deque()  # begin of a second, pages, bytes
+        self._steps: deque[tuple[float, int, int]] = deque()  # (start of a second, pages, bytes)
 
     def add(self, pages: int, size_bytes: int, now: float) -> None:
         self.pages += pages
@@ -74,11 +72,11 @@ class Meter:
         self._forget(now)
 
     def rates(self, now: float) -> tuple[float, float]:
-        """(pages a second, bytes a second), lately; zeros if nothing was done."""
+        """Return the recent (pages per second, bytes per second), or zeros if nothing was copied."""
         self._forget(now)
         if not self._steps:
             return 0.0, 0.0
-        # Less than a second is too short to say.
+        # An interval below one second would give a misleading rate.
         past_s = max(1.0, now - self._steps[0][0])
         pages = sum(step[1] for step in self._steps)
         return pages / past_s, sum(step[2] for step in self._steps) / past_s

@@ -1,10 +1,8 @@
-"""Listings: names in order, a page of them at a time.
+"""Serves `list` requests: sorted page names, one result page at a time.
 
-What lives here: when a `list` is answered. What must not: how names are kept in order (order.py).
-
-Lookups go before listings: what a listing takes is done in steps, one a Tick, which this asks for at once. So
-a lookup waits for one step, or for the records of one answer, at the most. An answer without a delimiter
-is of one moment; one with it may take several steps, between which pages come and go.
+Lookups have priority, so listings run in steps, one per Tick, and request the next Tick immediately. A lookup
+waits for at most one step or one reply's records. A reply without a delimiter is a consistent snapshot. A
+reply with a delimiter may take several steps, between which pages can change.
 """
 
 from collections import deque
@@ -17,16 +15,14 @@ from dws.messages import List, Listing
 
 
 class Listings:
-    """due: when it wants a Tick at the latest.
-    is_ordering: whether many names are being put in order.
-    """
+    """The queue of listings. `due` is the time of its next step; `is_ordering` is True while it sorts."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._waiting: deque[tuple[int, List, Listing]] = deque()
-        """Each with its answer so far. Bounded by how many answers a node may owe."""
+        """Requests with their partial replies. The node's limit on pending replies also limits this queue."""
         self._told = 0
-        """Records since the last step."""
+        """The number of names listed since the last step."""
         self.due = inf
         self.is_ordering = False
 
@@ -56,7 +52,7 @@ class Listings:
         return is_done
 
     def _fill(self, listing: Listing, message: List) -> bool:
-        """Add what one step finds. Whether the answer is complete."""
+        """Add one step's results to the listing. Return True if the reply is complete."""
         prefix, delimiter = message.prefix, message.delimiter
         room = message.limit - len(listing.records) - len(listing.folders)
         names, listing.more = self._catalog.names_from(prefix, listing.last or message.after, room, delimiter)

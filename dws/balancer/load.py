@@ -1,14 +1,10 @@
-"""How loaded each server is, for readers and for uploads.
+"""Estimates each server's load for reads and for uploads, from heartbeats and probes.
 
-What lives here: the figures that beats and probes bring, and the two loads made
-of them. What must not: which server is chosen (policy.py) or alive (membership.py).
+  download load = rtt + (waiting + assigned but not yet served) × service time / workers   [seconds]
+  upload load   = stored / mean + visits / mean + rtt / mean                               [no unit]
 
-  download load = rtt + (waiting + assigned but not yet served)
-                        × service time / workers                       [seconds]
-  upload load   = stored / mean + visits / mean + rtt / mean           [no unit]
-
-What is assigned keeps readers from herding to the server that beat last. It is taken to be
-served in the time that it takes: what is kept of a server is when its work ends.
+Counting assigned reads keeps clients from herding to the server with the latest heartbeat. Assigned reads are
+assumed to complete at the service rate, so only the time when a server's backlog ends is stored.
 """
 
 from math import inf
@@ -16,25 +12,25 @@ from math import inf
 from dws.config import Config
 from dws.messages import Beat
 
-#: More than any server stores, has free, or has counted: 2⁶⁰.
+#: An upper limit on any plausible byte count or counter in a heartbeat.
 _FIGURE_MAX = 1 << 60
-#: Figures of a beat that never fall within one incarnation, and others that are bounded.
+#: Heartbeat metrics that never decrease within one incarnation, and metrics that only have an upper limit.
 _RISING = ("number", "served", "failed", "bytes_sent", "damaged")
 _BOUNDED = ("waiting", "bytes_stored", "bytes_free", "pages", "visits", "visits_last")
 #: Weight of a new response time in its moving average.
 _RTT_NEW = 0.3
-#: What a server is taken to need for a page before it has said so.
+#: The assumed service time per page and round-trip time until they have been measured.
 _SERVICE_S = 50e-6
 _RTT_S = 500e-6
-#: A service time this many times the mean, or its reciprocal, is a slower or faster machine.
+#: A service time that differs from the mean by this factor indicates a really slower or faster host.
 _SERVICE_FAR = 3.0
-#: Servers nearer than this are equally near: what differs below it is the moment's noise, and would
-#: outweigh a hundred pages that wait, or the bytes stored.
+#: Round-trip times below this are treated as equal. Smaller differences are noise, and would outweigh a
+#: hundred queued pages or the bytes stored.
 _RTT_NEAR_S = 10e-3
 
-#: A line that was found full counts for so long: longer than a crowd takes from one server to the next.
+#: How long a link counts as saturated. This exceeds the time for load to shift from one server to the next.
 _FULL_S = 10.0
-#: In the pace of full lines, what earlier beats weigh after one more.
+#: The decay per heartbeat in the moving average of the time per page on saturated links.
 _KEPT = 0.9
 
 
@@ -46,33 +42,35 @@ class ServerLoad:
 
     def __init__(self) -> None:
         self.rtt_s = _RTT_S
-        self.measured = False  # whether a probe was answered since the server could last not be chosen
-        self.least_rtt_s = inf  # since then: its distance, without any queue
+        self.measured = False  # True if a probe has succeeded since the server was last unavailable
+        self.least_rtt_s = inf  # the lowest rtt since then: the latency without queueing
         self.per_page_s = _SERVICE_S
         self.waiting = 0
-        self.reserved_bytes = 0  # placed here since the last beat
-        self.reserved_before = 0  # placed here before it, and not in its bytes_stored
+        self.reserved_bytes = 0  # uploads assigned since the last heartbeat
+        self.reserved_before = 0  # uploads assigned earlier that bytes_stored does not include yet
         self.beat: Beat | None = None
         self.beat_at = 0.0
 
 
 class Congestion:
-    """What a page takes while the servers' lines are full.
+    """Estimates the time per page while the servers' network links are saturated.
 
-    A full line shows in none of a server's own figures, but probes wait behind its pages. If a lookup were
-    still charged microseconds, all readers would go to whichever server was probed quickest, until the next
-    probe, and the other lines would be idle. One server alone that answers late sets no pace: it is rightly
-    avoided.
+    A saturated link does not show in a server's own metrics, but probes queue behind its pages. If a read
+    were still charged microseconds, all readers would go to the server with the fastest last probe and the
+    other links would be idle. A single slow server does not affect the estimate, because avoiding it is
+    correct.
     """
 
     def __init__(self) -> None:
-        self._last = 0, -inf  # the server that was found full last, and when
+        self._last = 0, -inf  # the last server found saturated, and when
         self._until = -inf
         self._took_s = self._served = 0.0
 
     def heard(self, number: int, served: int, took_s: float, queue_s: float, now: float) -> None:
-        """A server served so many pages in took_s, and its probes wait for queue_s. Its line is full if that
-        is longer than from one page to the next."""
+        """Record that a server served `served` pages in `took_s` while its probes queued for `queue_s`.
+
+        The link counts as saturated if the queueing delay exceeds the time between two pages.
+        """
         if served <= 0 or queue_s <= took_s / served:
             return
         last, last_at = self._last
@@ -85,18 +83,17 @@ class Congestion:
         self._served = _KEPT * self._served + served
 
     def per_page_s(self, now: float) -> float:
-        """0 unless two lines were full lately."""
+        """Return the time per page on saturated links, or 0 unless two links were saturated recently."""
         return self._took_s / self._served if now < self._until else 0.0
 
 
 class Loads:
-    """Loads of all servers, by number.
+    """The load estimates of all servers, by server number.
 
-    `download` is the list that lookups index and policies compare: the moment at
-    which a server's work ends, and beyond that far_s, its rtt beyond 10 ms; inf for a
-    server that must not be chosen. So the least of it is the least download load, but
-    that servers near enough are equally near, and of those that are idle it is the
-    one that has been idle longest.
+    Policies compare the values in `download`. Each is the time when the server's backlog ends plus `far_s`,
+    the part of its rtt above 10 ms, or inf if the server must not be chosen. The minimum is therefore the
+    lowest download load, with nearby servers treated as equally near. Among idle servers, the one that has
+    been idle longest wins.
     """
 
     def __init__(self, config: Config) -> None:
@@ -119,7 +116,7 @@ class Loads:
         self.servers[number] = ServerLoad()
 
     def open(self, number: int, may_be_chosen: bool, now: float) -> None:
-        """Whether lookups may choose the server at all."""
+        """Set whether lookups may choose this server."""
         if not may_be_chosen:
             self.download[number] = inf
             self.servers[number].measured = False
@@ -127,26 +124,26 @@ class Loads:
             self._restart_clock(number, now)
 
     def assign(self, number: int, pages: int, now: float) -> None:
-        """A lookup was sent there. The data plane does the same inline (Lookup.locate)."""
+        """Add reads to a server's backlog. `PageLocator.locate` does the same inline."""
         idle = now + self.far_s[number]
         self.download[number] = max(self.download[number], idle) + pages * self.per_page_s[number]
 
     def settle(self, now: float) -> None:
-        """Called every tenth of a second: a server far away is not preferred for having been idle longer."""
+        """Keep distant servers from being preferred for having been idle longer. Call this every 0.1 s."""
         for number, far_s in enumerate(self.far_s):
             if far_s:
                 self.download[number] = max(self.download[number], now + far_s)
 
     def download_load_s(self, number: int, now: float) -> float:
-        """The formula; inf for a server that must not be chosen."""
+        """Return the server's rtt plus its backlog in seconds, or inf if it must not be chosen."""
         return self.servers[number].rtt_s + self.backlog_s(number, now)
 
     def backlog_s(self, number: int, now: float) -> float:
-        """Until its work ends, however far away it is."""
+        """Return the seconds until the server finishes its queued reads, excluding network latency."""
         return max(0.0, self.download[number] - now - self.far_s[number])
 
     def fault_of(self, number: int, beat: Beat) -> str:
-        """Why a beat's figures cannot be true; empty if they may be. Such a beat is a sign of life alone."""
+        """Return why a heartbeat's metrics are impossible, or "" if they are plausible."""
         last = self.servers[number].beat
         for name in (*_RISING, *_BOUNDED):
             if getattr(beat, name) > _FIGURE_MAX:
@@ -157,10 +154,10 @@ class Loads:
         return ""
 
     def beat(self, number: int, beat: Beat, now: float) -> None:
-        """New figures. What was assigned waits there by now, or was served."""
+        """Update a server's load from a heartbeat, which already reflects the reads assigned earlier."""
         load = self.servers[number]
         grown = max(0, beat.bytes_stored - load.beat.bytes_stored) if load.beat else 0
-        # What was placed before the beat before last is not waited for.
+        # Space reserved for an upload is released after two heartbeats at the latest.
         placed = load.reserved_bytes + load.reserved_before
         load.reserved_before = min(load.reserved_bytes, max(0, placed - grown))
         load.reserved_bytes = 0
@@ -183,11 +180,10 @@ class Loads:
         self.download[number] = now + self.far_s[number] + load.waiting * load.per_page_s
 
     def _service(self, number: int, own_s: float) -> float:
-        """A server's service time a page: the cluster's mean, unless its own is far from that.
+        """Return a server's service time per page: the cluster mean, unless its own differs greatly.
 
-        Readers are shared out as one over the service time. Among equal machines
-        differences of it are noise, and feed themselves: a server that is asked for
-        more pages at a time looks faster, and is asked for still more.
+        Reads are distributed in inverse proportion to the service time. Between equal hosts, differences are
+        self-reinforcing noise: a server that gets more pages per request looks faster and gets even more.
         """
         self._service_sum_s += own_s - self._service_s.get(number, 0.0)
         self._service_s[number] = own_s
@@ -195,15 +191,18 @@ class Loads:
         return mean_s if mean_s / _SERVICE_FAR < own_s < mean_s * _SERVICE_FAR else own_s
 
     def probed(self, number: int, rtt_s: float) -> None:
-        """A probe was answered. The first answer of a server that comes, or comes back, counts alone: what
-        its last probes told before it went would keep readers away from it for a dozen more."""
+        """Record a probe's round-trip time.
+
+        The first probe after a server joins or returns replaces the average. Otherwise the timeouts from
+        before its outage would keep readers away for a dozen more probes.
+        """
         load = self.servers[number]
         self._near(load, number, _RTT_NEW if load.measured else 1.0, rtt_s)
         load.least_rtt_s = min(load.least_rtt_s, rtt_s) if load.measured else rtt_s
         load.measured = True
 
     def not_answered(self, number: int, waited_s: float) -> None:
-        """A probe was not, in that time."""
+        """Record a probe timeout as a round-trip time of `waited_s`."""
         self._near(self.servers[number], number, _RTT_NEW, waited_s)
 
     def _near(self, load: ServerLoad, number: int, weight: float, rtt_s: float) -> None:
@@ -213,7 +212,7 @@ class Loads:
         self.far_s[number] = far_s
 
     def restarted(self, number: int, now: float) -> None:
-        """The server counts from zero again."""
+        """Reset a server's metrics, because its counters start from zero after a restart."""
         load = self.servers[number]
         load.beat = None
         load.waiting = 0
@@ -221,23 +220,21 @@ class Loads:
             self._restart_clock(number, now)
 
     def reserve(self, number: int, size_bytes: int) -> None:
-        """An upload was placed there and is in no beat yet."""
+        """Reserve space for an upload that the server's heartbeats do not include yet."""
         self.servers[number].reserved_bytes += size_bytes
 
     def pages_left(self, number: int, now: float) -> tuple[float, float]:
-        """Pages taken to be unserved: (of those that waited at the last beat, of those assigned since)."""
+        """Estimate a server's unserved reads as (queued at the last heartbeat, assigned since then)."""
         reported = float(self.servers[number].waiting)
         left = self.backlog_s(number, now) / self.per_page_s[number]
         if left == inf:
             return reported, 0.0
         waiting = min(left, reported)
-        # In tenths: more would be the noise of moments subtracted from each other.
+        # Round to tenths. Further digits are noise from subtracting timestamps.
         return round(waiting, 1), round(left - waiting, 1)
 
-    # -- uploads -----------------------------------------------------------------------
-
     def bytes_free(self, number: int) -> int:
-        """What an upload may still take, after the reserve and what is placed already."""
+        """Return the space available for uploads, after the safety reserve and pending uploads."""
         load = self.servers[number]
         if load.beat is None:
             return 0
@@ -267,7 +264,7 @@ class Loads:
         return float(stored + load.reserved_bytes + load.reserved_before)
 
     def visits(self, number: int) -> float:
-        """In the last period_s, about."""
+        """Return the server's approximate number of visits in the last period_s."""
         beat = self.servers[number].beat
         if beat is None:
             return 0.0

@@ -1,9 +1,6 @@
-"""The balancer's data plane: where pages are, best holder first.
+"""Page lookups: returns each page's version and its servers, best server first.
 
-What lives here: Locate, what it remembers between two changes of a server's state,
-and a sample of recent choices. What must not: which server is best (policy.py), and any
-object or call a name more than it needs; it is asked for a hundred thousand names
-a second.
+This hot path handles 100,000 names per second, so it avoids needless allocations and calls per name.
 """
 
 from collections import Counter, deque
@@ -29,18 +26,18 @@ from dws.names import below
 from dws.places import nearness
 
 _RETRY_S: Final = 0.1
-#: Pages that a server may be behind another and still be chosen, for a request that goes there anyway: what
-#: a Fetch of its own costs all that take part in it.
+#: How many more queued pages a server may have and still be preferred because the request already uses it.
+#: This is about the total cost of a separate Fetch.
 _GATHER_PAGES: Final = 8
-#: Readers' places whose distance from each server is remembered.
+#: The maximum number of client places for which server distances are cached.
 _PLACES_MAX: Final = 256
 
 
 def _take(pages: dict[str, bytes], names: list[str]) -> Sequence[bytes | None]:
-    """The pages of these names, None where there is none.
+    """Return the packed page for each name, or None for names that do not exist.
 
-    Among a million each step on the way to one waits for memory. After the hashes, in a loop that has
-    little else to do, the processor waits for several pages at once.
+    With a million pages, each dictionary access misses the CPU cache. Hashing all names first and fetching
+    them in a tight loop lets the CPU overlap those misses.
     """
     if len(names) > 1:
         hash(tuple(names))
@@ -72,7 +69,7 @@ class Lookup:
         self._health = health
         self._epoch = epoch
         self._policy = POLICIES[config.policy]()
-        # To save messages it departs from the policy's choice; any other policy is followed to the letter.
+        # Only least-load may be overridden to save messages. Other policies are followed exactly.
         self._gathers = config.policy == "least-load"
         self._private = [below(prefix) for prefix in config.private]
         self._counters = counters
@@ -84,8 +81,10 @@ class Lookup:
         self._detours: dict[str, dict[int, float]] = {}
 
     def locate(self, request: Locate, now: float) -> Located | Error:
-        """Versions and holders of pages, best holder first, each counted as an assignment. An error where
-        what the catalog says is not to be told."""
+        """Return each page's version and holders, best first, and charge a read to the best holder.
+
+        Return an error if the catalog is or may be outdated.
+        """
         if self._members.behind is not None:
             return self._members.behind
         pages, groups = self._catalog.packed, self._catalog.groups.numbered
@@ -106,14 +105,14 @@ class Lookup:
             if live is None:
                 live = self.find_live(holders)
             if avoid and live:
-                # A client that reaches no live one may reach one that this balancer does not hear.
+                # A client that cannot reach any live holder may reach one that this balancer cannot.
                 live = (
                     [number for number in live if number not in avoid]
                     or [number for number in holders if number not in avoid]
                     or live
                 )
             if detours and len(live) == 2 and detours[live[0]] != detours[live[1]]:
-                # A copy in each of two regions, as most pages have there: the policy has nothing to choose.
+                # Fast path for the common case of one replica in each of two regions: no policy is needed.
                 near, far = live if detours[live[0]] < detours[live[1]] else live[::-1]
                 live = [near, far]
                 if loads[near] - far_s[near] > now + self._near_s:
@@ -134,10 +133,10 @@ class Lookup:
             list_digest = packed[HEAD_BYTES : HEAD_BYTES + list_bytes] if list_bytes else b""
             found.append((version, size, digest, list_digest, live))
         if None in found and (doubt := self._members.doubt()) is not None:
-            # A newer catalog may name it.
+            # A newer catalog might contain the missing page.
             return doubt
         if now >= self.choices.due and any(found):
-            # The last one that there is: gateways also ask for files of rules, which most folders lack.
+            # Sample the last page that exists. Gateways also look up rule files, which most folders lack.
             last = max(index for index, each in enumerate(found) if each)
             self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, detours)
         self._counters["lookups"] += 1
@@ -148,13 +147,15 @@ class Lookup:
         return Located(self._epoch, table, self._members.refs(), found, later, self._private, self._shown())
 
     def states_changed(self) -> None:
-        """Some server's state may have changed, or whose copies it has."""
+        """Clear the caches after a server's state or replicas may have changed."""
         self._live_of.clear()
         self._detours.clear()
 
     def _detours_from(self, place: str) -> dict[int, float]:
-        """What each server is charged for being away from a reader: near_s for each part of the reader's
-        place that it does not share. Empty where all are equally far."""
+        """Return each server's distance penalty for a client at `place`, or {} if all are equal.
+
+        The penalty is near_s for each level of the client's place that the server does not share.
+        """
         detours = self._detours.get(place)
         if detours is None:
             if len(self._detours) >= _PLACES_MAX:
@@ -165,7 +166,7 @@ class Lookup:
         return detours
 
     def _near_first(self, holders: list[int], detours: dict[int, float], now: float) -> list[int]:
-        """The nearest first, in the policy's order; unless it is so busy that a detour is quicker."""
+        """Sort holders nearest first, keeping ties in order, unless the nearest is too busy to be fastest."""
         holders = sorted(holders, key=detours.__getitem__)
         backlog_s = self._loads.backlog_s
         if backlog_s(holders[0], now) > self._near_s:
@@ -173,7 +174,7 @@ class Lookup:
         return holders
 
     def find_live(self, holders: tuple[int, ...]) -> tuple[int, ...]:
-        """Live holders among these, suspects only if there is no other; remembered until a state changes."""
+        """Return and cache the live servers among `holders`. Suspects are used only as a last resort."""
         servers = [self._members.by_number[number] for number in holders]
         live = [server for server in servers if server.live]
         sure = [server for server in live if server.sure]
@@ -181,7 +182,7 @@ class Lookup:
         return found
 
     def preview(self, holders: tuple[int, ...], place: str, now: float) -> list[int]:
-        """Live holders in the order in which the next lookup would name them; to ask moves nothing on."""
+        """Return the live holders in the order that the next lookup would use, without affecting it."""
         live = self.find_live(holders)
         if len(live) < 2:
             return list(live)
@@ -199,15 +200,15 @@ class Lookup:
         return Later(index, 0.0, last or ", ".join(gone))
 
     def _complaints(self, numbers: list[int], now: float) -> set[int]:
-        """A client's complaints: excluded for it, and probed; they change no state."""
+        """Probe the servers that a client failed to use, and return them to be excluded for that client."""
         for number in numbers:
             self._counters["complaints"] += self._health.complaint(number, now)
         return set(numbers)
 
 
-#: At most one lookup in so long is kept for people: the data plane pays one comparison for all others.
+#: The minimum interval between sampled lookups. All other lookups pay only for one comparison.
 SAMPLE_S: Final = 0.25
-#: Holders told of one page.
+#: The maximum number of holders recorded per sample.
 _CANDIDATES_MAX: Final = 16
 
 
@@ -215,18 +216,18 @@ class _Sample(Struct, gc=False):
     at: float
     name: str
     version: int
-    candidates: list[tuple[int, float]]  # server, download load when it was chosen; the chosen one first
+    candidates: list[tuple[int, float]]  # (server, download load at the time), the chosen server first
     reason: str
 
 
 class Choices:
-    """The last choices of lookups, as samples for people to look at, each with its reason in words."""
+    """A sample of recent lookups for status reports, each with the reason why its server was chosen."""
 
     def __init__(self, policy: str) -> None:
         self._text = REASONS[policy]
         self._ring: deque[_Sample] = deque(maxlen=CHOICES_MAX)
         self.due = 0.0
-        """From when on a lookup is worth noting: what the data plane compares with."""
+        """The earliest time for the next sample."""
 
     def note(
         self,
@@ -238,13 +239,13 @@ class Choices:
         now: float,
         detours: dict[int, float] | None = None,
     ) -> None:
-        """One name of a lookup, just answered with `found` (an element of Located.pages), best first."""
+        """Record a sample of the lookup of `name`. `found` is its element of `Located.pages`."""
         if found is None or not found[4]:
             return
         self.due = now + SAMPLE_S
         live = found[4]
         best = live[0]
-        # What it weighed when it was chosen: without the page that it was then given.
+        # Report the load before this read was charged to the server.
         candidates = [(best, loads.download_load_s(best, now) - loads.per_page_s[best])]
         candidates += [(number, loads.download_load_s(number, now)) for number in live[1:_CANDIDATES_MAX]]
         reason = self._reason(len(live), len(set(holders)), avoid is not None and best not in avoid)
@@ -262,7 +263,7 @@ class Choices:
         return f"the only live copy of {holders}"
 
     def recent(self, name_of: Callable[[int], str], now: float) -> list[RecentChoice]:
-        """Newest first."""
+        """Return the sampled lookups, newest first."""
         return [
             RecentChoice(
                 max(0.0, now - sample.at), sample.name, sample.version, name_of(sample.candidates[0][0]),

@@ -1,12 +1,9 @@
-"""Drain, pause, resume, forget: what an operator tells of a server.
+"""Handles the operator commands drain, pause, resume and forget for a web server.
 
-What lives here: when each is refused, and what it changes, durably before it is
-answered. What must not: the copying that a drain leads to, which is repair's.
-
-A drained server serves on, gets no new pages, and its copies do not count; so
-everything on it is copied to others. A paused one may be away without that; this
-alone is not durable: a balancer that starts again waits for all servers anyway.
-A forgotten one is taken out of the picture a bounded number of pages a tick.
+A draining server still serves reads, but gets no new pages and its replicas do not count, so repair copies
+all its data elsewhere. A paused server may be offline without triggering repair. A forgotten server is
+removed from the catalog a limited number of pages per tick. Changes are durable before the reply is sent,
+except for a pause, because a restarted balancer waits for all servers anyway.
 """
 
 from collections.abc import Callable, Collection
@@ -25,7 +22,7 @@ from dws.errors import DwsError, Refused, TooFewServers
 from dws.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
 from dws.stores.interface import Decision, KnownServer
 
-#: Pages that a forgotten server is taken from in one tick: some milliseconds.
+#: The pages from which a forgotten server is removed per tick. This takes a few milliseconds.
 _FORGET_PAGES: Final = 5_000
 
 Request = Drain | Pause | Resume | Forget
@@ -33,8 +30,11 @@ _Done = Callable[[int, float], Effects]
 
 
 class Maintenance:
-    """open_batches: those that are not decided, at any time. changed(server, now), forgotten(number): to be
-    told of a server whose drain began or ended, and of one of which nothing is left in the picture."""
+    """Executes maintenance commands for web servers.
+
+    `open_batches` is a live view of the uncommitted batches. `changed` is called when a server's drain starts
+    or ends, and `forgotten` when a forgotten server has been removed from all pages.
+    """
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class Maintenance:
         self._open_batches = open_batches
         self._changed = changed
         self._tell_forgotten = forgotten
-        self._forgotten: list[int] = []  # still in the picture
+        self._forgotten: list[int] = []  # forgotten servers that pages still refer to
         self._last_decision = 0
 
     def asked(self, token: int, request: Request, now: float) -> Effects:
@@ -81,8 +81,10 @@ class Maintenance:
         return self._record(server, draining, partial(self._drain, token, server, draining))
 
     def greeted(self, server: Server) -> Effects:
-        """A server said hello: the catalog keeps its place, so that a region that is gone is missed after a
-        restart, too. While a drain or forget is being written that would undo it, so the next hello does."""
+        """Persist a server's place after its Hello, so that a lost region is noticed even after a restart.
+
+        This waits for the next Hello if a drain or forget is being written, because it would undo that write.
+        """
         is_known = self._members.places_in_catalog[server.number] == server.place
         if is_known or self._last_decision > self._decisions.durable:
             return []
@@ -124,7 +126,7 @@ class Maintenance:
         last = sum(
             group.pages
             for (_, holders), group in self._catalog.groups.items()
-            # Since a start of the balancer it is not known what a server holds that was not compared.
+            # A server that has not been in sync since the balancer started may hold any page.
             if not self._shortage.live(holders) and (server.number in holders or not server.compared)
         )
         if not last:
@@ -143,7 +145,7 @@ class Maintenance:
 
     def _forget(self, token: int, server: Server, number: int, now: float) -> Effects:
         if self._members.by_id.get(server.id) is not server:
-            return [Answer(token, self._maintained(server, now))]  # asked twice
+            return [Answer(token, self._maintained(server, now))]  # duplicate request
         self._members.forget(server)
         self._forgotten.append(server.number)
         answer = Answer(token, Maintained(server.number, server.name, "forgotten", False, 0, 0))
@@ -155,7 +157,7 @@ class Maintenance:
         return Maintained(server.number, server.name, state, server.draining, *to_move, paused_s)
 
     def to_move(self, server: Server) -> tuple[int, int]:
-        """(pages, bytes) that would be missed if a server that is being drained were stopped now."""
+        """Return (pages, bytes) that would be under-replicated if this draining server stopped now."""
         if not server.draining:
             return 0, 0
         visible = self._shortage.on_server(server.number)
@@ -164,6 +166,6 @@ class Maintenance:
         return visible[0] + undecided[0], visible[1] + undecided[1]
 
     def tick(self, now: float) -> None:
-        """Take what forgotten servers held out of the picture, by and by."""
+        """Remove forgotten servers from the catalog, a limited number of pages per call."""
         if self._forgotten and self._catalog.forget(self._forgotten[0], _FORGET_PAGES):
             self._tell_forgotten(self._forgotten.pop(0))

@@ -1,9 +1,4 @@
-"""Which servers there are, and in what state.
-
-What lives here: the registry of servers, what a hello is checked for, and the watch
-over their beats and connections. What must not: what a server's state allows
-(server.py), loads, copies, what follows from a change (balancer.py routes that).
-"""
+"""Cluster membership: the registry of web servers, validation of their Hello, and failure detection."""
 
 from collections import Counter
 from typing import Final
@@ -20,9 +15,9 @@ from dws.stores.interface import CatalogHead, KnownServer
 from patterns.heartbeat import Watcher
 
 _RETRY_S: Final = 0.1
-#: Beats of an older incarnation this long after a newer hello: two processes share one identity.
+#: A heartbeat from an older incarnation this long after a newer Hello means two processes share an identity.
 _TWINS_AFTER_S: Final = 2.0
-#: Servers that a text names.
+#: The maximum number of server names listed in a message.
 _NAMED_MAX: Final = 5
 
 
@@ -33,20 +28,20 @@ class Members:
         self.by_number: dict[int, Server] = {}
         self.by_id: dict[bytes, Server] = {}
         self.table = head.epoch << 32
-        """Rises whenever what clients are told of servers changes; never the same in two epochs, or a
-        client would take its old table for the one after a restart."""
+        """The version of the server table that clients cache. It includes the epoch, so that a client never
+        mistakes its old table for the table of a restarted balancer."""
         self.behind: Error | None = None
-        """What everybody is told once a server has proved that this catalog is an old copy."""
+        """The error returned for requests once a server has proved that this catalog is outdated."""
         self._counters: Counter[str] = Counter()
         self.places_in_catalog: dict[int, str] = {}
-        """By number: where the next balancer will take a server to be that does not come."""
+        """Server number → its failure domain as stored on disk, used after a restart if it is offline."""
         self._spread: Spread | None = None
         self._last_number = head.last_number
         self._vouching = {known.server for known in head.servers}
-        """Servers that can tell whether the catalog is an old copy, until the first of them joined."""
+        """Servers that could reveal an outdated catalog. Cleared when the first of them joins."""
         for known in head.servers:
             server = self._register(known)
-            # It may be about to say hello; silence will tell.
+            # Assume that it will register soon. The heartbeat timeout marks it dead otherwise.
             server.hear(ALIVE)
             self._watcher.join(server.id, 0, now)
 
@@ -56,7 +51,7 @@ class Members:
 
     @property
     def spread(self) -> Spread:
-        """By the places that the servers have now."""
+        """The failure domains of the servers, recomputed when a server's place changes."""
         if self._spread is None:
             self._spread = Spread({number: server.place for number, server in self.by_number.items()})
         return self._spread
@@ -65,12 +60,14 @@ class Members:
         return [server.ref() for server in self.by_number.values() if server.incarnation]
 
     def still_to_sync(self) -> bool:
-        """Whether a known server may yet turn up with copies."""
+        """Return True if a known server is still joining and may therefore hold more replicas."""
         return any(server.state == JOINING for server in self.by_number.values())
 
     def doubt(self) -> Error | None:
-        """Why nothing should be decided yet: the catalog may be an old copy, which a server that it knows
-        would tell. Where it knows none there is nothing to wait for."""
+        """Return a retryable error until a known server has confirmed that the catalog is not outdated.
+
+        Return None if the catalog lists no servers, because then no server could confirm it.
+        """
         if not self._vouching:
             return None
         awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].heard != DEAD]
@@ -80,13 +77,12 @@ class Members:
         )
         return Error(TryAgain.code, f"{text}; {advice}", _RETRY_S)
 
-    # -- hello -------------------------------------------------------------------------
-
     def examine(self, hello: Hello, knows_start: bool, decision: int) -> DwsError | None:
-        """Why this hello must be refused, if it must.
+        """Return the reason to reject this Hello, or None to accept it.
 
-        knows_start: whether our catalog's list of starts has the one the server
-        was last told; decision: our highest decision number.
+        Args:
+            knows_start: True if the catalog lists the balancer start that the server saw last.
+            decision: The catalog's highest decision number.
         """
         known = self.by_id.get(hello.server)
         if self.behind is not None:
@@ -107,7 +103,7 @@ class Members:
                 f"or with --rebuild if that is lost"
             )
         if self._is_from_before_rebuild(hello):
-            # Told by a catalog that is gone: neither its start nor its number means anything here.
+            # The server's start and decision number refer to the lost catalog and mean nothing here.
             knows_start, decision = True, max(decision, hello.decision)
         if hello.cluster and not knows_start:
             return BehindCatalog(
@@ -132,13 +128,15 @@ class Members:
         return None
 
     def is_proof(self, hello: Hello, refusal: DwsError) -> bool:
-        """Whether a refused hello proves that the catalog is an old copy. A server that the catalog does not
-        know, or a second process with the identity of one that follows this start, may say what it likes."""
+        """Return True if a rejected Hello proves that the catalog is outdated.
+
+        Unknown servers are not trusted, nor is a second process with the identity of a registered server.
+        """
         known = self.by_id.get(hello.server)
         return isinstance(refusal, BehindCatalog) and known is not None and not known.incarnation
 
     def renounce(self, proof: DwsError) -> list[Server]:
-        """The catalog is an old copy: nobody is counted on any more. Returns those that were."""
+        """Mark the catalog as outdated, unregister all servers, and return those that were registered."""
         self.behind = Error(BehindCatalog.code, f"the balancer serves nothing: {proof}")
         followers = [server for server in self.by_id.values() if server.incarnation]
         for server in followers:
@@ -146,7 +144,7 @@ class Members:
         return followers
 
     def _is_namesake(self, server: Server, hello: Hello) -> bool:
-        """Whether the server is another one, and here, under the name that this hello brings."""
+        """Return True if `server` is a different, running server with the same name as in `hello`."""
         return (server.name, bool(server.incarnation)) == (hello.name, True) and (
             server.id != hello.server and server.heard != DEAD
         )
@@ -157,7 +155,7 @@ class Members:
         return self._head.rebuilt and told < ours
 
     def know(self, hello: Hello) -> KnownServer | None:
-        """A number for a server never seen before, to be made durable; None if it has one."""
+        """Assign a number to a new server and return the record to persist, or None if it is known."""
         if hello.server in self.by_id:
             return None
         place = whole_place(hello.place, hello.pages_endpoint)
@@ -166,7 +164,7 @@ class Members:
         return known
 
     def named(self, name: str, number: int) -> Server | DwsError:
-        """The server that an operator means. number: 0 if the name says enough."""
+        """Find the server that an operator named. `number` is 0, or selects among equal names."""
         same = [
             server
             for server in self.by_id.values()
@@ -181,7 +179,7 @@ class Members:
         return Refused(f"several servers have the name {name}: say which number is meant, of {numbers}")
 
     def forget(self, server: Server) -> None:
-        """It is known no more; its number stays its own, for whatever still names it."""
+        """Remove a server from the cluster. Its number stays reserved, since other state may refer to it."""
         del self.by_id[server.id]
         self._vouching.discard(server.id)
         self._watcher.forget(server.id)
@@ -189,13 +187,14 @@ class Members:
         self.table += 1
 
     def follows(self, hello: Hello) -> bool:
-        """Whether the server has taken this start's welcome: it names the start. An accepted hello that names
-        another changes nothing: it may have been on its way for long, while its sender was told more than
-        this catalog knows."""
+        """Return True if the Hello cites this balancer start, which shows that the server got our Welcome.
+
+        Any other Hello must change nothing: it may have been delayed while its sender saw a newer catalog.
+        """
         return (hello.start_epoch, hello.start_nonce) == (self._head.epoch, self._head.nonce)
 
     def join(self, server: Server, hello: Hello, now: float) -> bool:
-        """The server, which said this accepted hello, follows: whether in a new life, or elsewhere."""
+        """Register a server after an accepted Hello. Return True if it restarted or its endpoints changed."""
         if server.id in self._vouching:
             self._vouching.clear()
         fresh = hello.incarnation != server.incarnation
@@ -218,12 +217,10 @@ class Members:
         self.by_id[known.server] = server
         return server
 
-    # -- watching ------------------------------------------------------------------------
-
     def beat(
         self, peer: bytes, incarnation: int, sequence: int, now: float
     ) -> tuple[Server | None, list[Server]]:
-        """The server whose beat this is (None: not to be used), and servers whose state changed."""
+        """Handle a heartbeat. Return its server (None to ignore it) and the servers whose state changed."""
         server = self.by_id.get(peer)
         if server is None or not server.incarnation:
             self._counters["stranger"] += 1
@@ -263,7 +260,7 @@ class Members:
 
 
 def _names_of(servers: list[Server]) -> str:
-    """A few of them, in order."""
+    """Return the first few server names, sorted, for use in a message."""
     names = sorted(server.name for server in servers)
     more = len(names) - _NAMED_MAX
     return ", ".join(names[:_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

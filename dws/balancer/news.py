@@ -1,10 +1,7 @@
-"""What one of several balancers tells its operator: which one it follows, and what is wrong with their log.
+"""Log messages for the operator of an HA balancer: the current leader, and problems with etcd.
 
-What lives here: when that is worth a line, and in which words. What must not: any decision about the cluster;
-which one leads (succession.py).
-
-Each change is told once, when it has lasted: members of etcd that change their own leader are silent for a
-moment, and a balancer that starts reads of a leader that may be gone.
+Each change is logged once, and only after it has lasted for a while. etcd is briefly unresponsive during its
+own elections, and a starting balancer may read about a leader that is already gone.
 """
 
 from typing import Final
@@ -14,35 +11,35 @@ from dws.balancer.succession import LEASE_S, SILENT_S
 from dws.effects import Log
 from dws.stores.shared_log import Delete, Put, Transaction
 
-#: In place of what each member of etcd said or did not say, which is another text each time.
+#: Replaces the errors of the individual etcd members, whose text differs on every attempt.
 NO_MAJORITY: Final = "no majority of etcd answers, and without one no balancer leads"
 
 
 class News:
     def __init__(self) -> None:
         self._trouble = ""
-        """Why etcd took nothing the last time; empty: it did."""
+        """The error of the last etcd request, or "" after a successful write."""
         self._since = 0.0
         self._told_trouble = ""
         self._leader = b""
-        """The life of a balancer that was said to lead last."""
+        """The run id of the last known leader."""
         self._named_at = 0.0
         self._is_leader_told = False
 
     def trouble(self, now: float) -> str:
-        """What has been wrong with the log for a while; empty: nothing."""
+        """Return the current etcd error if it has lasted for LEASE_S, otherwise ""."""
         return self._trouble if now - self._since >= LEASE_S else ""
 
     def answered(self, transaction: Transaction, now: float) -> list[Log]:
-        """Only what writes shows that etcd is well: one member alone answers what may lag, and a full etcd
-        all that reads."""
+        """Clear the error after a successful write. Reads can succeed without a quorum or when etcd is full.
+        """
         if not any(isinstance(step, Put | Delete) for step in transaction.then):
             return []
         told, self._trouble, self._told_trouble = self._told_trouble, "", ""
         return [Log("info", f"etcd is well again, after {now - self._since:,.0f} s")] if told else []
 
     def failed(self, trouble: str, detail: str, now: float) -> list[Log]:
-        """trouble: the same text as long as it is the same. detail: for those who look for the cause."""
+        """Log an etcd error once it persists. `trouble` must be a stable text, while `detail` may vary."""
         if not self._trouble:
             self._since = now
         self._trouble = trouble
@@ -52,7 +49,7 @@ class News:
         return [Log("warning", f"{trouble}{f' ({detail})' if detail else ''}; trying on")]
 
     def follows(self, leader: Leader | None, is_heard: bool, now: float) -> list[Log]:
-        """leader: another balancer that leads, as far as is known. is_heard: whether it has been lately."""
+        """Log a new leader once it is confirmed. `is_heard` is True if it renewed its lease recently."""
         if leader is None:
             return []
         if leader.id != self._leader:

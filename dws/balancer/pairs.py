@@ -1,17 +1,14 @@
-"""Pairs of web servers that cannot talk, though the balancer reaches both: a firewall's mistake does that.
+"""Detects partial network partitions: pairs of web servers that reach the balancer but not each other.
 
-What lives here: which pairs rest, which server noticed, and when it is tried again. What must not: what
-is placed and copied meanwhile, which is for the callers of `apart` (placement.py, repair.py, rebalance.py,
-surplus.py); and servers that nobody reaches, which are the watcher's and the probes'.
+A pair is blocked as soon as one server reports that a copy from the other timed out. Servers are also asked
+in turn to probe each other, so that most partitions are found before an upload is affected. Two consecutive
+failed probes block a pair, since a single failure may be just a lost connection.
 
-A pair rests as soon as one of the two reports that a copy failed since the other was silent. Besides, the
-servers are asked one after the other whether they reach each other, so that most pairs are found before a
-put meets them; one such miss may be a lost connection, two in a row are not. No put or repair is ever the one
-that tries a pair again: the server that met the silence is asked, at growing intervals, and the pair is used
-again when it has got an answer. Where such answers come and copies fail all the same, as where large
-packets alone are lost, the pair rests twice as long each time.
+Recovery is tested by probes, not by uploads or repairs. The server that saw the timeout probes the other at
+growing intervals, and the pair is unblocked after a success. If probes succeed but copies still fail, for
+example because only large packets are lost, the blocking time doubles each time.
 
-Bounds: PAIRS_MAX pairs, one question at a time for each, and one a second to find new ones.
+At most PAIRS_MAX pairs are tracked, with one probe in flight each, plus one discovery probe per second.
 """
 
 from collections.abc import Collection, Iterable
@@ -27,31 +24,31 @@ from dws.effects import Effects, Log, Purpose
 from dws.limits import PAIRS_MAX, REACH_S
 from dws.messages import Error, Reach, Reached, SilentPair
 
-#: How often a question is sent to find a pair, and about how many others each server is asked: a thousand
-#: must not all connect to one another.
+#: The interval between discovery probes, and the number of peers that each server probes. The limit keeps a
+#: thousand servers from all connecting to each other.
 _LOOK_S: Final = 1.0
 _OTHERS_MAX: Final = 16
-#: After a miss the same is asked again, the next times after twice as long each, up to the second figure:
-#: an opened firewall is noticed within that.
+#: The initial and maximum retry delay after a failed probe. The delay doubles each time. The maximum is also
+#: how long it can take to notice that a firewall was fixed.
 _AGAIN_S: Final = 1.0
 _AGAIN_MAX_S: Final = 5.0
-#: Questions without an answer, in a row, that make a pair rest.
+#: Consecutive failed probes that block a pair.
 _MISSES: Final = 2
-#: How long a pair rests at least after a copy met the silence; twice as long after the next, and so on.
+#: The initial and maximum time for which a pair is blocked after a copy timed out. It doubles each time.
 _REST_S: Final = 2.0
 _REST_MAX_S: Final = 60.0
-#: So long after its last rest it is forgotten how often a pair had to.
+#: A pair's failure history is discarded this long after it was last blocked.
 _FORGET_S: Final = 300.0
-#: The other server's answer takes REACH_S at the most, the way to the one that is asked the rest.
+#: The probe between the two servers takes up to REACH_S. The rest allows for the balancer's own round trip.
 _TIMEOUT_S: Final = REACH_S + 1.0
-#: How many servers are tried as the first of those that are to talk with each other.
+#: The number of starting servers tried when searching for a set of mutually reachable servers.
 _FIRSTS_MAX: Final = 16
 
 Pair = tuple[int, int]
 
 
 class Reaching(Purpose, frozen=True):
-    """What a Reach is for: whether `server` reaches this life of `other`."""
+    """Tags a request that `server` probe the given incarnation of the server `other`."""
 
     server: int
     other: int
@@ -59,16 +56,15 @@ class Reaching(Purpose, frozen=True):
 
 
 class _Doubt(Struct):
-    """What is held against a pair. server: the one that got no answer from `other`; since: from when on the
-    pair rests; 0: it does not."""
+    """The failure history of a pair of servers, in which `server` got no response from `other`."""
 
     server: int
     other: int
     ask_at: float
     since: float = 0.0
-    misses: int = 0  # questions in a row that found silence
-    copies: int = 0  # times that a copy did, and began a rest
-    until: float = 0.0  # it rests until then, whatever a question says
+    misses: int = 0  # consecutive failed probes
+    copies: int = 0  # how often a copy timeout has blocked the pair
+    until: float = 0.0  # the pair stays blocked until then, even if probes succeed
 
 
 class Pairs:
@@ -76,27 +72,27 @@ class Pairs:
         self._members = members
         self._doubts: dict[Pair, _Doubt] = {}
         self.resting: frozenset[Pair] = frozenset()
-        """Pairs that cannot talk: the lower number first."""
+        """The pairs of servers that cannot reach each other, lower number first."""
         self._look_at = now + _LOOK_S
         self._looked = 0
-        self._mute: dict[int, int] = {}  # server that does not know the question → in which life
-
-    # -- asked -------------------------------------------------------------------------------
+        self._mute: dict[int, int] = {}  # server too old to support Reach → its incarnation
 
     def apart(self, one: int, other: int) -> bool:
         return bool(self.resting) and _pair(one, other) in self.resting
 
     def reaches(self, number: int, others: Iterable[int]) -> bool:
-        """Whether it can talk with at least one of these."""
+        """Return True if the server can reach at least one of `others`."""
         return not self.resting or any(not self.apart(number, other) for other in others)
 
     def torn(self, numbers: Collection[int]) -> bool:
-        """Whether two of these cannot talk."""
+        """Return True if any two of these servers cannot reach each other."""
         return bool(self.resting) and any(self.apart(*pair) for pair in combinations(numbers, 2))
 
     def choose(self, numbers: Iterable[int], count: int) -> list[int]:
-        """The first of these that can all talk with each other. If there are not so many, others make up for
-        them: to try is better than to refuse."""
+        """Return the first `count` servers that can all reach each other.
+
+        If there are too few, fill up with the others, because trying is better than refusing.
+        """
         if not self.resting:
             return list(islice(numbers, count))
         numbers = list(numbers)
@@ -112,21 +108,19 @@ class Pairs:
         return [*best, *(number for number in numbers if number not in best)][:count]
 
     def text(self, numbers: Collection[int]) -> str:
-        """Which of these cannot talk, for people; empty if all can."""
+        """Return a message that lists the partitions among these servers, or "" if there are none."""
         pairs = [doubt for pair, doubt in self._doubts.items() if pair in self.resting]
         torn = [self._both(doubt) for doubt in pairs if {doubt.server, doubt.other} <= {*numbers}]
         return ", ".join(f"{server.name} gets no answer from {other.name}" for server, other in torn)
 
     def status(self, now: float) -> list[SilentPair]:
-        """Those that rest, the longest first."""
+        """Return the blocked pairs, the longest blocked first."""
         resting = [(doubt.since, *self._both(doubt)) for doubt in self._doubts.values() if doubt.since]
         resting.sort(key=lambda each: each[0])
         return [SilentPair(server.name, other.name, now - since) for since, server, other in resting]
 
-    # -- what is found out -----------------------------------------------------------------------
-
     def silent(self, number: int, source: int, now: float) -> Effects:
-        """A server reported that a copy failed since its source did not answer."""
+        """Block a pair after server `number` reported that a copy from `source` timed out."""
         doubt = self._doubt(number, source, now)
         if doubt is None or doubt.since:
             return []
@@ -137,7 +131,7 @@ class Pairs:
         return self._rest(doubt, now)
 
     def answered(self, asked: Reaching, answer: object, now: float) -> Effects:
-        """What came of a question: Reached, an Error of a server that does not know it, or (None) nothing."""
+        """Handle a probe's result: Reached, an Error if the server lacks support, or None on timeout."""
         if isinstance(answer, Error):
             self._mute[asked.server] = self._members.by_number[asked.server].incarnation
         if not isinstance(answer, Reached):
@@ -149,14 +143,14 @@ class Pairs:
         if doubt is None or self._members.by_number[asked.other].incarnation != asked.incarnation:
             return []
         if not (doubt.since or doubt.misses):
-            # It may be noted from an earlier time, when the other one of the two had met the silence.
+            # An old entry may describe a failure in the opposite direction.
             doubt.server, doubt.other = asked.server, asked.other
         doubt.misses += 1
         doubt.ask_at = now + min(_AGAIN_MAX_S, _AGAIN_S * 2.0 ** min(doubt.misses - 1, 10))
         return self._rest(doubt, now) if not doubt.since and doubt.misses >= _MISSES else []
 
     def _heard(self, doubt: _Doubt, server: int, now: float) -> Effects:
-        """One of the two got an answer. That the other one does not is known only from itself."""
+        """Handle a successful probe. It counts only if it was sent in the direction that had failed."""
         if server != doubt.server:
             return []
         doubt.misses = 0
@@ -164,7 +158,8 @@ class Pairs:
         return self._use_again(doubt, now) if now >= doubt.until else []
 
     def _doubt(self, number: int, other: int, now: float) -> _Doubt | None:
-        """What is held against the two; None if one of them is ill itself, or is not another server."""
+        """Return or create the pair's state. Return None for an invalid or unhealthy pair, or at the limit.
+        """
         by_number = self._members.by_number
         if number == other or not all(each in by_number and by_number[each].sure for each in (number, other)):
             return None
@@ -195,12 +190,10 @@ class Pairs:
         return self._members.by_number[doubt.server], self._members.by_number[doubt.other]
 
     def renewed(self, number: int) -> None:
-        """A server died, or began a new life: it may be somewhere else by now."""
+        """Forget the partitions of a server that died or restarted, since its address may have changed."""
         for pair in [pair for pair in self._doubts if number in pair]:
             del self._doubts[pair]
             self.resting -= {pair}
-
-    # -- time ------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> Effects:
         effects: Effects = []
@@ -210,23 +203,23 @@ class Pairs:
             elif now < doubt.ask_at or not (doubt.since or doubt.misses):
                 continue
             elif self._is_mute(doubt.server):
-                # Its next copy will tell.
+                # The server cannot probe, so its next copy job has to serve as the test.
                 doubt.misses = 0
                 effects += self._use_again(doubt, now) if now >= doubt.until else []
             elif all(each.sure for each in self._both(doubt)):
-                doubt.ask_at = now + _TIMEOUT_S  # unless there is an answer before
+                doubt.ask_at = now + _TIMEOUT_S  # unless a reply arrives first
                 effects.append(self._ask(*self._both(doubt)))
         return effects + self._look(now)
 
     def _look(self, now: float) -> Effects:
-        """Ask the next server about the next other one."""
+        """Send the next discovery probe, cycling through the pairs of servers."""
         if now < self._look_at:
             return []
         self._look_at = now + _LOOK_S
         servers = [server for server in self._members.by_id.values() if server.sure]
         if len(servers) < 2:
             return []
-        # First each about its neighbour, then about the one after that, so that all are asked equally often.
+        # Every server probes its neighbour, then its second neighbour, so all are asked equally often.
         step, first = divmod(self._looked, len(servers))
         self._looked += 1
         away = 1 + step % min(len(servers) - 1, _OTHERS_MAX)
@@ -243,7 +236,7 @@ class Pairs:
         return Ask(server.number, Reach(server.incarnation, other.ref()), purpose, _TIMEOUT_S)
 
     def check(self) -> None:
-        """A pair that rests is noted with the reason, and bounds hold."""
+        """Assert that the blocked pairs match the recorded failures and that the size limit holds."""
         assert self.resting == {pair for pair, doubt in self._doubts.items() if doubt.since}
         assert len(self._doubts) <= PAIRS_MAX
 

@@ -1,8 +1,7 @@
-"""What servers say that cannot be true: passed over, counted, and logged once for each life of a server.
+"""Detects server reports that contradict what the balancer knows.
 
-What lives here: figures, records and reports that contradict what the balancer
-itself knows. What must not: what is done with those that may be true. Nothing is
-dropped, and no state changes, for what is refused here.
+Each is counted, and logged once per kind and server incarnation. It never causes a deletion or a state
+change.
 """
 
 from collections import Counter
@@ -16,6 +15,7 @@ from dws.effects import Effects, Log
 from dws.messages import Beat, Record
 from dws.names import format_version
 
+#: These strings are part of counter names in the status output.
 FIGURES: Final = "figures that cannot be"
 NEVER_GIVEN: Final = "versions that were never given"
 OTHER_BYTES: Final = "other bytes for a visible version"
@@ -29,15 +29,15 @@ class Plausibility:
         self._batches = batches
         self._loads = loads
         self._counters = counters
-        self._told: dict[tuple[int, str], int] = {}  # server, what → the incarnation that it was logged of
+        self._told: dict[tuple[int, str], int] = {}  # (server, kind) → the incarnation last logged
 
     def beat(self, server: Server, beat: Beat) -> Effects | None:
-        """None: its figures may be true. Such a beat that is not is a sign of life all the same."""
+        """Return None if the heartbeat's metrics are plausible, otherwise the log effects."""
         fault = self._loads.fault_of(server.number, beat)
         return self.refuse(server, FIGURES, fault) if fault else None
 
     def records(self, server: Server, records: list[Record]) -> Effects:
-        """They are taken for what lies on that disk, as always; but somebody should know."""
+        """Warn about implausible records. They are still added to the server's inventory."""
         effects: Effects = []
         newest = self._batches.newest_version
         for record in records:
@@ -50,7 +50,7 @@ class Plausibility:
         return effects
 
     def refuse(self, server: Server, what: str, text: str) -> Effects:
-        """Count it; the log's line, the first time."""
+        """Count an implausible report, and log the first of its kind from this server incarnation."""
         self._counters[f"impossible: {what}"] += 1
         if self._told.get((server.number, what)) == server.incarnation:
             return []

@@ -1,18 +1,12 @@
-"""Pages are spread over the servers, until each holds about as much as the others.
+"""Rebalancing: redistributes pages until all servers store about the same amount.
 
-What lives here: when that begins, goes on, waits and ends. What must not: how much is
-to go from where to where (fullness.py), the copying (repair.py), and the drop of a
-copy too many (surplus.py).
+A page is never moved directly. When nothing else needs copying, it gets an extra replica on an emptier
+server. The excess replica is then deleted from the fullest server, after the others were verified. A page
+therefore never has fewer replicas than before, and an interruption leaves only excess replicas, which are
+deleted as usual.
 
-No page is ever moved. It gets one copy more, on a server that has little, when nothing
-else is to be copied. Then it has one too many, and surplus.py drops one, of the fullest
-server, after the others were verified. So no page has fewer copies than before at any
-moment, and whatever ends this leaves no more than copies too many, which are dropped
-as any others.
-
-It goes in rounds: a plan, its copies, the drops. A round that made the servers hardly
-more even is the last one, so there is an end whatever sizes the pages have. All this is
-known to this start of the balancer alone.
+Each round plans, copies and deletes. Rebalancing stops after a round that brought little improvement, so it
+ends for any page sizes. Its state is kept in memory only and is lost when the balancer restarts.
 """
 
 from typing import Final
@@ -41,22 +35,24 @@ from dws.balancer.surplus import Surplus
 from dws.effects import Answer, Effects, Log
 from dws.messages import Rebalance, RebalanceStatus, Rebalancing
 
-#: Servers that differ from their fair share by no more than this part of it are even.
+#: The cluster is balanced when every server is within this fraction of its target utilization.
 EVEN: Final = 0.03
-#: A round that brought them nearer to it by less than this was the last one.
+#: Rebalancing stops after a round that reduced the imbalance by less than this.
 _GAIN: Final = 0.01
-#: How often the groups are looked through, at the most.
+#: The minimum interval between scans of the placement groups.
 _REVIEW_S: Final = 1.0
-#: Pages that one server is told of at a time, and that are looked at in one tick: some milliseconds.
+#: The pages queued per server at a time, and the pages examined per tick, which takes a few milliseconds.
 _SLICE_PAGES: Final = 500
 _LOOK_MAX: Final = 4_000
-#: A plan of which nothing was copied for so long is given up: a server may be full, or not reach another.
+#: A plan is abandoned after this long without progress, since a server may be full or unreachable.
 _STALLED_S: Final = 10.0
 
 
 class _Round(Struct):
-    """takers: the servers that it is for. resting: pairs of servers that could not talk. copied, copied_at:
-    how many pages there were when that rose last. names: pages of groups that are still to be looked at."""
+    """One round of rebalancing, valid while the target servers and the blocked pairs stay the same.
+
+    `copied` and `copied_at` record the latest progress. `names` holds each group's pages not yet examined.
+    """
 
     takers: frozenset[int]
     resting: frozenset[Pair]
@@ -86,11 +82,9 @@ class Rebalancer:
         self._surplus = surplus
         self._running = False
         self._round: _Round | None = None
-        self._uneven_before: float | None = None  # when the last round began
+        self._uneven_before: float | None = None  # the imbalance at the start of the last round
         self._review_at = now
         self._text = ""
-
-    # -- asked ---------------------------------------------------------------------------------
 
     def asked(self, token: int, request: Rebalance, now: float) -> Effects:
         effects: Effects = []
@@ -119,8 +113,6 @@ class Rebalancer:
         self._leave_round()
         return [Log("info", f"pages are spread over the servers no more: {why}")]
 
-    # -- the work ------------------------------------------------------------------------------
-
     def tick(self, now: float) -> Effects:
         if not self._running:
             return []
@@ -146,19 +138,19 @@ class Rebalancer:
         return "copies that lie too near" if too_near.jobs or (too_near.queues and not too_near.why) else ""
 
     def _may_move(self, key: GroupKey, giver: int, taker: int) -> bool:
-        """Unless the giver's copy may go afterwards, the new one would be dropped again."""
+        """Return True if `taker` can fetch the group's pages and `giver` may then delete its replicas."""
         holders = [*self._repair.shortage.counted(key[1]), taker]
         return self._pairs.reaches(taker, key[1]) and giver in self._members.spread.may_go(holders)
 
     def _takers(self) -> frozenset[int]:
-        """Servers that pages are spread over."""
+        """Return the servers that take part in rebalancing: those that accept writes."""
         return frozenset(server.number for server in self._members.by_id.values() if server.takes)
 
     def _stored(self) -> Fullness:
         return stored(self._catalog.groups, self._repair.shortage.counting)
 
     def _only(self, takers: frozenset[int], full: Fullness) -> Fullness:
-        """Of these servers, but for those that have less than the mean since no more fits on them."""
+        """Return the utilization of `takers`, omitting servers that are below the mean but out of space."""
         some = {number: size_bytes for number, size_bytes in full.items() if number in takers}
         mean = sum(some.values()) / len(some) if some else 0.0
         return {
@@ -168,7 +160,7 @@ class Rebalancer:
         }
 
     def _leave_round(self) -> None:
-        """What was planned is not what is wanted now."""
+        """Discard the current plan, because it is out of date."""
         self._round = None
         self._uneven_before = None
         self._lane.queues.clear()
@@ -190,7 +182,7 @@ class Rebalancer:
             self._uneven_before = uneven
         room = {number: max(0, self._loads.bytes_free(number)) for number in full}
         found, wanted = self._repair.shortage.found, self._repair.shortage.wanted
-        # Pages that are hot, or about to lose a copy, stay where they are.
+        # Pages that are hot, or about to lose a replica, are not moved.
         settled = {key: group for key, group in groups.items() if found(key[1]) <= wanted(key[0])}
         transfers = plan(full, fair, room, settled, self._may_move)
         self._round = _Round(takers, self._pairs.resting, transfers, self._lane.meter.pages, now)
@@ -217,7 +209,7 @@ class Rebalancer:
             self._text = f"old copies are dropped when no server's state has changed for {quiet_s:.0f} s"
 
     def _hand_over(self, this: _Round) -> None:
-        """Give repair something to do for each server that waits for pages."""
+        """Queue more pages for each target server that has none queued."""
         supplied = {queue.to for queue in self._lane.queues}
         look = _LOOK_MAX
         for transfer in list(this.transfers):
@@ -236,8 +228,10 @@ class Rebalancer:
                 this.transfers.remove(transfer)
 
     def _slice(self, transfer: Transfer, names: list[str]) -> tuple[list[str], int]:
-        """Take the next pages of a transfer, and say how many were looked at. Those that are too large for
-        what is left of it stay for others."""
+        """Pop the next pages for a transfer from `names`. Return them and the number of pages examined.
+
+        Pages that are too large for the rest of this transfer stay in `names` for other transfers.
+        """
         found: list[str] = []
         too_large: list[str] = []
         looked = 0

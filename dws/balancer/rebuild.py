@@ -1,18 +1,12 @@
-"""A catalog made anew from what the servers hold, when the balancer's disk is lost.
+"""Rebuilds a lost catalog from the manifests of the web servers.
 
-What lives here: reading every server's manifest, and the rule: the highest
-version of each name is visible; for which servers it waits, and for how long. What must
-not: disks and sockets; the same shell as the balancer's runs this machine in its
-place.
+This state machine runs in place of the balancer. The highest version of each page becomes visible. A server's
+records are used only once its whole manifest was read, because a partial manifest may contain a partial
+batch. A server that stops responding is skipped after a timeout, and its data stays on its disk (garbage.py).
+At least one server must be read.
 
-A server's records count when all of them were read: half a manifest may show half
-a batch. One that falls silent is waited for by name, then left out like one that
-never came; what it holds stays on its disk (garbage.py). A catalog is never made
-of nothing.
-
-What it cannot know, and says: pages that were removed may return, and a put that
-failed or was overtaken may stand in place of the visible one where its record
-was not dropped yet. It also reports that the expiry of pages is lost (dws/temporary_pages.py).
+The rebuild warns of what it cannot recover. Removed pages may reappear, a failed or superseded write that was
+not yet garbage collected may become visible, and expiry times are lost (dws/temporary_pages.py).
 """
 
 from collections import Counter
@@ -35,9 +29,9 @@ from dws.stores.interface import KnownServer
 _TICK_S: Final = 0.1
 _ANSWER_S: Final = 5.0
 _RETRY_S: Final = 0.5
-#: How often it says how far it is, and for which servers it waits.
+#: The interval between progress messages.
 PROGRESS_S: Final = 5.0
-#: Decision numbers jump, too, past every number that an absent server may have been told.
+#: Decision numbers jump by this much, past any number that an offline server may have seen.
 _DECISION_STEP: Final = 1 << 32
 _NOT_RECOVERED: Final = (
     "a rebuild cannot recover expiry times: pages that were put with --keep are now permanent. Pages stored"
@@ -47,12 +41,12 @@ _NOT_RECOVERED: Final = (
 
 
 class _Source(Struct):
-    """One life of a server, being read."""
+    """The progress of reading the manifest of one server incarnation."""
 
     number: int
     hello: Hello
     heard_at: float
-    """When it came, or sent the last page."""
+    """When the server registered or last sent a manifest page."""
     bucket: int = 0
     cursor: bytes = b""
     asked: int = 0
@@ -60,7 +54,7 @@ class _Source(Struct):
     records: list[Record] = []
     absent: bool = False
     fault: str = ""
-    """Why it is not read at all in this life."""
+    """The reason why this incarnation is skipped, or ""."""
 
     @property
     def done(self) -> bool:
@@ -72,14 +66,14 @@ class _Source(Struct):
 
 
 class _Reading(Purpose, frozen=True):
-    """What a Manifest is for. asked: how many questions the server has been asked; earlier ones are over."""
+    """Tags a manifest request. `asked` is its sequence number, used to ignore late replies."""
 
     server: int
     asked: int
 
 
 class Rebuild:
-    """epoch, expected: of the catalog that is to be replaced, if there is one (0 and none else)."""
+    """Rebuilds the catalog. `epoch` and `expected` servers come from the old catalog, or are 0 and []."""
 
     def __init__(
         self, epoch: int, expected: list[KnownServer], config: Config, new_cluster: bytes, now: float
@@ -161,7 +155,7 @@ class Rebuild:
             return []
         answer = event.message
         if not isinstance(answer, ManifestPage) or answer.bucket != source.bucket:
-            # A server that has just started again says so by its hello.
+            # If the server has restarted, it will send a new Hello.
             source.retry_at = now + _RETRY_S
             return []
         if answer.after and answer.after <= source.cursor:
@@ -191,8 +185,6 @@ class Rebuild:
     def _unanswered(self, event: Unanswered, now: float) -> Effects:
         source = self._source_of(event.tag)
         return [self._ask(source)] if source else []
-
-    # -- time ------------------------------------------------------------------------------
 
     def _tick(self, event: Tick, now: float) -> Effects:
         self._next_tick = now + _TICK_S

@@ -1,8 +1,4 @@
-"""Servers whose hello was refused, for reports.
-
-What lives here: which they are and why, until they are let in; of so many that tries
-without end take no more memory. What must not: the reasons (membership.py).
-"""
+"""A size-limited list of the servers whose registration (Hello) was rejected, for status reports."""
 
 from typing import Final
 
@@ -12,7 +8,7 @@ from dws.errors import DwsError
 from dws.limits import REFUSED_MAX, TEXT_MAX
 from dws.messages import Hello, RefusedServer
 
-#: A server that was refused says hello again each second: one that has not for so long is gone.
+#: A rejected server retries every second. After this long without a retry, it is no longer reported.
 _GONE_S: Final = 30.0
 
 
@@ -26,7 +22,7 @@ class _Rejection(Struct):
 
 class RejectedHellos:
     def __init__(self) -> None:
-        self._last: dict[bytes, _Rejection] = {}  # by the server's id, the latest last
+        self._last: dict[bytes, _Rejection] = {}  # by server id, oldest first
 
     def refused(self, hello: Hello, why: DwsError, now: float) -> None:
         self._last.pop(hello.server, None)
@@ -38,7 +34,7 @@ class RejectedHellos:
         self._last.pop(server, None)
 
     def recent(self, now: float) -> list[RefusedServer]:
-        """The latest first."""
+        """Return the recently rejected servers, newest first."""
         recent = [each for each in reversed(self._last.values()) if now - each.at < _GONE_S]
         return [
             RefusedServer(each.name, each.pages, each.code, each.text[:TEXT_MAX], now - each.at)

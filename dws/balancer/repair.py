@@ -1,12 +1,8 @@
-"""Pages with too few copies are copied again; and where nothing is missing, others get one more.
+"""Schedules replica copies: first for under-replicated pages, then for hot, misplaced or rebalanced pages.
 
-What lives here: from where to where, how much at once, and how far it has got.
-What must not: what is missing and what is most urgent (shortage.py), copies too
-many (surplus.py), open batches (placement.py), how a job travels (jobs.py).
-
-Bounds: repair_jobs orders of repair_job_bytes to and from each server, and
-repair_bytes_s in all; spread_bytes_s for pages that are hot or lie too near. An
-order that ends makes room for the next at once.
+Each server is the source of at most repair_jobs jobs and the target of as many, of up to repair_job_bytes
+each. The total rate is limited to repair_bytes_s, or spread_bytes_s for hot and misplaced pages. When a job
+finishes, the next one starts immediately.
 """
 
 from collections import Counter
@@ -34,18 +30,18 @@ from dws.limits import MIB
 from dws.messages import CopyFailed, Record, RepairStatus, Verify
 from dws.places import nearness
 
-#: Pages of one order: what a server takes in with one fsync, and begins anew if it fails.
+#: The maximum pages per job. A server stores them with one fsync, and a failed job is repeated as a whole.
 _JOB_PAGES: Final = 256
-#: Groups looked at for the next order: the time of one look, however many servers there are.
+#: The maximum groups examined to find the next job, so that the search time is independent of cluster size.
 _LOOK_MAX: Final = 64
-#: Orders made in one go. Each looks at all servers, and lookups wait meanwhile; each report brings more.
+#: The maximum jobs created at once. Each scans all servers while lookups wait. Each report triggers more.
 _ORDERS_MAX: Final = 16
-#: A page that could not be copied is tried alone, after this, doubling up to the second figure.
+#: The initial and maximum retry delay for a page that failed to copy. It is retried in a job of its own.
 _RETRY_S: Final = 1.0
 _RETRY_MAX_S: Final = 60.0
-#: A server that could not store what it was told to copy is not asked again for so long.
+#: How long a server is not used as a target after it failed to store a copy.
 _REST_S: Final = 5.0
-#: An order without report is given up after this, and a second for each of these bytes.
+#: A job times out after this long, plus one second for every _JOB_TIMEOUT_BYTES_S bytes.
 _PATIENCE_S: Final = 60.0
 _PATIENCE_BYTES_S: Final = MIB
 VERIFY_TIMEOUT_S: Final = 30.0
@@ -57,10 +53,10 @@ class _Job(Struct):
     source: int
     target: int
     pages: dict[str, Entry]
-    missing: dict[str, int]  # name → version, until the target reported it
+    missing: dict[str, int]  # name → version, for pages that the target has not reported yet
     until: float
     lane: Lane
-    tries: bool = False  # two servers that cannot talk, as far as is known, since there are no others
+    tries: bool = False  # source and target seem partitioned, but there is no alternative
 
     @property
     def size_bytes(self) -> int:
@@ -68,8 +64,10 @@ class _Job(Struct):
 
 
 class SecondLook(Purpose, frozen=True):
-    """What a Verify is for: that a source whose bytes were wrong looks at them. What it finds it deals with,
-    and reports, by itself; the answer says nothing more."""
+    """Tags a request that a server verify pages that arrived corrupt when they were copied from it.
+
+    The server handles and reports any corruption itself, so the reply is ignored.
+    """
 
     server: int
 
@@ -104,7 +102,7 @@ class Repair:
         calm = Budget(config.spread_bytes_s, config.repair_job_bytes)
         self._budgets = urgent, calm
         self._missing = Lane(urgent)
-        # Pages that lack no copy and are to have one more: these go in this order, while nothing is missing.
+        # Queues for extra replicas. They are served in this order, and only while no replica is missing.
         self.hot = Lane(calm)
         self.too_near = Lane(calm)
         self.uneven = Lane(urgent)
@@ -112,21 +110,21 @@ class Repair:
         self._jobs: dict[int, _Job] = {}
         self._jobs_from: Counter[int] = Counter()
         self._jobs_to: Counter[int] = Counter()
-        self._moving: dict[str, int] = {}  # page → the job that copies it
+        self._moving: dict[str, int] = {}  # page → serial number of the job that copies it
         self._serial = 0
         self._failed: dict[str, _Failure] = {}
-        self._resting: dict[int, float] = {}  # server → until when it is no target
+        self._resting: dict[int, float] = {}  # server → time until which it is not used as a target
         self._polled = now
         self._settling = ""
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is missing that could be copied, nothing of it on the way, and nobody awaited."""
+        """True if no repair is queued or running, and no offline server is still in its grace period."""
         return not (self._missing.queues or self._missing.jobs or self.shortage.awaited)
 
     @property
     def _lanes(self) -> tuple[Lane, ...]:
-        """Those whose turn it is."""
+        """The copy queues that may be served now, in order of priority."""
         return (self._missing,) if self._missing.queues else (self.hot, self.too_near, self.uneven)
 
     def status(self, now: float) -> RepairStatus:
@@ -149,8 +147,6 @@ class Repair:
             text=why if missing and not lane.jobs else "",
         )
 
-    # -- the work ------------------------------------------------------------------------------
-
     def tick(self, now: float) -> Effects:
         effects = self._end_hopeless(now)
         self.shortage.count(now)
@@ -162,14 +158,14 @@ class Repair:
             effects += self.shortage.review(now)
             at_work = self._jobs or any(lane.queues for lane in self._lanes)
             if self._failed and not at_work and not any(self.shortage.missing()):
-                # Lanes are empty for a moment between two looks: what failed lately stays noted.
+                # Queues are briefly empty between two scans, so keep the recent failures.
                 long_ago = now - _RETRY_MAX_S
                 self._failed = {name: each for name, each in self._failed.items() if each.retry_at > long_ago}
             self._go_on(now)
         return effects
 
     def _go_on(self, now: float) -> None:
-        """Order what may be ordered now."""
+        """Start as many copy jobs as the limits allow."""
         for lane in () if self._settling else self._lanes:
             for _ in range(_ORDERS_MAX):
                 if lane.budget.left_bytes <= 0 or (job := self._next_job(lane, now)) is None:
@@ -177,7 +173,7 @@ class Repair:
                 self._order(job)
 
     def _next_job(self, lane: Lane, now: float) -> _Job | None:
-        """The next pages, a source and a target for them; None if no server may take more now."""
+        """Return the next copy job for a queue, or None if no job can start now."""
         queues = lane.queues
         first = len(queues) - 1 - lane.passed
         for index in range(first, max(-1, first - _LOOK_MAX), -1):
@@ -192,19 +188,19 @@ class Repair:
                 return job
             if not names:
                 del queues[index]
-        # The next look begins behind these, which all wait for a source or a target.
+        # All of these are waiting for a source or a target, so the next search starts after them.
         lane.passed = lane.passed + _LOOK_MAX if first >= _LOOK_MAX else 0
         return None
 
     def _sources(self, holders: tuple[int, ...]) -> list[int]:
-        """Live holders that may be asked for more, best first."""
+        """Return the live holders that can be the source of another job, best first."""
         out = self._jobs_from
         free = [number for number in self.shortage.live(holders) if out[number] < self._config.repair_jobs]
         by_number, loads = self._members.by_number, self._loads.download
         return sorted(free, key=lambda number: (not by_number[number].sure, out[number], loads[number]))
 
     def _is_due(self, name: str, key: GroupKey, now: float) -> bool:
-        """Whether this page of a queue, which may be old, is still to be copied."""
+        """Return True if a queued page still needs copying and is not waiting for a retry delay."""
         if name in self._moving or self._catalog.group_of(name) != key:
             return False
         failure = self._failed.get(name)
@@ -213,7 +209,7 @@ class Repair:
     def _fill(
         self, lane: Lane, queue: Queue, names: list[str], sources: list[int], now: float
     ) -> _Job | None:
-        """Take pages off the end of a queue, for one target. None if it has no more, or none may take it."""
+        """Build a job from the last pages in `names`. Return None if no page is due or no target is free."""
         key = queue.key
         while names and not self._is_due(names[-1], key, now):
             names.pop()
@@ -228,7 +224,7 @@ class Repair:
         sources = sorted(
             reached or sources, key=lambda n: (not by_number[n].sure, -nearness(by_number[n].place, there))
         )
-        # Another source each time: whatever is wrong with one may not be with the next.
+        # Rotate the source on each retry, in case the failure is specific to one source.
         failure = self._failed.get(names[-1])
         source = sources[failure.tries % len(sources) if failure else 0]
         room = min(self._loads.bytes_free(target), self._config.repair_job_bytes)
@@ -238,7 +234,7 @@ class Repair:
             name = names[-1]
             if self._is_due(name, key, now):
                 entry = self._catalog.pages[name]
-                # What failed goes alone, so that one bad page holds up no others.
+                # A page that failed before gets its own job, so that one bad page does not delay others.
                 alone = name in self._failed or (name, entry.version) in strays
                 if pages and (alone or entry.size > room):
                     break
@@ -255,15 +251,17 @@ class Repair:
         return job
 
     def _target(self, lane: Lane, name: str, to: int, sources: list[int], now: float) -> int | None:
-        """Where one more copy goes: of servers that may take it now `to`, or the farthest from its holders,
-        by upload load. Where none of them can talk with a holder, as far as is known, a missing copy is tried
-        all the same."""
+        """Choose the server for a new replica of a page, or return None if none is available.
+
+        The choice is `to` if given, otherwise the least loaded of the servers farthest from the holders. If
+        no candidate can reach a holder, one is tried anyway, but only for an under-replicated page.
+        """
         entry = self._catalog.pages[name]
         pictures = self._catalog.pictures
         candidates = [
             number
             for number in self._placement.candidates(entry.size)
-            # What lies there already and does not count, or is named by a drop, must be gone first.
+            # A stray or disowned replica on the server must be deleted first.
             if to in (0, number)
             and number not in entry.holders
             and (name, entry.version) not in pictures[number].strays
@@ -281,10 +279,10 @@ class Repair:
         holders = shortage.live(entry.holders)
         reaching = [number for number in candidates if self._pairs.reaches(number, holders)]
         lane.why = "" if reaching else self._pairs.text({*holders, *candidates})
-        # A far server that is busy is waited for, or the page would have to be copied twice.
+        # Wait for a busy server in a better failure domain, or the page would have to be copied twice.
         candidates = spread.next(staying, reaching or candidates)
         if reaching:
-            # One that reaches only busy holders waits for them.
+            # A target that can reach only busy holders waits for them.
             candidates = [number for number in candidates if self._pairs.reaches(number, sources)]
         elif lane is not self._missing:
             return None
@@ -306,10 +304,8 @@ class Repair:
         source = self._members.by_number[job.source].ref()
         self._orders.repair(job.target, job.serial, source, records, self._decisions.durable)
 
-    # -- what becomes of it ------------------------------------------------------------------------
-
     def stored(self, number: int, records: Iterable[Record], now: float) -> None:
-        """A server was reported to hold these."""
+        """Update the running copy jobs with the records that a server has reported storing."""
         if not self._moving:
             return
         for record in records:
@@ -324,14 +320,14 @@ class Repair:
         self._go_on(now)
 
     def copy_failed(self, number: int, report: CopyFailed, now: float) -> Effects:
-        """An order could not be carried out. A source whose bytes are wrong is to look at them itself."""
+        """Handle a failed copy job. If the data was corrupt, ask the source to verify its replicas."""
         job = self._jobs.get(report.job)
         if job is None or job.target != number:
             return []
         name = self._members.by_number[number].name
         effects: Effects = [Log("warning", f"repair on {name} failed, to be tried again: {report.text}")]
         if report.silent and not job.tries and self._pairs.apart(job.source, number):
-            # Neither the pages are bad nor the server: others will do.
+            # The cause is a partition, not the pages or the server, so retry with other servers at once.
             self._end(job)
             self.shortage.look_again(now)
             return effects
@@ -353,7 +349,7 @@ class Repair:
         self._end(job)
 
     def _end(self, job: _Job) -> None:
-        """It is done, or of no use any more."""
+        """Remove a job that has finished or is no longer useful."""
         del self._jobs[job.serial]
         self._count(job, -1)
         for name in job.missing:
@@ -361,7 +357,7 @@ class Repair:
         self._orders.done(job.target, ("repair", job.serial))
 
     def _end_hopeless(self, now: float) -> Effects:
-        """Orders whose source or target cannot carry them out any more, or not with each other."""
+        """Cancel jobs that timed out, or whose source and target are not both live and connected."""
         effects: Effects = []
         for job in list(self._jobs.values()):
             source, target = (self._members.by_number[number] for number in (job.source, job.target))
@@ -375,7 +371,7 @@ class Repair:
         return effects
 
     def check(self) -> None:
-        """What is on the way is noted once, and bounds hold."""
+        """Assert that each page in flight belongs to exactly one job, and that the job limits hold."""
         for serial, job in self._jobs.items():
             assert job.missing and all(self._moving[name] == serial for name in job.missing)
         assert len(self._moving) == sum(len(job.missing) for job in self._jobs.values())

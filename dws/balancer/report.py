@@ -1,7 +1,4 @@
-"""What people ask the balancer: stat, why, status.
-
-What lives here: answers that only read the parts. What must not: any change.
-"""
+"""Builds the replies to the read-only requests `stat`, `why` and `status`."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -45,7 +42,7 @@ from dws.stores.interface import CatalogHead
 
 
 class Parts(Protocol):
-    """The balancer's parts, as far as reports read them."""
+    """The components of the balancer that status reports read."""
 
     catalog: Catalog
     loads: Loads
@@ -154,7 +151,7 @@ class Report:
         return status
 
     def node_stats(self, now: float) -> NodeStatsAre:
-        """The balancer serves no pages: it has counters only."""
+        """Return the balancer's counters. It serves no pages, so there are no page statistics."""
         period_s = self._config.period_s
         counters = {name: float(count) for name, count in self._counters().items()}
         return NodeStatsAre("balancer", period_s, (now - self._started) % period_s, counters, [], [])

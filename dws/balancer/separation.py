@@ -1,11 +1,8 @@
-"""Copies that lie too near each other are moved apart.
+"""Finds pages whose replicas share a failure domain unnecessarily, and queues them to be spread out.
 
-What lives here: finding them, and how far it has got. What must not: what is too near (spread.py), the
-copying (repair.py), and the drop of the near copy (surplus.py).
-
-They come from a time when only one place took pages, or before servers had their places. Such a page gets one
-copy more, far away; then it has one too many, and a near one goes. Nothing is noted down: like what is
-missing, it is read off the catalog's groups again and again.
+This happens to pages written while only one domain was available, or before servers had places. Such a page
+gets an extra replica in another domain, and one of the close replicas is then deleted as excess. No progress
+is stored: the affected pages are recomputed from the placement groups periodically.
 """
 
 from typing import Final
@@ -17,9 +14,9 @@ from dws.balancer.membership import Members
 from dws.balancer.repair import Repair
 from dws.messages import SeparationStatus
 
-#: How often the groups are looked through.
+#: The interval between scans of the placement groups.
 _REVIEW_S: Final = 2.0
-#: Places that a text names.
+#: The maximum number of places listed in a message.
 _NAMED_MAX: Final = 3
 
 
@@ -36,13 +33,13 @@ class Separation:
             self._lane.queues = []
         elif now >= self._review_at:
             self._review_at = now + _REVIEW_S
-            # To list a large group takes its time: what is listed is used up first.
+            # Listing a large group is slow, so names that are already listed are used up first.
             listed = {queue.key: queue for queue in self._lane.queues if queue.names}
             too_near = self._too_near(self._repair.shortage.counting)
             self._lane.queues = [listed.get(key) or Queue(key) for key in too_near]
 
     def _too_near(self, servers: frozenset[int]) -> list[GroupKey]:
-        """Groups that lack no copy, and could lie farther apart on these servers."""
+        """Return the fully replicated groups that could span more failure domains on these servers."""
         spread, shortage = self._members.spread, self._repair.shortage
         if spread.is_flat:
             return []
@@ -54,12 +51,12 @@ class Separation:
         return found
 
     def status(self, now: float) -> SeparationStatus:
-        """A place whose servers are dead is lacking until they are back, drained or forgotten."""
+        """Return the progress. Dead servers count as possible targets until they are drained or forgotten."""
         known = [server for server in self._members.by_id.values() if server.place and not server.draining]
         groups = [self._catalog.groups[key] for key in self._too_near(frozenset(s.number for s in known))]
         left_bytes = sum(group.size_bytes for group in groups)
         meter = self._lane.meter
-        # At a low bound one order is a burst, which says nothing of the rest.
+        # With a low rate limit, a single job is a burst that would overstate the rate.
         bytes_s = min(meter.rates(now)[1], float(self._lane.budget.bytes_s))
         away = {server.place for server in known} - {server.place for server in known if server.counts}
         return SeparationStatus(

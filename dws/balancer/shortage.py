@@ -1,15 +1,9 @@
-"""Pages with fewer copies than wanted: which there are, and in which order they are to be copied.
+"""Finds under-replicated pages and queues them for repair in order of urgency.
 
-What lives here: which copies count, what is missing, and what is most urgent.
-What must not: from where to where anything is copied (repair.py).
-
-What is missing is never noted down: it is read off the catalog's groups of pages
-with the same holders, again and again, so that nothing is forgotten however
-servers come and go. A copy counts on a live server that is not being drained and
-has not been unhealthy for long. One on a server that died does not, but is awaited for
-repair_after_s, or until the end of a pause: meanwhile no other is made. Pages with
-the fewest live copies come first, the most visited of them before the rest; which
-those are is known to the servers that serve them, so they are asked.
+The set is recomputed from the placement groups periodically, so no page is missed however servers come and
+go. A replica counts if its server is live, not draining and has not been unhealthy for long. Replicas on a
+dead server do not count, but are not replaced until repair_after_s has passed and any pause has ended. Pages
+with the fewest live replicas come first, and among them the most visited, as reported by the servers.
 """
 
 from collections import Counter
@@ -25,32 +19,32 @@ from dws.config import Config
 from dws.effects import Effects, Purpose
 from dws.messages import JOINING, NodeStats
 
-#: How often the groups are looked through, at the most.
+#: The usual interval between scans of the placement groups.
 _REVIEW_S: Final = 1.0
-#: Most visited pages that each server is asked for, and of how many servers they are remembered.
+#: The number of most visited pages requested per server, and the number of such lists that are kept.
 _HOT_PAGES: Final = 1000
 _HOT_SERVERS: Final = 10
 _HOT_TIMEOUT_S: Final = 2.0
 
 
 class HotPages(Purpose, frozen=True):
-    """What a NodeStats is for: which pages the server's readers want most."""
+    """Tags a request for a server's most visited pages, which are repaired first."""
 
     server: int
 
 
 class Shortage:
-    """lane: where it queues what is missing."""
+    """Counts the replicas of each placement group, and adds under-replicated groups to the repair queue."""
 
     def __init__(self, catalog: Catalog, members: Members, lane: Lane, config: Config, now: float) -> None:
         self._catalog = catalog
         self._members = members
         self._config = config
         self.counting: frozenset[int] = frozenset()
-        """Servers whose copies count."""
-        self._gone: dict[int, float] = {}  # server that died or restarts → when its copies ceased to count
+        """The servers whose replicas count toward the replication factor."""
+        self._gone: dict[int, float] = {}  # dead or restarting server → when its replicas stopped counting
         self.awaited: frozenset[int] = frozenset()
-        """Those of them whose copies may yet count again, so that no others are made."""
+        """The offline servers that are in their grace period, so their replicas are not replaced yet."""
         self._lane = lane
         self._review_at = now
         self._hot: list[str] = []
@@ -61,32 +55,32 @@ class Shortage:
         return copies or self._config.copies
 
     def found(self, holders: Iterable[int]) -> int:
-        """Copies that count."""
+        """Return how many of these servers count toward the replication factor."""
         return sum(number in self.counting for number in holders)
 
     def counted(self, holders: Iterable[int]) -> list[int]:
-        """Whose they are."""
+        """Return those of the servers that count toward the replication factor."""
         return [number for number in holders if number in self.counting]
 
     def live(self, holders: Iterable[int]) -> list[int]:
         return [number for number in holders if self._members.by_number[number].live]
 
     def missing(self) -> Iterator[GroupKey]:
-        """Groups with too few copies and a live holder."""
+        """Yield the groups that have too few replicas and at least one live holder."""
         for key in self._catalog.groups:
             copies, holders = key
             if self.found(holders) < self.wanted(copies) and self.live(holders):
                 yield key
 
     def _to_copy(self) -> Iterator[GroupKey]:
-        """Those of the missing that lack a copy even if all awaited servers come back."""
+        """Yield the groups that stay under-replicated even if all servers in their grace period return."""
         for key in self.missing():
             copies, holders = key
             if self.found(holders) + len(self.awaited.intersection(holders)) < self.wanted(copies):
                 yield key
 
     def on_server(self, number: int) -> tuple[int, int]:
-        """(pages, bytes) held there that would have too few copies without it."""
+        """Return (pages, bytes) that would be under-replicated without this server."""
         pages = size_bytes = 0
         for (copies, holders), group in self._catalog.groups.items():
             others = [each for each in holders if each != number]
@@ -96,7 +90,7 @@ class Shortage:
         return pages, size_bytes
 
     def settling(self, now: float) -> str:
-        """The server that may yet turn out to have what seems to be missing; empty if there is none."""
+        """Return the name of a joining server that repair should wait for, or "" if there is none."""
         joining = [server for server in self._members.by_number.values() if server.state == JOINING]
         if not joining:
             self._waiting_since = None
@@ -106,7 +100,7 @@ class Shortage:
         return joining[0].name if now - self._waiting_since < self._config.dead_s else ""
 
     def count(self, now: float) -> bool:
-        """Find out whose copies count now. True if that has changed."""
+        """Update the set of servers whose replicas count. Return True if it changed."""
         before = self.counting
         servers = self._members.by_number.values()
         for server in servers:
@@ -120,7 +114,7 @@ class Shortage:
         return self.counting != before
 
     def _await_those_gone(self, before: frozenset[int], now: float) -> frozenset[int]:
-        """Which of those that counted before, or earlier, may come back with its copies."""
+        """Return the offline servers that are still in their grace period."""
         by_number, by_id = self._members.by_number, self._members.by_id
         for number in before - self.counting:
             if not by_number[number].synced:
@@ -139,7 +133,7 @@ class Shortage:
         return max(grace, self._members.by_number[number].paused_until)
 
     def awaiting(self, now: float) -> str:
-        """Which servers are awaited, and for how long yet; empty if none is."""
+        """Return a status message about the server whose grace period ends last, or "" if there is none."""
         if not self.awaited:
             return ""
         last = max(self.awaited, key=self._awaited_until)
@@ -150,7 +144,7 @@ class Shortage:
         self._review_at = now
 
     def review(self, now: float) -> Effects:
-        """Bring the queues up to date, if it is time to; and ask for what is visited most."""
+        """Rebuild the repair queue if a scan is due, and ask servers for their most visited pages."""
         if now < self._review_at:
             return []
         self._review_at = now + _REVIEW_S
@@ -164,7 +158,7 @@ class Shortage:
         return self._ask_for_hot(now) if missing else []
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
-        """The most visited of what is missing, by group."""
+        """Return the most visited under-replicated pages, by group."""
         hot: dict[GroupKey, list[str]] = {}
         for name in self._hot:
             key = self._catalog.group_of(name)
@@ -182,18 +176,18 @@ class Shortage:
         return [Ask(number, question, HotPages(number), _HOT_TIMEOUT_S) for number in numbers]
 
     def heard_hot(self, pages: Iterable[tuple[str, int, int]], now: float) -> None:
-        """The most visited pages of one server: (name, visits, bytes)."""
+        """Record one server's most visited pages, given as (name, visits, bytes)."""
         visits: Counter[str] = Counter()
         for name, count, _ in pages:
             visits[name] += count
-        # The most visited last, as in a queue.
+        # Most visited last, because queues are consumed from the end.
         names = [name for name, _ in reversed(visits.most_common(_HOT_PAGES))]
         self._hot = list(dict.fromkeys([*self._hot, *names]))[-_HOT_SERVERS * _HOT_PAGES :]
         if self._lane.queues:
             self.look_again(now)
 
     def take_in(self, queue: Queue) -> list[str]:
-        """The names of a queue, to be taken from the end."""
+        """Return a queue item's page names, listing its group on first use. Callers pop from the end."""
         if queue.names is None:
             queue.names = list(self._catalog.groups.names(queue.key))
         return queue.names

@@ -1,33 +1,31 @@
-"""Where the copies of a page are to lie: as far apart as the servers' places allow.
+"""Spreads the replicas of a page across failure domains, as widely as the servers' places allow.
 
-What lives here: which is next, whether copies lie too near, which copy may go, and how much each server holds
-when all is even. Uploads, repair, drain, rebalance and surplus all ask this. What must not: which servers are
-well or have room (callers hand in those alone), loads, and orders.
+Places form a tree with levels such as region, room and host. Callers pass only the servers that are eligible.
 
-Places are a tree, whose *levels* are such as regions, rooms and hosts. Guarantees
-  - Copies that were chosen by `next` are, at each level, in as many places as there are copies or places.
-  - That stays so when one of `may_go` is dropped. So mending ends: each copy that `mends` gains a place, and
-    no drop gives it away again.
+Guarantees:
+  - At each level, replicas chosen by `next` span as many domains as possible.
+  - This still holds after deleting a replica returned by `may_drop`. Fixing misplaced replicas therefore
+    terminates: each replica that `improves` accepts adds a domain, and no deletion removes one.
 """
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-#: Halvings that find a share to the byte.
+#: The number of bisection steps, enough to compute a share to the byte.
 _STEPS: Final = 60
 
-#: The place that a server is in at each level: `north`, `north/room-2`, `north/room-2/host-7`.
+#: A server's failure domain at each level: `north`, `north/room-2`, `north/room-2/host-7`.
 _Path = tuple[str, ...]
-#: The least and the most bytes that one place can hold.
+#: The minimum and maximum number of bytes that one failure domain can hold.
 _Bounds = tuple[float, float]
 
 
 class Spread:
-    """places: the whole place of each server, by number. It never changes; other places make another one."""
+    """An immutable tree of failure domains, built from the full place of each server by number."""
 
     def __init__(self, places: Mapping[int, str]) -> None:
-        # While places are given to one server after the other, one without is where its host is.
+        # While places are being rolled out, a server without one inherits the place of its host.
         of_host = {place.rpartition("/")[2]: place for place in places.values() if "/" in place}
         parts = {number: of_host.get(place, place).split("/") for number, place in places.items()}
         self._levels = range(max(map(len, parts.values()), default=0))
@@ -36,15 +34,15 @@ class Spread:
             for number, each in parts.items()
         }
         self.is_flat = all(count in (1, len(places)) for count in self.breadth(places))
-        """Whether any two servers are as far apart as any others."""
+        """True if all servers are equally far apart, so that failure domains do not affect placement."""
 
     def breadth(self, servers: Iterable[int]) -> list[int]:
-        """In how many places these are, at each level."""
+        """Return the number of distinct failure domains that these servers span at each level."""
         paths = [self._paths[number] for number in servers]
         return [len({path[level] for path in paths}) for level in self._levels]
 
     def next(self, holders: Collection[int], candidates: list[int]) -> list[int]:
-        """Those of the candidates that are farthest from the holders; any of them may get the next copy."""
+        """Return the candidates that are farthest from the holders. Any of them may get the next replica."""
         if self.is_flat or not holders or not candidates:
             return candidates
         copies = self._copies(holders)
@@ -53,7 +51,8 @@ class Spread:
         return [number for number in candidates if crowding[number] == least]
 
     def may_go(self, holders: list[int]) -> list[int]:
-        """Those of the holders that are nearest to the others; any one of them may drop its copy."""
+        """Return the holders that are closest to the other holders. Any one of them may delete its replica.
+        """
         if self.is_flat:
             return holders
         copies = self._copies(holders)
@@ -62,27 +61,28 @@ class Spread:
         return [number for number in holders if crowding[number] == most]
 
     def is_too_near(self, holders: Iterable[int], wanted: int, breadth: list[int]) -> bool:
-        """Whether `wanted` copies could be in more places than these are, among servers of this breadth."""
+        """Return True if `wanted` replicas could span more domains than `holders` do, given `breadth`."""
         levels = zip(self.breadth(holders), breadth, strict=True)
         return any(has < min(wanted, could) for has, could in levels)
 
     def mends(self, holders: Collection[int], wanted: int, number: int) -> bool:
-        """Whether a copy on this server would be in a place that is lacking."""
+        """Return True if a replica on server `number` would add a failure domain that the page needs."""
         return self.is_too_near(holders, wanted, self.breadth([*holders, number]))
 
     def _copies(self, holders: Iterable[int]) -> Counter[tuple[int, str]]:
         return Counter(place for number in holders for place in enumerate(self._paths[number]))
 
     def _crowding(self, number: int, copies: Counter[tuple[int, str]], own: int = 0) -> tuple[int, list[int]]:
-        """At how many levels a server shares its place with other copies, then with how many."""
+        """Return at how many levels a server shares a domain with other replicas, and with how many."""
         others = [count for place in enumerate(self._paths[number]) if (count := copies[place] - own)]
         return len(others), others
 
-    # -- how much each holds ------------------------------------------------------------------------
-
     def shares(self, servers: list[int], pages: Mapping[int, float]) -> dict[int, float]:
-        """The bytes of each server when they are as even as copies that lie apart allow: the only server of
-        one of two regions has everything. pages: number of copies → bytes of the pages that have so many."""
+        """Return the bytes per server in the most even distribution that keeps replicas spread out.
+
+        For example, the only server in one of two regions stores everything. `pages` maps a replica count to
+        the total bytes of the pages with that count.
+        """
         bounds = [
             (
                 sum(size_bytes for copies, size_bytes in pages.items() if copies >= places),
@@ -96,7 +96,7 @@ class Spread:
     def _share_out(
         self, size_bytes: float, servers: list[int], level: int, bounds: list[_Bounds]
     ) -> dict[int, float]:
-        """Among the places of one level, then within each."""
+        """Divide `size_bytes` among the failure domains of one level, then recursively within each."""
         if self.is_flat or level not in self._levels or len(servers) <= 1:
             return {number: round(size_bytes / len(servers)) for number in servers}
         places: dict[str, list[int]] = {}
@@ -115,7 +115,7 @@ class Spread:
 
 
 def _fill(size_bytes: float, vessels: list[tuple[int, _Bounds]]) -> list[float]:
-    """Water-filling: vessels of these widths stand equally high, as far as their bounds allow."""
+    """Divide `size_bytes` by water-filling: in proportion to each vessel's width, within its limits."""
     low, high = 0.0, size_bytes
     height = size_bytes / sum(width for width, _ in vessels)
     for _ in range(_STEPS):

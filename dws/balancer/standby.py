@@ -1,10 +1,8 @@
-"""A balancer that does not lead: it knows what the leader knows, as far as it can without deciding anything.
+"""The state machine of a standby balancer, which keeps a warm copy of the leader's state.
 
-What lives here: the catalog as the shared log has it, and the picture of what web servers hold, by their own
-word. What must not: any decision or order; which balancer leads (succession.py).
-
-A server's hello is left unanswered until this balancer leads: then it is answered at once. The picture may be
-a moment old; the server's changes since are asked for before its copies count (sync.py).
+It follows the catalog through the shared log and reads inventories from the web servers, but makes no
+decisions and issues no jobs. A server's Hello is held and answered as soon as this balancer becomes the
+leader. Inventories may be slightly stale, so the new leader fetches recent changes before it counts replicas.
 """
 
 from collections import Counter
@@ -36,28 +34,30 @@ from dws.stores.interface import CatalogHead, Decision, KnownServer
 
 _TICK_S: Final = 0.1
 _ANSWER_S: Final = 2.0
-#: A server whose last heartbeat is older is not heard.
+#: A server counts as reachable for this long after its last heartbeat.
 _HEARD_S: Final = 1.0
-#: Pages taken out of the picture of a forgotten server at a time.
+#: The number of pages from which a forgotten server is removed per call.
 _FORGET_PAGES: Final = 10_000
 
 
 class Warm(Struct):
-    """What a balancer begins with that stood by before: its catalog, and what its pictures show: server
-    number → (incarnation, change number)."""
+    """The state that a standby hands over when it becomes the leader.
+
+    `shown` maps each server number to the (incarnation, change number) that its inventory reflects.
+    """
 
     catalog: Catalog
     shown: dict[int, tuple[int, int]]
 
 
 class Newer(Purpose, frozen=True):
-    """What Changes are for: the picture of a server that has told of newer ones."""
+    """Tags a request for a server's latest changes, sent when its heartbeat shows that there are some."""
 
     server: int
 
 
 class Standby:
-    """head, records: of the own catalog, as it was opened."""
+    """The state machine of a standby balancer. `head` and `records` come from the local catalog."""
 
     def __init__(self, head: CatalogHead, records: Iterable[Any], config: Config, now: float) -> None:
         self.counters: Counter[str] = Counter()
@@ -67,10 +67,10 @@ class Standby:
         self._by_id: dict[bytes, Server] = {}
         self._by_number: dict[int, Server] = {}
         self._held: dict[bytes, ServerAsked] = {}
-        """Server → its last hello, which awaits an answer."""
+        """Server id → its latest unanswered Hello."""
         self._asking: set[int] = set()
         self._heard_at: dict[int, float] = {}
-        """Server → when its last heartbeat came."""
+        """Server number → the time of its last heartbeat."""
         self._next_tick = now
         for known in head.servers:
             self._know(known)
@@ -95,7 +95,7 @@ class Standby:
         return not_leading()
 
     def warm(self) -> Warm:
-        """What this balancer begins to lead with."""
+        """Return the state with which this balancer starts as the leader."""
         numbers = {number: self._sync.applied(number) for number in self._by_number}
         return Warm(
             self.catalog,
@@ -107,15 +107,13 @@ class Standby:
         )
 
     def held(self) -> list[ServerAsked]:
-        """Hellos that await an answer; the caller owes it."""
+        """Remove and return the unanswered Hello requests. The caller must reply to them."""
         held, self._held = list(self._held.values()), {}
         return held
 
     def hears(self, now: float) -> int:
-        """How many web servers send heartbeats."""
+        """Return the number of web servers whose heartbeats are arriving."""
         return sum(now - at < _HEARD_S for at in self._heard_at.values())
-
-    # -- the log --------------------------------------------------------------------------------
 
     def _decided(self, event: Decided, now: float) -> Effects:
         for decision in event.decisions:
@@ -151,8 +149,6 @@ class Standby:
             self.catalog.add_server(known.number)
             self._sync.add_server(known.number)
 
-    # -- what web servers tell ---------------------------------------------------------------------
-
     def _server_asked(self, event: ServerAsked, now: float) -> Effects:
         hello = event.message
         if not isinstance(hello, Hello) or (
@@ -162,7 +158,7 @@ class Standby:
         effects: Effects = []
         before = self._held.pop(hello.server, None)
         if before is not None:
-            # Its sender does not wait for it any more.
+            # The server is no longer waiting for the reply to its previous Hello.
             effects.append(Answer(before.token, not_leading()))
         self._held[hello.server] = event
         server = self._by_id.get(hello.server)
@@ -198,7 +194,7 @@ class Standby:
                 self._sync.stored(server.number, server.incarnation, answer.changes, now)
                 return self._ask_newer(server, answer.number)
             case Newer():
-                return []  # if the server no longer remembers them, its beats bring about a comparison
+                return []  # if the server no longer has the changes, its heartbeats trigger a full comparison
             case Summing() if isinstance(answer, SumsAre):
                 return self._sync.sums(server.number, purpose.comparison, answer)
             case Reading() if isinstance(answer, ManifestPage):
@@ -218,5 +214,5 @@ class Standby:
 
 
 def not_leading() -> Error:
-    """What is said where no leader is known."""
+    """Return the error for a balancer that is not the leader and does not know which one is."""
     return Error(TryAgain.code, "this balancer does not lead", 0.1, leader="")

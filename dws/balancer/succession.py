@@ -1,23 +1,17 @@
-"""Which of several balancers leads, and how the others come to have its catalog.
+"""Leader election among HA balancers through etcd, and replication of the catalog to the followers.
 
-What lives here: what each balancer asks of the store that they share, and what it concludes from the answers.
-What must not: what a decision means, how the leader's decisions get into the log (appending.py), and how the
-others read them there (log_reader.py).
+Guarantees:
+  - At most one balancer serves clients at a time. The leader serves only until ANSWERS_S after it *sent* its
+    last successful lease renewal. A follower takes over only after it has *seen* no renewal for LEASE_S.
+  - A new leader has the whole log: the takeover transaction also appends a start entry, and succeeds only if
+    the candidate has applied the last entry.
+  - Safety does not rest on the lease alone: each log entry is written only if its writer is still the leader.
+  - The leader keeps its lease if etcd responds within ANSWERS_S - ALIVE_EVERY_S, because renewals overlap.
 
-Guarantees
-  - At most one balancer answers at a time. A leader says again and again that it is there, and answers only
-    until ANSWERS_S after the moment at which it last *asked* to say so, with success. Another one takes over
-    only when it has *seen* no new word of the leader for LEASE_S.
-  - A new leader has the whole log: the transaction that makes it the leader also puts its start into
-    the position after the last entry that it has, which must be the last of all.
-  - A lease alone stops nobody. Each entry is put on the condition that its writer leads.
-  - A leader whose words reach the store leads on, if their answers take up to ANSWERS_S - ALIVE_EVERY_S: it
-    does not wait for one answer before it says the next word.
-What it needs: clocks that run at the same rate, to within LEASE_S - ANSWERS_S in LEASE_S, and that go on
-while a machine sleeps.
+Clocks must drift by less than LEASE_S - ANSWERS_S per LEASE_S, and must keep running while a host sleeps.
 
-    effects = succession.poll(now)      whenever wake_at() has come
-    succession.refusal(now)             what a client is told instead of an answer; None: it is to be answered
+    effects = election.poll(now)      call whenever wake_at() is reached
+    election.refusal(now)             the error to send to a client, or None if it may be served
 """
 
 from collections.abc import Sequence
@@ -56,35 +50,38 @@ from dws.messages import BalancerStatus, Error, Maintained, encode
 from dws.stores.interface import Decision, Entry, Position, Step
 from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
 
-#: How long a leader is not heard of before another balancer takes over, and how long it may answer by itself.
+#: A follower takes over after LEASE_S without a renewal. The leader serves for ANSWERS_S after sending one.
 LEASE_S: Final = 1.5
 ANSWERS_S: Final = 1.4
-#: Between two words of a leader that it is there; between two looks of the others.
+#: The interval between the leader's lease renewals, and between a follower's polls of etcd.
 ALIVE_EVERY_S: Final = 0.25
 LOOK_EVERY_S: Final = 0.2
-#: A balancer with no answer for so long looks again: the member of the store that was asked may be gone.
+#: A follower polls again after this long without a response, because the etcd member may be down.
 LOOK_AGAIN_S: Final = 0.5
-#: A leader that was not heard of for so long may be gone: clients are not sent there any more.
+#: After this long without a renewal the leader may be down, so clients are no longer redirected to it.
 SILENT_S: Final = 0.9
-#: Between two looks that ask the majority, and compare the own position in the log as well.
+#: The interval between quorum reads, which also verify the local position in the log.
 CHECK_EVERY_S: Final = 5.0
-#: So many times as long as a check took passes at least until the next.
+#: The next such check waits at least this multiple of the previous check's duration.
 _CHECKED_SHARE: Final = 10
 STANDING_EVERY_S: Final = 1.0
-#: A leader that etcd does not answer for so long ends: what it says may still arrive there, and keep the
-#: others from leading.
+#: A leader steps down after this long without a response from etcd. Its renewals might still be arriving,
+#: which would keep the other balancers from taking over.
 LOST_S: Final = 5.0
-#: A leader that hears no web server for so long, while another balancer does, makes way for it; and one that
-#: hears none waits so much longer before it takes over.
+#: A leader steps down after this long without web server heartbeats, if another balancer receives some. A
+#: follower that receives none waits this much longer before it takes over.
 DEAF_S: Final = 1.5
-#: A leader whose own disk owes an answer for so long lets another one lead.
+#: A leader steps down if a write to its local catalog is stalled for this long.
 STUCK_S: Final = 10.0
 
 
 class Pace(Struct, frozen=True):
-    """What may take its time. kept_least: entries of the log that stay for balancers that start again;
-    kept_bytes: what may stay for one that is there, and behind. found_after_s: an empty catalog begins a
-    cluster only after so long: one with pages may be about to begin it."""
+    """Settings for log retention and cluster bootstrap.
+
+    At least `kept_least` entries are kept for balancers that restart. Up to `kept_bytes` are kept for a
+    lagging follower; one that lags further must copy the catalog. A balancer with an empty catalog waits
+    `found_after_s` before it creates the log, in case a balancer with pages is about to create it.
+    """
 
     kept_least: int = 1_000
     kept_bytes: int = 256 * MIB
@@ -94,20 +91,20 @@ class Pace(Struct, frozen=True):
 
 _PACE: Final = Pace()
 
-#: What is asked about the leader does not wait for what is asked about the log.
+#: Lease requests and log requests use separate worker pools, so the lease never waits for the log.
 LEASE_LANE: Final = 0
 LOG_LANE: Final = 1
-#: Lane → how many of its questions may be under way. A leader's words fill the first one if none is answered.
+#: Worker pool → maximum requests in flight. Renewals fill the lease pool if etcd does not respond.
 LANES: Final = {LEASE_LANE: 6, LOG_LANE: 6}
-#: An answer about the leader that takes longer proves nothing any more.
+#: A slower response to a lease request is useless, because the lease has expired by then.
 _LEASE_ANSWER_S: Final = ANSWERS_S
-#: etcd itself gives up what it cannot write for so long.
+#: etcd itself abandons a write after this long.
 _LOG_ANSWER_S: Final = 5.0
 _AGAIN_S: Final = 0.05
 
 FOLLOWING, LEADING, LEFT = "following", "leading", "left"
 
-#: (state, event) → state.
+#: (state, event) → next state.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (FOLLOWING, "own start taken in"): LEADING,
     (FOLLOWING, "leaves"): LEFT,
@@ -116,33 +113,33 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 
 class Looked(Purpose, frozen=True):
-    """Which one leads, and how far the log goes. checks: the majority was asked."""
+    """Tags a read of the current leader and the end of the log. `checks` is True for a quorum read."""
 
     checks: bool
     asked_at: float
 
 
 class Taking(Purpose, frozen=True):
-    """Whether this balancer leads from now on."""
+    """Tags this balancer's attempt to become the leader."""
 
 
 class Saying(Purpose, frozen=True):
-    """A leader's word that it is there, given at this time. is_sure: whether it knew that it leads."""
+    """Tags a lease renewal sent at time `at`. `is_sure` is True if the sender knew it was the leader."""
 
     at: float
     is_sure: bool
 
 
 class Standings(Purpose, frozen=True):
-    """Where this balancer stands, for the leader."""
+    """Tags a follower's write of its status to etcd, which the leader reads."""
 
 
 class Housekeeping(Purpose, frozen=True):
-    """What nobody waits for: old entries go, a leader ends."""
+    """Tags a transaction whose result nothing waits for: trimming the log, or resigning as leader."""
 
 
 class _Proposal(Struct, frozen=True):
-    """To lead from this position of the log on. word, start: as they are to be in the store."""
+    """A bid to lead from `position`. `word` is the encoded Leader value, `start` the encoded start entry."""
 
     position: Position
     epoch: int
@@ -153,10 +150,10 @@ class _Proposal(Struct, frozen=True):
 
 
 class Succession:
-    """me: this life of this balancer. position, cluster, epoch: as of its catalog; is_new: if that is
-    empty.
+    """The election state machine for one run of a balancer. The run ends with the `EndRun` effect.
 
-    Belongs to one life of a balancer, which ends with the effect Leave.
+    `me` identifies this run. `position`, `cluster` and `epoch` come from the local catalog, and `is_new` is
+    True if that catalog is empty.
     """
 
     def __init__(
@@ -172,9 +169,9 @@ class Succession:
     ) -> None:
         self.state = FOLLOWING
         self.leader: Leader | None = None
-        """Which one leads, as far as this balancer has heard."""
+        """The last known leader."""
         self.hears = 0
-        """Web servers whose heartbeats come; the caller of `poll` keeps it up to date."""
+        """The number of web servers whose heartbeats arrive. The caller of `poll` keeps it up to date."""
         self._heard_servers_at = now
         self._me = me
         self._standing_key = BALANCERS[0] + me.endpoint
@@ -186,24 +183,24 @@ class Succession:
         self._began_at = now
         self._founding: Founding | None = None
         self._founded: bytes = b""
-        """The log that this balancer wanted to begin."""
+        """The id of the log that this balancer tried to create."""
         self._oldest = 0
         self._revisions = (-1, -1)
-        """Of the leader's two keys, when they were last seen to change."""
+        """The last seen etcd revisions of the `leader` and `alive` keys."""
         self._heard_at = now
         self._is_gone = False
         self._asked = 0
-        """Questions about the leader that are under way."""
+        """The number of lease requests in flight."""
         self._reader = LogReader(LOG_LANE)
         self._taking_in = False
         self._look_at = now
         self._check_at = now
         self._log_seen_at = -inf
         self._has_all = False
-        """Whether the last look found nothing new."""
+        """True if the last poll found no new log entries."""
         self._proposal: _Proposal | None = None
         self._claims_until = -inf
-        """How long it says that it is there, since it may lead without knowing so yet."""
+        """A candidate renews the lease until this time, because it may have won without knowing it yet."""
         self._answers_until = -inf
         self._granted_until = -inf
         self._say_at = now
@@ -236,7 +233,7 @@ class Succession:
         return min(waits, default=inf)
 
     def poll(self, now: float) -> Effects:
-        """What is due."""
+        """Return the effects that are due: renewals, polls, takeover attempts and log maintenance."""
         if self.state == LEFT:
             return []
         effects: Effects = []
@@ -264,10 +261,8 @@ class Succession:
     def _is_to_say(self) -> bool:
         return self.state == LEADING or self._say_at < self._claims_until
 
-    # -- for the shell --------------------------------------------------------------------------
-
     def answered(self, tag: Purpose, answer: Transacted, now: float) -> Effects:
-        """What a Transact brought."""
+        """Handle etcd's response to a `Transact` effect."""
         if self.state == LEFT:
             return []
         if isinstance(tag, Looked | Taking | Saying):
@@ -293,7 +288,7 @@ class Succession:
         raise AssertionError(f"nothing is asked for a {type(tag).__name__}")
 
     def unanswered(self, tag: Purpose, trouble: str, is_refused: bool, now: float) -> Effects:
-        """It brought no answer, so it may have taken effect; unless it was refused: then nothing was done."""
+        """Handle a failed `Transact` effect. It may still have taken effect, unless `is_refused` is True."""
         if self.state == LEFT or isinstance(tag, Housekeeping):
             return []
         if isinstance(tag, Standings):
@@ -312,7 +307,7 @@ class Succession:
         else:
             self._asked -= 1
         if isinstance(tag, Saying):
-            # Not counted from the last answer: this balancer itself may have had no time to ask.
+            # Count from this request, not from the last response: this balancer itself may have stalled.
             self._unanswered_since = tag.at if self._unanswered_since is None else self._unanswered_since
             self._say_at = min(self._say_at, now + _AGAIN_S)
         else:
@@ -322,7 +317,7 @@ class Succession:
         return effects
 
     def taken_in(self, steps: Sequence[Step], now: float) -> Effects:
-        """The own catalog has these entries, durably."""
+        """Continue after these log entries have been written durably to the local catalog."""
         self._position = steps[-1].position
         self._sizes.add(steps)
         self._epoch = max(self._epoch, steps[-1].entry.epoch)
@@ -338,16 +333,16 @@ class Succession:
         if own is None or (last.epoch, last.nonce) != (own.epoch, own.nonce):
             return self._read(False, now)
         self._step("own start taken in")
-        # Others count from the moment at which they saw it, which came later.
+        # This is safe because the others count from when they saw the takeover, which was later.
         self._answers_until = max(self._answers_until, own.at + ANSWERS_S)
         self._say_at = now
-        # Words of an earlier claim, made while it was cut off from the store, say nothing of this one.
+        # Renewals that failed during an earlier takeover attempt do not count against this term.
         self._unanswered_since = None
         self._appending = Appending(LOG_LANE, own.word, last, self._position)
         return [Lead(), *self.poll(now)]
 
     def append(self, decision: Decision, now: float) -> Effects:
-        """A decision of the leader's. It is in the catalog with the entry that `taken_in` tells of."""
+        """Append one of the leader's decisions to the log. `entries_applied` later reports it as durable."""
         if self.state == LEFT:
             return []
         assert self._appending is not None
@@ -355,7 +350,7 @@ class Succession:
         return self._appending.poll(now)
 
     def refusal(self, now: float) -> Error | None:
-        """What a client is told now. None: this balancer leads, and what it knows is the latest."""
+        """Return the error to send to clients, or None if this balancer holds a valid leader lease."""
         if self.state == LEADING:
             if now < self._answers_until:
                 return None
@@ -368,37 +363,37 @@ class Succession:
         return Error(TryAgain.code, f"{leader.endpoint} leads", 0.01, leader=leader.endpoint)
 
     def trouble(self, now: float) -> str:
-        """What is wrong with the log; empty: nothing."""
+        """Return the last etcd error if the leader lease is overdue, otherwise ""."""
         silent = now >= self._answers_until if self.state == LEADING else now - self._heard_at >= 2 * LEASE_S
         return self._trouble if silent else ""
 
     def grant(self, lease_s: float, now: float) -> float:
-        """How much of a lease this leader may give a holder (leases.py): it is over before another leads."""
+        """Shorten a cache lease so that it expires before another balancer can become the leader."""
         lease_s = min(lease_s, self._answers_until - now)
         self._granted_until = max(self._granted_until, now + lease_s)
         return lease_s
 
     def resign(self, now: float) -> Effects:
-        """The last word of a leader that ends on purpose, and answers no more: others need not wait.
-        They must while a holder may answer in its name."""
+        """Release the leader lease so that followers can take over at once. The caller must stop serving.
+
+        Nothing is released while a cache lease granted by this leader is still valid.
+        """
         if self.state != LEADING or now < self._granted_until:
             return []
         transaction = Transaction((self._leads(),), (Put(ALIVE, GONE),))
         return [Transact(LEASE_LANE, transaction, Housekeeping(), _LEASE_ANSWER_S)]
 
     def status(self, now: float) -> list[BalancerStatus]:
-        """Of all balancers, as the leader sees them."""
+        """Return the status of all balancers, as the leader sees them."""
         own = BalancerStatus(self._me.name, self._me.endpoint, self.state)
         return [own, *self._followers.status(self._position.number, now)][:BALANCERS_MAX]
 
     def forget(self, name: str, now: float) -> Maintained | Error | None:
-        """The leader's answer to a request to give up a balancer; as Followers.forget."""
+        """Handle a request to forget an offline balancer. See `Followers.forget` for the result."""
         answer = self._followers.forget(name, now)
         if isinstance(answer, Error) and answer.code == TryAgain.code:
             self._trim_at = now
         return answer
-
-    # -- following ---------------------------------------------------------------------------------
 
     def _look(self, now: float) -> Effects:
         checks = now >= self._check_at
@@ -413,7 +408,7 @@ class Succession:
         cluster, leader, alive, end, oldest = answer.found
         if not cluster:
             if not tag.checks or tag.asked_at <= self._log_seen_at:
-                # A member may not have heard of it, and answers may come in another order than questions.
+                # The etcd member may be lagging, or this response may be out of order. Confirm with a quorum.
                 self._check_at = self._look_at = now
                 return []
             return self._no_log(now)
@@ -427,7 +422,7 @@ class Succession:
         return self._read(tag.checks, now) if tag.checks or not self._has_all else []
 
     def _no_log(self, now: float) -> Effects:
-        """Nobody has begun one, or it is gone."""
+        """Handle a missing log in etcd: create it, or fail if this catalog has already followed one."""
         if self._position.digest:
             return self._leave(
                 f"etcd has no log any more, and this catalog has taken in {self._position.number} entries of "
@@ -440,7 +435,7 @@ class Succession:
         if self._proposal is None:
             self._founded = self._rng.randbytes(16)
             self._cluster = self._cluster or self._rng.randbytes(16)
-            # Only a catalog in which there was nothing can be had from the log alone.
+            # Followers can replay the log from its start only if the founding catalog was empty.
             self._position = Position(self._founded, 0 if self._is_new else 1)
         self._founding = Founding(self._cluster, self._founded)
         own = self._propose(now)
@@ -452,10 +447,11 @@ class Succession:
         return self._claim(Transaction((Unchanged(CLUSTER, 0),), then), now)
 
     def _joins(self, founding: Founding, leader: Sequence[Item], oldest: Sequence[Item]) -> Effects:
-        """Whether this catalog can follow that log; what is to be done if not."""
+        """Return [] if the local catalog can follow the log in etcd, otherwise the effect that ends this run.
+        """
         self._founding = founding
         if self._founded and founding.log != self._founded:
-            # Another balancer was faster to begin one.
+            # Another balancer created the log first.
             self._founded, self._proposal = b"", None
             self._claims_until = -inf
             self._position = Position()
@@ -492,7 +488,7 @@ class Succession:
             self.leader = decode_leader(leader[0].value) if leader else None
 
     def _read(self, checks: bool, now: float) -> Effects:
-        """The entries after the own position, and with a check that position's own."""
+        """Request the next log entries. If `checks` is set, also verify the last applied entry."""
         if self._reader.is_asking or self._taking_in:
             return []
         assert self._founding is not None
@@ -501,7 +497,7 @@ class Succession:
     def _have_read(self, tag: Entries, answer: Transacted, now: float) -> Effects:
         found = self._reader.answered(tag, answer, now)
         if tag.checks:
-            # The own entry may be large, and the line slow: others need it, too.
+            # The verified entry may be large and the link slow, so leave bandwidth for other requests.
             self._check_at = max(self._check_at, now + _CHECKED_SHARE * (now - tag.asked_at))
         if self.state != FOLLOWING:
             return []
@@ -516,14 +512,12 @@ class Succession:
         self._taking_in = True
         return [TakeIn(found.steps)]
 
-    # -- taking over ----------------------------------------------------------------------------------
-
     def _may_take(self, now: float) -> bool:
         if not self._has_all or self._taking_in:
             return False
         silent_s = now - self._heard_at
         if not self.hears and silent_s < LEASE_S + DEAF_S and self.leader is not None:
-            return False  # another one may hear web servers
+            return False  # defer to a balancer that may be receiving web server heartbeats
         return self.leader is None or self._is_gone or silent_s >= LEASE_S
 
     def _take(self, now: float) -> Effects:
@@ -542,8 +536,11 @@ class Succession:
         return self._claim(Transaction(conditions, then), now)
 
     def _claim(self, transaction: Transaction, now: float) -> Effects:
-        """Whatever comes of it is read from the log. Until then this balancer says that it is there, or where
-        answers are late another one would take over; but not for ever: its own disk may be what is late."""
+        """Send a takeover transaction. Its result is later read from the log.
+
+        Meanwhile the lease is renewed, or slow responses would let another balancer take over. These renewals
+        stop after LOST_S, because the delay may be caused by this balancer's own disk.
+        """
         self._has_all = False
         self._claims_until = now + LOST_S
         self._say_at = now + ALIVE_EVERY_S
@@ -552,7 +549,8 @@ class Succession:
         return [effect]
 
     def _propose(self, now: float) -> _Proposal:
-        """This balancer's word as the leader, and its start entry; they change only with the position."""
+        """Return this balancer's bid for leadership, reusing the last bid if the log position is unchanged.
+        """
         if self._proposal is None or self._proposal.position != self._position:
             epoch = max(self._epoch, self.leader.epoch if self.leader else 0) + 1
             if epoch >= 1 << EPOCH_BITS:
@@ -560,7 +558,7 @@ class Succession:
             nonce = self._rng.getrandbits(63)
             word = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
             start = encode(Entry(self._position.digest, self._cluster, epoch, nonce, []))
-            # The first time counts: an unanswered question may have taken effect right then.
+            # Keep the time of the first attempt: a request without a response may have succeeded then.
             self._proposal = _Proposal(self._position, epoch, nonce, word, start, now)
         return self._proposal
 
@@ -572,14 +570,12 @@ class Succession:
         return []
 
     def _leads(self) -> Has:
-        """The condition that this balancer is the one that leads."""
+        """Return the transaction condition that this balancer is the leader."""
         assert self._proposal is not None
         return Has(LEADER, self._proposal.word)
 
-    # -- leading ---------------------------------------------------------------------------------------
-
     def _why_not_lead(self, now: float) -> str:
-        """What keeps this leader from its work, and another balancer may do better; empty: nothing."""
+        """Return the reason why this leader should step down, or "" if there is none."""
         assert self._appending is not None
         if self._appending.owed_s(now) >= STUCK_S:
             return "the disk of this balancer's catalog does not answer"
@@ -600,7 +596,7 @@ class Succession:
 
     def _said(self, tag: Saying, answer: Transacted, now: float) -> Effects:
         if not answer.done:
-            # One that was not sure may have been heard before it began to lead.
+            # A candidate's renewal may have reached etcd before its takeover did.
             return self._deposed() if tag.is_sure else []
         self._unanswered_since = None
         self._answers_until = max(self._answers_until, tag.at + ANSWERS_S)
@@ -612,8 +608,7 @@ class Succession:
         return self._leave("another balancer leads")
 
     def _trim(self, now: float) -> Effects:
-        """Entries that every balancer has taken in go, but for some; so do those that one is too far behind
-        for."""
+        """Delete log entries that all followers have applied or that exceed the retention limit."""
         pace = self._pace
         self._trim_at = now + pace.trim_every_s
         there = [other.number for other in self._followers.heard_within(AWAY_S, now)]
@@ -624,8 +619,6 @@ class Succession:
         self._oldest = keep
         transaction = Transaction((self._leads(),), (*old, *map(Delete, gone), Read(LEADER)))
         return [self._transact(transaction, Housekeeping())]
-
-    # -- ends ---------------------------------------------------------------------------------------------
 
     def _leave(self, text: str, *, error: bool = False, copy: bool = False) -> Effects:
         self._step("leaves")

@@ -1,18 +1,11 @@
-"""Pages with more copies than wanted: one too many is dropped, after the others were verified.
+"""Deletes excess replicas of over-replicated pages, after verifying the replicas that remain.
 
-What lives here: which copy goes, the proof that those which stay are good, and
-the drops on the way (rule 6). What must not: copies too few (repair.py), records
-that the catalog does not name (garbage.py).
+The servers that keep their replicas first re-read them from disk. Only if all are intact and nothing has
+changed meanwhile is the excess replica disowned and its delete job sent. From then on it does not count. A
+restart of its server cancels the job, and the replica counts again only if the new manifest still lists it.
 
-First the servers whose copies stay read them again from their disks. Only when
-all of them have said that theirs are good, and nothing has changed meanwhile, the
-copy too many is disowned and its drop ordered; from that moment it does not
-count, until the drop is reported. A new life of its server ends the order, which
-named the life before; whether it was carried out only that life's manifest says:
-what is still there counts again once it was compared.
-
-There is no hurry: it begins when nothing was missing and no server's state
-changed for garbage_s, with one check at a time for each server.
+The work is not urgent. It starts when no replica was missing and no server changed state for garbage_s, and
+runs one check per server at a time.
 """
 
 from typing import Final
@@ -41,7 +34,7 @@ _REVIEW_S: Final = 1.0
 VERIFYING: Final = "verifying"
 DROPPING: Final = "dropping"
 
-#: (state, event) → state; None: it is over.
+#: (state, event) → next state, or None if the check is finished.
 TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
     (VERIFYING, "all are good"): DROPPING,
     (VERIFYING, "no proof"): None,
@@ -51,15 +44,18 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
 
 
 class Proof(Purpose, frozen=True):
-    """What a Verify is for: that the copies which stay are good, for the check of this number."""
+    """Tags a request that a server verify the replicas it will keep. `check` is the check's serial number."""
 
     server: int
     check: int
 
 
 class _Check(Struct):
-    """One server's copies, which are too many. asked: those whose copies stay → their incarnation;
-    `good`: of each that has answered, the pages whose bytes it found right."""
+    """A pending deletion of excess replicas from one server.
+
+    `asked` maps the servers that keep their replicas to their incarnations. `good` maps those that have
+    replied to the pages that they found intact.
+    """
 
     serial: int
     server: int
@@ -95,28 +91,28 @@ class Surplus:
         self._serial = 0
         self._quiet_since = now
         self._review_at = now
-        self._resting: dict[GroupKey, float] = {}  # groups that gave no proof, and until when
+        self._resting: dict[GroupKey, float] = {}  # group that failed verification → earliest retry time
         self.quiet_s = config.garbage_s
         self.dropped = 0
 
     def groups(self) -> dict[GroupKey, int]:
-        """Groups of pages with more copies than wanted, and how many more."""
+        """Return the over-replicated groups, each with its number of excess replicas per page."""
         wanted, found = self._shortage.wanted, self._shortage.found
         more = ((key, found(key[1]) - wanted(key[0])) for key in self._catalog.groups)
         groups, hot = self._catalog.groups, self._hot.kept()
         return {key: count for key, count in more if count > 0 and groups[key].pages > hot[key]}
 
     def count(self) -> int:
-        """Pages with more copies than wanted."""
+        """Return the number of over-replicated pages."""
         hot = self._hot.kept()
         return sum(self._catalog.groups[key].pages - hot[key] for key in self.groups())
 
     def is_quiet(self, now: float) -> bool:
-        """Whether all has been as it is for long enough."""
+        """Return True if the cluster has been stable for long enough to delete excess replicas."""
         return now >= self._quiet_since + self.quiet_s
 
     def disturbed(self, now: float) -> None:
-        """Some server's state changed, or something is missing: no copy is one too many for now."""
+        """Restart the quiet period and cancel verifications, after a state change or a lost replica."""
         self._quiet_since = now
         for check in list(self._checks.values()):
             if check.state == VERIFYING:
@@ -135,7 +131,7 @@ class Surplus:
         for key in groups:
             if key in self._resting or key in verifying:
                 continue
-            # Of those that may go the fullest server's copies go, if that leaves servers that can talk.
+            # Delete from the fullest eligible server, preferring one whose removal leaves no partition.
             counting = [number for number in key[1] if number in full]
             may_go = self._members.spread.may_go(counting)
             whole = [number for number in may_go if self._leaves_whole(counting, number)]
@@ -151,11 +147,11 @@ class Surplus:
         return effects
 
     def _leaves_whole(self, holders: list[int], number: int) -> bool:
-        """Whether the others can all talk with each other, so that each can be mended from any other."""
+        """Return True if the other holders can all reach each other, so each can repair any other."""
         return not self._pairs.torn([holder for holder in holders if holder != number])
 
     def _begin(self, key: GroupKey, server: int, share: float) -> Effects:
-        """Have the copies that stay verified. share: how much is to go from this server."""
+        """Start verifying the replicas that will remain, in order to delete `share` bytes from `server`."""
         records: dict[str, int] = {}
         size_bytes = 0
         for name in self._catalog.groups.names(key):
@@ -183,10 +179,8 @@ class Surplus:
             for number, incarnation in asked.items()
         ]
 
-    # -- what becomes of it ------------------------------------------------------------------------
-
     def verified(self, number: int, serial: int, answer: object, now: float) -> None:
-        """One of those whose copies stay has looked at them; or did not answer, or not so."""
+        """Handle a server's verification result. Anything but a `Verified` reply cancels the check."""
         check = self._checks.get(serial)
         if check is None or check.state != VERIFYING or number not in check.asked:
             return
@@ -199,7 +193,7 @@ class Surplus:
             self._drop(check, now)
 
     def _drop(self, check: _Check, now: float) -> None:
-        """All have answered: what is proven, and as it was, is dropped."""
+        """Delete the excess replicas of the pages that passed verification and have not changed since."""
         proven = [
             name
             for name, version in check.records.items()
@@ -223,7 +217,7 @@ class Surplus:
         return entry is not None and entry.version == version and (entry.copies, entry.holders) == check.key
 
     def _are_as_they_were(self, check: _Check) -> bool:
-        """Whether the servers that gave their proof live on, and their copies count and are enough."""
+        """Return True if the verifying servers have not restarted, still count, and hold enough replicas."""
         same = all(
             number in self._shortage.counting and self._members.by_number[number].incarnation == incarnation
             for number, incarnation in check.asked.items()
@@ -236,7 +230,7 @@ class Surplus:
         self._step(check, "no proof")
 
     def reported(self, number: int) -> None:
-        """A server's picture changed: drops that it shows as done are done."""
+        """Complete the delete jobs whose records have disappeared from the server's inventory."""
         for check in list(self._checks.values()):
             if check.server != number or check.state != DROPPING:
                 continue
@@ -245,8 +239,11 @@ class Surplus:
                 self._step(check, "reported")
 
     def restarted(self, number: int) -> None:
-        """A new life of a server: drops that the life before was told reach it no more. They may have been
-        carried out unreported: the picture has none of these copies until the manifest shows them."""
+        """Cancel the delete jobs of a restarted server.
+
+        They may have run without being reported, so the replicas count as absent until the manifest lists
+        them.
+        """
         for check in list(self._checks.values()):
             if check.server == number and check.state == DROPPING:
                 self._step(check, "new life")
@@ -268,7 +265,7 @@ class Surplus:
                 self._catalog.drop_over(check.server, name, version)
 
     def check(self) -> None:
-        """One check for each server; a copy under drop counts for nothing."""
+        """Assert that each server has at most one check, and that replicas being deleted do not count."""
         servers = [check.server for check in self._checks.values()]
         assert len(servers) == len(set(servers))
         for check in self._checks.values():

@@ -1,17 +1,10 @@
-"""Each server's manifest against the catalog's picture of it.
+"""Anti-entropy: keeps the balancer's inventory of each server in sync with that server's manifest.
 
-What lives here: one follower a server (patterns/snapshot.py), what to ask it
-for next, and how its answers change the picture. What must not: what follows
-from a changed picture.
-
-Sums are compared first; only buckets that differ are read, page by page, the
-first pages of some of them ahead, since a round trip takes longer than a page. A
-record that the picture shows in such a bucket and the manifest does not is
-released at the end of the bucket, so that a damaged answer in the middle
-releases nothing.
-
-Where a picture is known to show a server as of one of its changes, only those since are asked for, and then
-the sums.
+Per-bucket checksums are compared first, and only the buckets that differ are read, page by page. The first
+pages of a few buckets are prefetched, because a round trip takes longer than processing a page. A record that
+is missing from the manifest is removed only at the end of its bucket, so a bad reply in the middle removes
+nothing. If the inventory is known to be correct up to some change number, only the later changes are fetched
+before the checksums are compared.
 """
 
 from collections.abc import Mapping
@@ -29,30 +22,29 @@ from dws.messages import Applied, Change, Changes, ChangesAre, Manifest, Manifes
 from dws.names import bucket_of, sums_digest
 from patterns.snapshot import APPLY, COMPARING, EMPTY, GAP, LIVE, LOADING, Follower
 
-#: How long a manifest page may take before it is asked for again.
+#: The timeout for a manifest page, after which it is requested again.
 _ANSWER_S = 5.0
 _RETRY_S = 0.2
-#: Buckets whose first page is asked for before the ones in front of them are taken in.
+#: The number of buckets whose first page is prefetched.
 _AHEAD = 4
 
 
 class Summing(Purpose, frozen=True):
-    """What Sums are for: where the picture of a server is wrong. comparison: the number of this one; earlier
-    ones are over."""
+    """Tags a request for a server's checksums. `comparison` numbers the attempt, to detect late replies."""
 
     server: int
     comparison: int
 
 
 class Reading(Purpose, frozen=True):
-    """What a Manifest is for: a part of the picture that was found wrong."""
+    """Tags a request for a manifest page of a bucket whose checksum differs."""
 
     server: int
     comparison: int
 
 
 class Catching(Purpose, frozen=True):
-    """What Changes are for: those since the one that the picture shows."""
+    """Tags a request for the changes that a server has made since its inventory was last up to date."""
 
     server: int
     comparison: int
@@ -68,19 +60,19 @@ _PURPOSES: Final[dict[type[Any], type[Summing | Reading | Catching]]] = {
 class _Session(Struct):
     follower: Follower
     incarnation: int = 0
-    asked: int = 0  # rises with each comparison: an answer to an earlier one is late
-    to_ask: list[int] = []  # buckets that differ and were not asked for yet, the next one last
-    ahead: dict[int, ManifestPage] = {}  # first pages of buckets whose turn has not come
+    asked: int = 0  # the number of the current comparison; replies to earlier ones are ignored
+    to_ask: list[int] = []  # differing buckets not yet requested, the next one last
+    ahead: dict[int, ManifestPage] = {}  # prefetched first pages of later buckets
     cursor: bytes = b""
     mine: dict[int, set[tuple[str, int]]] = {}
     retry_at: float | None = None
-    shown: int = -1  # the change that the picture shows, while it is brought forward
-    awaited: SumsAre | None = None  # sums that it is to be compared with when it shows their change
-    digest: tuple[int, int] = (-1, 0)  # (change number, digest of our sums at it)
+    shown: int = -1  # the last change applied to the inventory while catching up
+    awaited: SumsAre | None = None  # checksums to compare once the inventory has reached their change number
+    digest: tuple[int, int] = (-1, 0)  # (change number, digest of our checksums at that change)
 
 
 class Sync:
-    """shown: what the catalog's pictures show already: server → (incarnation, change number)."""
+    """Keeps server inventories in sync. `shown` maps preloaded servers to (incarnation, change number)."""
 
     def __init__(
         self, catalog: Catalog, config: Config, shown: Mapping[int, tuple[int, int]] | None = None
@@ -97,16 +89,16 @@ class Sync:
         return self._sessions[number].follower.state == LIVE
 
     def has_begun(self, number: int) -> bool:
-        """Whether the server is compared, or has been: what is asked of it is answered, or asked again."""
+        """Return True if a comparison with the server is running or has finished."""
         return self._sessions[number].follower.state != EMPTY
 
     def applied(self, number: int) -> int:
-        """The last change of the server that its picture shows; -1: it shows none for certain."""
+        """Return the last change number in the server's inventory, or -1 if it is not in sync."""
         follower = self._sessions[number].follower
         return follower.applied if follower.state == LIVE else -1
 
     def begin(self, server: Server) -> Effects:
-        """Compare from the start: at a hello, at a return from the dead, at a disagreement."""
+        """Start a new comparison, after a server registers, comes back or reports different checksums."""
         session = self._sessions[server.number]
         session.incarnation = server.incarnation
         session.follower.begin()
@@ -124,16 +116,14 @@ class Sync:
         return [self._ask(server.number, session, Sums(session.incarnation))]
 
     def stop(self, number: int) -> None:
-        """The server is dead: what it says of itself counts no more."""
+        """Stop following a dead server and ignore its pending replies."""
         session = self._sessions[number]
         session.follower.reset()
         session.asked += 1
         session.retry_at = None
 
-    # -- answers -------------------------------------------------------------------------
-
     def caught_up(self, number: int, asked: int, answer: ChangesAre, now: float) -> Effects:
-        """Bring an old picture forward, up to the change that its sums stand for, once they are known."""
+        """Apply fetched changes to an inventory, up to the change number of the checksums if known."""
         session = self._sessions[number]
         if asked != session.asked or session.follower.state != COMPARING:
             return []
@@ -154,7 +144,7 @@ class Sync:
         if asked != session.asked or session.follower.state != COMPARING:
             return []
         if 0 <= session.shown < answer.number:
-            # To compare at once would take a walk over all pages, for a few that are new.
+            # Catch up first. Comparing now would scan all pages just to find a few new ones.
             session.awaited = answer
             return [self._ask(number, session, Changes(session.incarnation, session.shown))]
         session.shown, session.awaited = -1, None
@@ -167,9 +157,10 @@ class Sync:
         return [effect for _ in range(_AHEAD) for effect in self._ask_ahead(number, session)]
 
     def page(self, number: int, asked: int, answer: ManifestPage, now: float) -> tuple[Effects, str]:
-        """Take in a page of a bucket: what to ask next, and a record in it that belongs elsewhere ("": none).
+        """Process a manifest page. Return the next requests, and a description of any misplaced record.
 
-        Such a record is passed over; what is wrong beside it is asked for again later."""
+        Records that belong to another bucket are skipped. Other invalid replies cause a later retry.
+        """
         session = self._sessions[number]
         if asked != session.asked or session.follower.state != LOADING:
             return [], ""
@@ -177,7 +168,7 @@ class Sync:
             if answer.bucket in session.mine and answer.bucket not in (*session.to_ask, *session.ahead):
                 session.ahead[answer.bucket] = answer
             else:
-                # Nobody asked for that, or not twice: the bucket that was asked for would never come.
+                # An unrequested or duplicate bucket: the requested one will never arrive, so retry.
                 self.unanswered(number, asked, now)
             return [], ""
         effects: Effects = []
@@ -185,7 +176,7 @@ class Sync:
         page: ManifestPage | None = answer
         while page is not None:
             if page.after and page.after <= session.cursor:
-                # A cursor that does not rise would be followed for ever.
+                # A cursor that does not advance would loop forever.
                 self.unanswered(number, asked, now)
                 break
             records, elsewhere = _in_bucket(page)
@@ -197,7 +188,7 @@ class Sync:
     def _take_in(
         self, number: int, session: _Session, page: ManifestPage, records: list[Record], now: float
     ) -> Effects:
-        """A page of the bucket whose turn it is; returns what to ask next."""
+        """Apply a manifest page of the current bucket, and return the next request."""
         self._catalog.hold_all(number, records, now)
         if mine := session.mine[page.bucket]:
             mine.difference_update((record.name, record.version) for record in records)
@@ -221,7 +212,7 @@ class Sync:
         return self.begin(server)
 
     def _ask_ahead(self, number: int, session: _Session) -> Effects:
-        """The first page of the next bucket that was not asked for."""
+        """Request the first page of the next bucket, if any is left."""
         if not session.to_ask:
             return []
         question = Manifest(session.incarnation, session.to_ask.pop(), b"", MANIFEST_MAX_RECORDS)
@@ -230,12 +221,10 @@ class Sync:
     def _ask(self, number: int, session: _Session, question: Sums | Manifest | Changes) -> Ask:
         return Ask(number, question, _PURPOSES[type(question)](number, session.asked), _ANSWER_S)
 
-    # -- updates ---------------------------------------------------------------------------
-
     def stored(
         self, number: int, incarnation: int, changes: list[Change], now: float
     ) -> tuple[Applied, list[Change]]:
-        """Apply a server's changes in order: the reply to it, and the changes that were new."""
+        """Apply a server's reported changes in order. Return the reply and the changes that were new."""
         session = self._sessions[number]
         follower = session.follower
         fresh: list[Change] = []
@@ -255,10 +244,10 @@ class Sync:
         self._catalog.hold_all(number, change.added, now)
 
     def beat(self, server: Server, number: int, digest: int, now: float) -> Effects:
-        """A heartbeat's word on the manifest; asks anew if it proves the picture wrong."""
+        """Check the manifest digest in a heartbeat, and restart the comparison if the inventory is wrong."""
         session = self._sessions[server.number]
         if session.follower.state != LIVE:
-            return []  # a picture half loaded has no sums to compare, or to remember
+            return []  # a partly loaded inventory has no checksums worth comparing or caching
         agrees = True
         if number == session.follower.applied:
             if session.digest[0] != number:
@@ -274,7 +263,7 @@ class Sync:
 
 
 def _in_bucket(page: ManifestPage) -> tuple[list[Record], str]:
-    """The records that belong in the page's bucket, and one that does not ("": there is none)."""
+    """Return the records that belong in the page's bucket, and a description of one that does not, or ""."""
     buckets = {bucket_of(record.version) for record in page.records}
     if buckets <= {page.bucket}:
         return page.records, ""
