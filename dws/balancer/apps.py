@@ -91,7 +91,7 @@ class AppRegistry:
             elif len(self._processes) < APPS_MAX:
                 known = self._processes[hello.peer] = _Process(hello, now)
             else:
-                return AppWelcome(False, f"there are {APPS_MAX:,} processes of apps already")
+                return AppWelcome(False, f"too many app processes (limit: {APPS_MAX:,})")
         self._has_changed |= bool(self._watcher.join(hello.peer, 1, now))
         is_drained = hello.name in self._drained or (hello.draining and now < self._settled_at)
         return AppWelcome(is_drained, known.text)
@@ -137,8 +137,8 @@ class AppRegistry:
             owner = owners.setdefault(hello.prefix, hello)
             if owner.app != hello.app:
                 process.text = (
-                    f"{hello.prefix} is served by {owner.app} ({owner.name}): drain that one, or choose"
-                    " another prefix"
+                    f"{hello.prefix} is already served by {owner.app} ({owner.name}): drain that app, or"
+                    " choose another prefix"
                 )
 
     def _live(self) -> Iterator[_Process]:
@@ -178,7 +178,7 @@ class AppRegistry:
         if not named:
             return Error(NotFound.code, f"there is no app named {request.server}")
         if now < self._settled_at:
-            text = "the balancer has just started, and may not have heard of all processes of apps"
+            text = "the balancer has just started and may not know all app processes yet"
             return Error(TryAgain.code, text, self._settled_at - now)
         is_draining = isinstance(request, Drain)
         if is_draining:

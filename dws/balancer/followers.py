@@ -67,12 +67,12 @@ class Followers:
             return None
         away = [each for each in meant if now - each.heard_at >= AWAY_S]
         if not away:
-            text = f"the balancer {name} is not away: stop it first, and wait {AWAY_S:.0f} s"
+            text = f"balancer {name} is not offline: stop it first, and wait {AWAY_S:.0f} s"
             return Error(Refused.code, text)
         for each in away:
             each.is_given_up = True
         if not all(each.is_forgotten for each in away):
-            return Error(TryAgain.code, f"etcd has yet to forget the balancer {name}", _ASK_AGAIN_S)
+            return Error(TryAgain.code, f"balancer {name} is still being removed from etcd", _ASK_AGAIN_S)
         return Maintained(0, away[0].standing.name, "forgotten", False, 0, 0)
 
     def trim(self, now: float) -> list[str]:

@@ -63,7 +63,7 @@ _REQUEST_BYTES: Final = 500
 _STARTING: Final = Error(TryAgain.code, "this balancer has just started, and too many requests wait", 0.1)
 
 _TEXT_MAX: Final = 500
-_ONLY_ONE: Final = Error(Refused.code, "this balancer shares its catalog with no other")
+_ONLY_ONE: Final = Error(Refused.code, "cannot copy the catalog: this balancer does not run with --peers")
 
 Machine = Balancer | Rebuild | Standby
 
@@ -96,7 +96,7 @@ class Relays:
         """Admit a request for forwarding, or return an error. If admitted, call `end` within `within_s`."""
         size_bytes = len(relay.request) + _HEAD_BYTES
         if self._on_the_way_bytes + size_bytes > RELAYED_BYTES:
-            text = f"this balancer passes on too much already: over {RELAYED_BYTES >> 20} MiB"
+            text = f"too many requests are being forwarded to the leader (limit: {RELAYED_BYTES >> 20} MiB)"
             return Error(TryAgain.code, text, 0.1)
         self._on_the_way_bytes += size_bytes
         return Passed(leader, size_bytes, min(relay.within_s, RELAYED_S))
@@ -111,7 +111,7 @@ class Relays:
         if type(answer) is RelayReply:
             return answer.reply
         # This also happens if the leader runs an older release that does not accept forwarded requests.
-        text = f"{passed.leader}, which leads, gives this balancer no answer either"
+        text = f"the leader at {passed.leader} did not respond to the forwarded request"
         return encode(Error(TryAgain.code, text, 0.1, leader=""))
 
 
@@ -190,7 +190,7 @@ class Front:
             return messages.decode_client_request(body)
         except messages.MalformedMessage as error:
             self.machine.counters["malformed requests"] += 1
-            text = f"no request that the balancer's port for clients takes: {error}"
+            text = f"invalid request on the balancer's client port: {error}"
             return Error(BadRequest.code, text[:_TEXT_MAX])
 
     def _unwrap(self, relay: Relay, user: str) -> Any:
@@ -231,9 +231,9 @@ class Front:
         if type(message) is Hold and message.lease_s:
             # Shorten the lease in the event, so that recordings include it. Zero would mean "release".
             message.lease_s = self.grant(message.lease_s)
-            return None if message.lease_s > 0 else Error(TryAgain.code, "this leader's time is over", 0.1)
+            return None if message.lease_s > 0 else Error(TryAgain.code, "the leader lease has expired", 0.1)
         if type(message) is Relay:
-            return Error(BadRequest.code, "what is to be relayed is to be relayed again")
+            return Error(BadRequest.code, "a Relay request must not contain another Relay request")
         return self._about_others(message, now)
 
     def _is_report(self, message: Any) -> bool:
@@ -262,8 +262,8 @@ class Front:
             message = messages.decode_server_request(body)
         except messages.MalformedMessage as error:
             self.machine.counters["malformed reports"] += 1
-            takes = "the balancer's port for web servers (clients use the one before it)"
-            text = f"no request for {takes}: {error}"
+            port = "the balancer's port for web servers (clients must use the port one below it)"
+            text = f"invalid request on {port}: {error}"
             return self._reply(SERVERS, peer, frame, Error(BadRequest.code, text[:_TEXT_MAX]))
         match message:
             case AppHello():

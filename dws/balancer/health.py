@@ -116,7 +116,7 @@ class Health:
         evidence.disk = ""
         for what, wait_s in (("writes", beat.write_wait_s), ("reads", beat.read_wait_s)):
             if wait_s >= self._config.sick_s:
-                evidence.disk = f"its disk has owed an answer to {what} for {wait_s:.1f} s"
+                evidence.disk = f"its disk has not completed {what} for {wait_s:.1f} s"
                 if beat.refuses:
                     evidence.disk = f"its disk refuses {beat.refuses}"
         return self._judge(server, evidence, now)

@@ -147,7 +147,7 @@ class Loads:
         last = self.servers[number].beat
         for name in (*_RISING, *_BOUNDED):
             if getattr(beat, name) > _FIGURE_MAX:
-                return f"{name} of {getattr(beat, name):,}"
+                return f"{name} is too large: {getattr(beat, name):,}"
         for name in _RISING if last else ():
             if getattr(beat, name) < getattr(last, name):
                 return f"{name} fell from {getattr(last, name):,} to {getattr(beat, name):,}"

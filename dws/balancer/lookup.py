@@ -240,18 +240,18 @@ class Choices:
         detours: dict[int, float] | None = None,
     ) -> None:
         """Record a sample of the lookup of `name`. `found` is its element of `Located.pages`."""
-        if found is None or not found[4]:
+        version, *_, live = found or (0, ())
+        if not live:
             return
         self.due = now + SAMPLE_S
-        live = found[4]
         best = live[0]
         # Report the load before this read was charged to the server.
         candidates = [(best, loads.download_load_s(best, now) - loads.per_page_s[best])]
         candidates += [(number, loads.download_load_s(number, now)) for number in live[1:_CANDIDATES_MAX]]
         reason = self._reason(len(live), len(set(holders)), avoid is not None and best not in avoid)
         if detours and len(far_s := {detours[number] for number in live}) > 1:
-            reason = "the nearest copy" if detours[best] == min(far_s) else "a nearer one is much busier"
-        self._ring.append(_Sample(now, name, found[0], candidates, reason))
+            reason = "the nearest copy" if detours[best] == min(far_s) else "a nearer copy is much busier"
+        self._ring.append(_Sample(now, name, version, candidates, reason))
 
     def _reason(self, live: int, holders: int, avoiding: bool) -> str:
         if live > 1:

@@ -71,7 +71,7 @@ class Maintenance:
             return self._decide(None, server.number, partial(self._forget, token, server))
         if isinstance(request, Pause):
             server.pause(now + request.for_s)
-            text = f"{server.name} may be away for {request.for_s:g} s: nothing is copied elsewhere for it"
+            text = f"{server.name} is paused for {request.for_s:g} s: going offline will not trigger repair"
             return [Log("info", text), Answer(token, self._maintained(server, now))]
         draining = isinstance(request, Drain)
         if not draining:
@@ -88,7 +88,7 @@ class Maintenance:
         is_known = self._members.places_in_catalog[server.number] == server.place
         if is_known or self._last_decision > self._decisions.durable:
             return []
-        told = Log("info", f"{server.name} is in {server.place}")
+        told = Log("info", f"{server.name} is located in {server.place}")
         return self._record(server, server.draining, lambda number, now: [told])
 
     def _record(self, server: Server, draining: bool, done: _Done) -> Effects:
@@ -110,8 +110,8 @@ class Maintenance:
             ]
             if len(others) < self._default_copies:
                 return TooFewServers(
-                    f"{self._default_copies} copies need {self._default_copies} live servers, without"
-                    f" {server.name} there would be {len(others)}; start another one first"
+                    f"{self._default_copies} copies need {self._default_copies} live servers, but only"
+                    f" {len(others)} would remain without {server.name}; start another server first"
                 )
         if isinstance(request, Forget):
             return self._refusal_to_forget(server, request)
@@ -119,7 +119,7 @@ class Maintenance:
 
     def _refusal_to_forget(self, server: Server, request: Forget) -> DwsError | None:
         if server.heard != DEAD:
-            return Refused(f"{server.name} is {server.state}: stop it first, and wait until it is dead")
+            return Refused(f"{server.name} is {server.state}: stop it first, and wait until it is shown dead")
         if request.force:
             return None
         joining = self._members.still_to_sync()
@@ -131,16 +131,16 @@ class Maintenance:
         )
         if not last:
             return None
-        which = "; other servers are still to be compared" if joining else ""
+        which = "; other servers are still syncing" if joining else ""
         return Refused(
             f"{last:,} pages have no live copy, and {server.name} may have one{which}. Bring it back, or"
-            f" give these pages up and forget it with force"
+            f" forget it with --force and accept the loss of these pages"
         )
 
     def _drain(self, token: int, server: Server, draining: bool, number: int, now: float) -> Effects:
         server.drain(draining)
         effects = self._changed(server, now)
-        what = "is being drained" if draining else "is drained no more"
+        what = "is being drained" if draining else "is no longer being drained"
         return [*effects, Log("info", f"{server.name} {what}"), Answer(token, self._maintained(server, now))]
 
     def _forget(self, token: int, server: Server, number: int, now: float) -> Effects:

@@ -71,7 +71,7 @@ class Members:
         if not self._vouching:
             return None
         awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].heard != DEAD]
-        text = "no server that the catalog knows has come yet, to say whether it is the newest"
+        text = "no known web server has connected yet to confirm that the catalog is up to date"
         advice = (
             f"waiting for {_names_of(awaited)}" if awaited else "start one, or forget those that are gone"
         )
@@ -89,16 +89,16 @@ class Members:
             return BehindCatalog(self.behind.text)
         for endpoint in (hello.pages_endpoint, hello.jobs_endpoint):
             if fault := endpoint_fault(endpoint):
-                return BadRequest(f"{hello.name} announces an endpoint, and {fault}")
+                return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
         if hello.http_endpoint and (fault := endpoint_fault(hello.http_endpoint, ("http", "https"))):
-            return BadRequest(f"{hello.name} announces an endpoint, and {fault}")
+            return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
         try:
             parse_place(hello.place)
         except ValueError as error:
-            return BadRequest(f"{hello.name} announces a place, and {error}")
+            return BadRequest(f"{hello.name} announced an invalid place: {error}")
         if hello.cluster and hello.cluster != self._head.cluster:
             return WrongCluster(
-                f"server {hello.name} belongs to cluster {hello.cluster.hex()}, this catalog is of "
+                f"server {hello.name} belongs to cluster {hello.cluster.hex()}, but this catalog belongs to "
                 f"{self._head.cluster.hex()}; nothing was dropped. Start the balancer on the right catalog, "
                 f"or with --rebuild if that is lost"
             )
@@ -107,24 +107,24 @@ class Members:
             knows_start, decision = True, max(decision, hello.decision)
         if hello.cluster and not knows_start:
             return BehindCatalog(
-                f"this catalog does not know start {hello.start_epoch} that {hello.name} was told: "
-                f"it is an old copy; nothing was dropped. Restore the newest one, or start with --rebuild"
+                f"this catalog is an old copy: it does not know start {hello.start_epoch} of the balancer, "
+                f"which {hello.name} saw; nothing was dropped. Restore the newest catalog, or use --rebuild"
             )
         if hello.decision > decision:
             return BehindCatalog(
-                f"{hello.name} was told decision {hello.decision}, this catalog ends at {decision}: "
-                f"it is an old copy; nothing was dropped. Restore the newest one, or start with --rebuild"
+                f"{hello.name} has seen decision {hello.decision}, but this catalog ends at {decision}, so "
+                f"it is an old copy; nothing was dropped. Restore the newest catalog, or start with --rebuild"
             )
         if not hello.cluster and hello.pages:
-            return Refused(f"{hello.name} brings {hello.pages} pages of no cluster: use --rebuild to adopt")
+            return Refused(f"{hello.name} has {hello.pages} pages but no cluster: adopt them with --rebuild")
         if known is not None and hello.incarnation < known.incarnation:
-            return Stale(f"{hello.name} was seen in a later incarnation; is its directory in use twice?")
+            return Stale(f"a newer run of {hello.name} has registered; is its data directory in use twice?")
         if any(self._is_namesake(server, hello) for server in self.by_number.values()):
-            return Refused(f"the name {hello.name} is another server's; start this one with another --name")
+            return Refused(f"the name {hello.name} is already in use; start this server with another --name")
         if known is None and len(self.by_id) >= SERVERS_MAX:
-            return OverBound(f"this catalog knows {SERVERS_MAX} servers, the bound: `forget` some")
+            return OverBound(f"too many servers (limit: {SERVERS_MAX}): remove some with `dws node forget`")
         if known is None and self._last_number >= SERVER_NUMBER_MAX:
-            return OverBound(f"this catalog has given all numbers to servers, {SERVER_NUMBER_MAX}")
+            return OverBound(f"this catalog has run out of server numbers (limit: {SERVER_NUMBER_MAX})")
         return None
 
     def is_proof(self, hello: Hello, refusal: DwsError) -> bool:
@@ -137,7 +137,7 @@ class Members:
 
     def renounce(self, proof: DwsError) -> list[Server]:
         """Mark the catalog as outdated, unregister all servers, and return those that were registered."""
-        self.behind = Error(BehindCatalog.code, f"the balancer serves nothing: {proof}")
+        self.behind = Error(BehindCatalog.code, f"the balancer refuses all requests: {proof}")
         followers = [server for server in self.by_id.values() if server.incarnation]
         for server in followers:
             server.end_membership()
@@ -174,9 +174,9 @@ class Members:
             return same[0]
         if not same:
             known = ", ".join(sorted(server.name for server in self.by_id.values())) or "none"
-            return Refused(f"no server {name}{f' with number {number}' if number else ''}; known are {known}")
+            return Refused(f"no server {name}{f' with number {number}' if number else ''}; known: {known}")
         numbers = ", ".join(f"{server.number} ({server.state})" for server in same)
-        return Refused(f"several servers have the name {name}: say which number is meant, of {numbers}")
+        return Refused(f"several servers are named {name}: specify one of the numbers {numbers}")
 
     def forget(self, server: Server) -> None:
         """Remove a server from the cluster. Its number stays reserved, since other state may refer to it."""

@@ -12,7 +12,7 @@ from dws.effects import Log
 from dws.stores.shared_log import Delete, Put, Transaction
 
 #: Replaces the errors of the individual etcd members, whose text differs on every attempt.
-NO_MAJORITY: Final = "no majority of etcd answers, and without one no balancer leads"
+NO_MAJORITY: Final = "etcd has no reachable quorum, so no balancer can be the leader"
 
 
 class News:
@@ -36,7 +36,7 @@ class News:
         if not any(isinstance(step, Put | Delete) for step in transaction.then):
             return []
         told, self._trouble, self._told_trouble = self._told_trouble, "", ""
-        return [Log("info", f"etcd is well again, after {now - self._since:,.0f} s")] if told else []
+        return [Log("info", f"etcd has recovered after {now - self._since:,.0f} s")] if told else []
 
     def failed(self, trouble: str, detail: str, now: float) -> list[Log]:
         """Log an etcd error once it persists. `trouble` must be a stable text, while `detail` may vary."""
@@ -46,7 +46,7 @@ class News:
         if now - self._since < LEASE_S or trouble == self._told_trouble:
             return []
         self._told_trouble = trouble
-        return [Log("warning", f"{trouble}{f' ({detail})' if detail else ''}; trying on")]
+        return [Log("warning", f"{trouble}{f' ({detail})' if detail else ''}; retrying")]
 
     def follows(self, leader: Leader | None, is_heard: bool, now: float) -> list[Log]:
         """Log a new leader once it is confirmed. `is_heard` is True if it renewed its lease recently."""
@@ -57,4 +57,4 @@ class News:
         if self._is_leader_told or not is_heard or now - self._named_at <= SILENT_S:
             return []
         self._is_leader_told = True
-        return [Log("info", f"stands by: {leader.name} at {leader.endpoint} leads, epoch {leader.epoch}")]
+        return [Log("info", f"standby: leader is {leader.name} at {leader.endpoint}, epoch {leader.epoch}")]

@@ -61,7 +61,7 @@ class _Doubt(Struct):
     server: int
     other: int
     ask_at: float
-    since: float = 0.0
+    since: float = 0.0  # when the pair was blocked; 0: it is not blocked
     misses: int = 0  # consecutive failed probes
     copies: int = 0  # how often a copy timeout has blocked the pair
     until: float = 0.0  # the pair stays blocked until then, even if probes succeed
@@ -111,7 +111,7 @@ class Pairs:
         """Return a message that lists the partitions among these servers, or "" if there are none."""
         pairs = [doubt for pair, doubt in self._doubts.items() if pair in self.resting]
         torn = [self._both(doubt) for doubt in pairs if {doubt.server, doubt.other} <= {*numbers}]
-        return ", ".join(f"{server.name} gets no answer from {other.name}" for server, other in torn)
+        return ", ".join(f"{server.name} cannot reach {other.name}" for server, other in torn)
 
     def status(self, now: float) -> list[SilentPair]:
         """Return the blocked pairs, the longest blocked first."""
@@ -174,8 +174,8 @@ class Pairs:
         doubt.since = now
         self.resting |= {_pair(doubt.server, doubt.other)}
         server, other = self._both(doubt)
-        text = f"{server.name} gets no answer from {other.name} at {other.pages_endpoint}"
-        return [Log("warning", f"{text}, though both are alive: no page is placed on the two together")]
+        text = f"{server.name} cannot reach {other.name} at {other.pages_endpoint}, though both are alive"
+        return [Log("warning", f"{text}: new pages will not be replicated between these two servers")]
 
     def _use_again(self, doubt: _Doubt, now: float) -> Effects:
         if not doubt.since:
@@ -184,7 +184,7 @@ class Pairs:
         doubt.until = now
         self.resting -= {_pair(doubt.server, doubt.other)}
         server, other = self._both(doubt)
-        return [Log("info", f"{server.name} and {other.name} are used together again")]
+        return [Log("info", f"replication between {server.name} and {other.name} is enabled again")]
 
     def _both(self, doubt: _Doubt) -> tuple[Server, Server]:
         return self._members.by_number[doubt.server], self._members.by_number[doubt.other]

@@ -55,4 +55,4 @@ class Plausibility:
         if self._told.get((server.number, what)) == server.incarnation:
             return []
         self._told[server.number, what] = server.incarnation
-        return [Log("warning", f"{server.name} tells of {what}: {text}")]
+        return [Log("warning", f"{server.name} sent an implausible report ({what}): {text}")]

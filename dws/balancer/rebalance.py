@@ -89,13 +89,13 @@ class Rebalancer:
     def asked(self, token: int, request: Rebalance, now: float) -> Effects:
         effects: Effects = []
         if request.stop and self._running:
-            effects = self._end("it was stopped")
+            effects = self._end("stopped on request")
         elif not request.stop and not self._running:
             self._running = True
             self._uneven_before = None
             self._text = ""
             self._lane.meter = Meter()
-            effects = [Log("info", "pages are being spread over the servers")]
+            effects = [Log("info", "rebalancing started")]
         return [*effects, Answer(token, Rebalancing(self.status(now)))]
 
     def status(self, now: float) -> RebalanceStatus:
@@ -111,13 +111,13 @@ class Rebalancer:
         self._running = False
         self._text = why
         self._leave_round()
-        return [Log("info", f"pages are spread over the servers no more: {why}")]
+        return [Log("info", f"rebalancing ended: {why}")]
 
     def tick(self, now: float) -> Effects:
         if not self._running:
             return []
         if first := self._goes_first():
-            self._text = f"{first} go first"
+            self._text = f"{first} are repaired first"
             self._leave_round()
             return []
         if self._round is None:
@@ -135,7 +135,7 @@ class Rebalancer:
         if not self._repair.idle:
             return "pages with too few copies"
         too_near = self._repair.too_near
-        return "copies that lie too near" if too_near.jobs or (too_near.queues and not too_near.why) else ""
+        return "misplaced copies" if too_near.jobs or (too_near.queues and not too_near.why) else ""
 
     def _may_move(self, key: GroupKey, giver: int, taker: int) -> bool:
         """Return True if `taker` can fetch the group's pages and `giver` may then delete its replicas."""
@@ -168,7 +168,7 @@ class Rebalancer:
     def _begin_round(self, now: float) -> Effects:
         takers = self._takers()
         if any(self._loads.servers[number].beat is None for number in takers):
-            self._text = "servers that have just joined have yet to tell their room"
+            self._text = "servers that have just joined have not reported their free space yet"
             return []
         groups, surplus, spread = self._catalog.groups, self._surplus.groups(), self._members.spread
         full = self._only(takers, after_drops(self._stored(), groups, surplus, spread))
@@ -176,9 +176,9 @@ class Rebalancer:
         if not surplus:
             uneven = unevenness(full, fair)
             if uneven <= EVEN:
-                return self._end(f"they are even, within {EVEN:.0%}")
+                return self._end(f"the servers are balanced to within {EVEN:.0%}")
             if self._uneven_before is not None and self._uneven_before - uneven < _GAIN:
-                return self._end(f"they are as even as their pages allow, within {uneven:.0%}")
+                return self._end(f"the servers are as balanced as page sizes allow, within {uneven:.0%}")
             self._uneven_before = uneven
         room = {number: max(0, self._loads.bytes_free(number)) for number in full}
         found, wanted = self._repair.shortage.found, self._repair.shortage.wanted

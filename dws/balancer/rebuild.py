@@ -116,7 +116,7 @@ class Rebuild:
         if not isinstance(hello, Hello):
             return [Answer(event.token, _not_yet())]
         if hello.cluster and self._cluster and hello.cluster != self._cluster:
-            text = f"left out: {hello.name} is of cluster {hello.cluster.hex()}, not {self._cluster.hex()}"
+            text = f"skipped {hello.name}: its cluster is {hello.cluster.hex()}, not {self._cluster.hex()}"
             return [Answer(event.token, Error(WrongCluster.code, text, 1.0)), Log("error", text)]
         self._cluster = self._cluster or hello.cluster
         effects: Effects = [Answer(event.token, _not_yet())]
@@ -126,7 +126,7 @@ class Rebuild:
         number = source.number if source else self._number_of(hello)
         source = self._sources[hello.server] = _Source(number, hello, now)
         self._news_at = now
-        effects.append(Log("info", f"reading {hello.pages} records of {hello.name}"))
+        effects.append(Log("info", f"reading {hello.pages} records from {hello.name}"))
         effects.append(Connect(number, hello.pages_endpoint, hello.jobs_endpoint))
         return [*effects, self._ask(source)]
 
@@ -159,9 +159,9 @@ class Rebuild:
             source.retry_at = now + _RETRY_S
             return []
         if answer.after and answer.after <= source.cursor:
-            source.fault = f"the cursor of its manifest does not rise in bucket {answer.bucket}"
+            source.fault = f"its manifest cursor does not advance in bucket {answer.bucket}"
             source.records = []
-            text = f"left out: {source.hello.name}: {source.fault}. Start it again, or mend it"
+            text = f"skipped {source.hello.name}: {source.fault}. Restart or repair that server"
             return [Log("error", text)]
         source.heard_at = self._news_at = now
         source.absent = False
@@ -208,8 +208,8 @@ class Rebuild:
         silent_s = now - source.heard_at
         if source.awaited and silent_s >= self._config.rebuild_absent_s:
             source.absent = True
-            text = f"{source.hello.name} has sent nothing of its manifest for {silent_s:.0f} s: "
-            effects.append(Log("warning", f"{text}it is left out, unless it answers before the end"))
+            text = f"{source.hello.name} has sent no manifest data for {silent_s:.0f} s: "
+            effects.append(Log("warning", f"{text}it is skipped unless it responds before the rebuild ends"))
         return effects
 
     def _read(self) -> list[_Source]:
@@ -224,19 +224,19 @@ class Rebuild:
         if awaited:
             each = [f"{source.hello.name} ({self._standing(source, now)})" for source in awaited]
             bound_s = self._config.rebuild_absent_s
-            text += f"; waits for {', '.join(each)}: one that is dead, start it again; after {bound_s:.0f} s "
-            text += "of silence it is left out"
+            text += f"; waiting for {', '.join(each)}. Restart any that is down; a server is skipped after "
+            text += f"{bound_s:.0f} s without a response"
         if not awaited and not self._read():
             missing = ", ".join([*self._left_out(), *self._never_came()]) or "web servers"
-            text = f"no server could be read; waits for {missing}: start them"
+            text = f"no server could be read; waiting for {missing}: start them"
         elif self._never_came():
-            text += f"; not here: {', '.join(self._never_came())}"
-        return [Log("info", f"{text}. Ctrl-C ends the rebuild and changes nothing")]
+            text += f"; not connected: {', '.join(self._never_came())}"
+        return [Log("info", f"{text}. Ctrl-C cancels the rebuild without changing anything")]
 
     def _standing(self, source: _Source, now: float) -> str:
         silent_s = now - source.heard_at
         silence = f", silent for {silent_s:.0f} s" if silent_s >= 1 else ""
-        return f"{source.bucket} of {MANIFEST_BUCKETS} parts{silence}"
+        return f"{source.bucket} of {MANIFEST_BUCKETS} buckets read{silence}"
 
     def _left_out(self) -> list[str]:
         return [source.hello.name for source in self._sources.values() if source.absent or source.fault]
@@ -248,12 +248,12 @@ class Rebuild:
         absent = [*self._left_out(), *self._never_came()]
         effects: Effects = [
             Log("info", f"rebuilt from {len(self._read())} servers: {len(self._records)} pages"),
-            Log("warning", "pages that were removed may have returned, and a put that failed or was"),
-            Log("warning", "overtaken may stand in place of the visible one: mend by rm or put"),
+            Log("warning", "pages that were removed may have reappeared: remove them again with `dws rm`"),
+            Log("warning", "a failed or superseded upload may have become visible: put such pages again"),
             Log("warning", _NOT_RECOVERED),
         ]
         if absent:
-            text = f"not read, since absent: {', '.join(absent)}; what only they hold is kept and reported"
+            text = f"servers not read: {', '.join(absent)}; pages stored only there are kept and reported"
             effects.append(Log("warning", text))
         return effects
 

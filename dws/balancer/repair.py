@@ -133,7 +133,7 @@ class Repair:
         left_bytes = sum(group.size_bytes for group in missing)
         lane = self._missing
         pages_s, bytes_s = lane.meter.rates(now)
-        settling = f"{self._settling} is still to be compared" if self._settling else ""
+        settling = f"{self._settling} is still syncing" if self._settling else ""
         why = settling or lane.why or self.shortage.awaiting(now)
         return RepairStatus(
             missing=sum(group.pages for group in missing),
@@ -274,7 +274,7 @@ class Repair:
             wanted = shortage.wanted(entry.copies)
             candidates = [number for number in candidates if spread.mends(staying, wanted, number)]
         if not candidates:
-            lane.why = f"no server may take a copy of {name}, {entry.size:,} bytes"
+            lane.why = f"no server can accept a copy of {name} ({entry.size:,} bytes)"
             return None
         holders = shortage.live(entry.holders)
         reaching = [number for number in candidates if self._pairs.reaches(number, holders)]
@@ -325,7 +325,7 @@ class Repair:
         if job is None or job.target != number:
             return []
         name = self._members.by_number[number].name
-        effects: Effects = [Log("warning", f"repair on {name} failed, to be tried again: {report.text}")]
+        effects: Effects = [Log("warning", f"repair on {name} failed and will be retried: {report.text}")]
         if report.silent and not job.tries and self._pairs.apart(job.source, number):
             # The cause is a partition, not the pages or the server, so retry with other servers at once.
             self._end(job)
@@ -366,7 +366,7 @@ class Repair:
                 self._end(job)
                 self.shortage.look_again(now)
             elif now >= job.until:
-                effects.append(Log("warning", f"repair on {target.name} from {source.name} took too long"))
+                effects.append(Log("warning", f"repair on {target.name} from {source.name} timed out"))
                 self._fail(job, now)
         return effects
 

@@ -171,8 +171,8 @@ class Report:
         beat = load.beat
         spared = parts.garbage.spared.get(server.number, 0)
         notes = [server.unhealthy] if server.unhealthy else []
-        notes += [f"keeps {spared} records that no catalog of this cluster explains"] if spared else []
-        to_move = parts.maintenance.to_move(server)
+        notes += [f"keeps {spared} records that are not in the cluster's catalog"] if spared else []
+        to_move, to_move_bytes = parts.maintenance.to_move(server)
         return ServerStatus(
             number=server.number,
             name=server.name,
@@ -198,8 +198,8 @@ class Report:
             http_endpoint=server.http_endpoint,
             draining=server.draining,
             damaged=beat.damaged if beat else 0,
-            to_move=to_move[0],
-            to_move_bytes=to_move[1],
+            to_move=to_move,
+            to_move_bytes=to_move_bytes,
             paused_s=server.paused_s(now),
             unanswered=parts.health.unanswered_probes(server.number),
             disk_full=server.disk_full,

@@ -71,7 +71,7 @@ class Separation:
 
     def _hindrance(self, away: list[str]) -> str:
         if not self._repair.idle:
-            return "pages with too few copies go first"
+            return "pages with too few copies are repaired first"
         if self._lane.queues:
             return self._lane.why
         more = f" and {len(away) - _NAMED_MAX} more" if len(away) > _NAMED_MAX else ""

@@ -138,7 +138,7 @@ class Shortage:
             return ""
         last = max(self.awaited, key=self._awaited_until)
         left_s = max(0.0, self._awaited_until(last) - now)
-        return f"{self._members.by_number[last].name} may come back, and is awaited for {left_s:.0f} s more"
+        return f"waiting {left_s:.0f} s more for {self._members.by_number[last].name} to come back"
 
     def look_again(self, now: float) -> None:
         self._review_at = now

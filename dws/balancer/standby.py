@@ -215,4 +215,4 @@ class Standby:
 
 def not_leading() -> Error:
     """Return the error for a balancer that is not the leader and does not know which one is."""
-    return Error(TryAgain.code, "this balancer does not lead", 0.1, leader="")
+    return Error(TryAgain.code, "this balancer is not the leader", 0.1, leader="")

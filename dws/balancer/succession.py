@@ -285,7 +285,7 @@ class Succession:
                 return []
             case Housekeeping():
                 return [Compact(answer.revision)] if self.state == LEADING and answer.done else []
-        raise AssertionError(f"nothing is asked for a {type(tag).__name__}")
+        raise AssertionError(f"no response handler for {type(tag).__name__}")
 
     def unanswered(self, tag: Purpose, trouble: str, is_refused: bool, now: float) -> Effects:
         """Handle a failed `Transact` effect. It may still have taken effect, unless `is_refused` is True."""
@@ -296,7 +296,7 @@ class Succession:
             return []
         effects: Effects = []
         if trouble != self._trouble:
-            effects.append(Log("warning", f"the log that balancers share: {trouble}; trying on"))
+            effects.append(Log("warning", f"request to the shared log in etcd failed: {trouble}; retrying"))
             self._trouble = trouble
         if isinstance(tag, Appended):
             assert self._appending is not None
@@ -354,13 +354,12 @@ class Succession:
         if self.state == LEADING:
             if now < self._answers_until:
                 return None
-            return Error(
-                TryAgain.code, self.trouble(now) or "this balancer has just begun to lead", 0.1, leader=""
-            )
+            text = self.trouble(now) or "this balancer has just become the leader and is not ready yet"
+            return Error(TryAgain.code, text, 0.1, leader="")
         leader = self.leader
         if leader is None or self._is_gone or now - self._heard_at >= SILENT_S or leader.id == self._me.id:
-            return Error(TryAgain.code, self.trouble(now) or "no balancer leads yet", 0.1, leader="")
-        return Error(TryAgain.code, f"{leader.endpoint} leads", 0.01, leader=leader.endpoint)
+            return Error(TryAgain.code, self.trouble(now) or "no leader is elected yet", 0.1, leader="")
+        return Error(TryAgain.code, f"the leader is {leader.endpoint}", 0.01, leader=leader.endpoint)
 
     def trouble(self, now: float) -> str:
         """Return the last etcd error if the leader lease is overdue, otherwise ""."""
@@ -425,8 +424,8 @@ class Succession:
         """Handle a missing log in etcd: create it, or fail if this catalog has already followed one."""
         if self._position.digest:
             return self._leave(
-                f"etcd has no log any more, and this catalog has taken in {self._position.number} entries of "
-                "one: etcd's data were lost, or this is another etcd. Nothing was dropped. Start the "
+                f"etcd has no log any more, but this catalog has applied {self._position.number} entries "
+                "from it: etcd lost its data, or this is a different etcd. Nothing was dropped. Start the "
                 "balancer with the newest catalog once with `--peers none`, then again with --peers",
                 error=True,
             )
@@ -462,20 +461,19 @@ class Succession:
                 self._position = Position(founding.log)
                 self._cluster = founding.cluster
                 return []
-            return self._leave("the log does not go back to its beginning: copying the catalog", copy=True)
+            return self._leave("the log in etcd is incomplete: copying the leader's catalog", copy=True)
         if founding.cluster != self._cluster:
             return self._leave(
-                f"etcd has the log of cluster {founding.cluster.hex()}, this catalog is of "
-                f"{self._cluster.hex()}: give each cluster a prefix of its own, as in "
+                f"the log in etcd belongs to cluster {founding.cluster.hex()}, but this catalog belongs to "
+                f"{self._cluster.hex()}: give each cluster its own etcd prefix, as in "
                 "etcd://HOST:2379/PREFIX",
                 error=True,
             )
         if self._position.log and leader and decode_leader(leader[0].value).epoch >= self._epoch:
-            return self._leave("the log was begun anew, from another catalog: copying that", copy=True)
+            return self._leave("the log was recreated from another catalog: copying that catalog", copy=True)
         return self._leave(
-            "this catalog went on without the log that etcd has of its cluster. If it is the one to go on "
-            "with, stop the other balancers and delete the log (`etcdctl del --prefix`); if not, move it "
-            "away",
+            "this catalog has diverged from its cluster's log in etcd. To keep this catalog, stop the other "
+            "balancers and delete the log (`etcdctl del --prefix`). Otherwise, move this catalog away",
             error=True,
         )
 
@@ -578,14 +576,14 @@ class Succession:
         """Return the reason why this leader should step down, or "" if there is none."""
         assert self._appending is not None
         if self._appending.owed_s(now) >= STUCK_S:
-            return "the disk of this balancer's catalog does not answer"
+            return "stepping down as leader: writes to the local catalog are stalled"
         if self._unanswered_since is not None and now - self._unanswered_since >= LOST_S:
-            return "etcd does not answer this leader"
+            return "stepping down as leader: etcd is not responding"
         if self.hears:
             self._heard_servers_at = now
         others = [other.hears for other in self._followers.heard_within(DEAF_S, now)]
         if now - self._heard_servers_at >= DEAF_S and any(others):
-            return f"this leader hears no web server, and another balancer hears {max(others)}"
+            return f"stepping down as leader: no web server is reachable; a standby reaches {max(others)}"
         return ""
 
     def _say(self, now: float) -> Effects:
@@ -605,7 +603,7 @@ class Succession:
         return []
 
     def _deposed(self) -> Effects:
-        return self._leave("another balancer leads")
+        return self._leave("another balancer has become the leader")
 
     def _trim(self, now: float) -> Effects:
         """Delete log entries that all followers have applied or that exceed the retention limit."""

@@ -253,7 +253,8 @@ class Surplus:
     def _step(self, check: _Check, event: str) -> None:
         if (check.state, event) not in TRANSITIONS:
             name = self._members.by_number[check.server].name
-            raise LocalError(f"check {check.serial} of copies on {name}: {event!r} while {check.state}")
+            text = f"replica check {check.serial} on {name}: unexpected {event!r} while {check.state}"
+            raise LocalError(text)
         after = TRANSITIONS[check.state, event]
         if after is not None:
             check.state = after
