@@ -25,12 +25,12 @@ GROUP_BYTES: Final = 256 << 10
 #: The maximum number of entries that are in the log but not yet in the local catalog.
 AHEAD_MAX: Final = 4
 #: etcd itself abandons a write after this long.
-_ANSWER_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 #: The delay before a transaction is sent a second time while the first attempt is still pending.
 _LATE_S: Final = 2.0
 _TRIES_MAX: Final = 2
-_AGAIN_S: Final = 0.05
-_FULL_AGAIN_S: Final = 1.0
+_RETRY_S: Final = 0.05
+_FULL_RETRY_S: Final = 1.0
 
 
 class Appended(Purpose, frozen=True):
@@ -44,7 +44,7 @@ class _Group(Struct):
     value: bytes
 
 
-class Appending:
+class LogWriter:
     """The leader's writer for the shared log. `leader` is this balancer's value of the `leader` key."""
 
     def __init__(self, lane: int, leader: bytes, start: Entry, position: Position) -> None:
@@ -56,34 +56,34 @@ class Appending:
         self._group: _Group | None = None
         self._tries = 0
         """The number of attempts in flight for the current entry."""
-        self._again_at = 0.0
+        self._retry_at = 0.0
         self._ahead = 0
-        self._owed_since = 0.0
+        self._behind_since = 0.0
 
     def add(self, decision: Decision) -> None:
         self._waiting.append((decision, len(encode(decision))))
 
     def taken_in(self, entries: int, now: float) -> None:
         self._ahead -= entries
-        self._owed_since = now
+        self._behind_since = now
 
-    def owed_s(self, now: float) -> float:
+    def stalled_s(self, now: float) -> float:
         """Return how long the local catalog has been behind the log without making progress."""
-        return now - self._owed_since if self._ahead else 0.0
+        return now - self._behind_since if self._ahead else 0.0
 
     def wake_at(self) -> float | None:
-        return self._again_at if self._group is not None and self._tries < _TRIES_MAX else None
+        return self._retry_at if self._group is not None and self._tries < _TRIES_MAX else None
 
     def poll(self, now: float) -> Effects:
         """Send the next log entry if none is in flight, or retry the current entry if a retry is due."""
-        if self._tries == _TRIES_MAX or now < self._again_at:
+        if self._tries == _TRIES_MAX or now < self._retry_at:
             return []
         if self._group is None:
             if not self._waiting or self._ahead >= AHEAD_MAX:
                 return []
             self._group = self._gather()
         self._tries += 1
-        self._again_at = now + _LATE_S
+        self._retry_at = now + _LATE_S
         group = self._group
         number = group.step.position.number
         key = key_of(number)
@@ -92,7 +92,7 @@ class Appending:
             (Put(key, group.value), Put(END, end_at(number))),
             (Read(key),),
         )
-        return [Transact(self._lane, transaction, Appended(number), _ANSWER_S)]
+        return [Transact(self._lane, transaction, Appended(number), _TIMEOUT_S)]
 
     def _gather(self) -> _Group:
         decisions: list[Decision] = []
@@ -118,10 +118,10 @@ class Appending:
                 return None
         self._group = None
         self._tries = 0
-        self._again_at = 0.0
+        self._retry_at = 0.0
         self._position = group.step.position
         if not self._ahead:
-            self._owed_since = now
+            self._behind_since = now
         self._ahead += 1
         return [TakeIn([group.step]), *self.poll(now)]
 
@@ -130,7 +130,7 @@ class Appending:
         if self._group is not None and self._group.step.position.number == number:
             self._tries -= 1
             # Wait before retrying, because a refused connection fails immediately.
-            self._again_at = now + (_FULL_AGAIN_S if is_refused else _AGAIN_S)
+            self._retry_at = now + (_FULL_RETRY_S if is_refused else _RETRY_S)
         return []
 
     def check(self) -> None:

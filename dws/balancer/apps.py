@@ -83,7 +83,7 @@ class AppRegistry:
     def hello(self, hello: AppHello, now: float) -> AppWelcome | Error:
         known = self._processes.get(hello.peer)
         if known is None or known.hello != hello:
-            if fault := _fault(hello):
+            if fault := _validate(hello):
                 return Error(BadRequest.code, f"{hello.name[:200]}: {fault}")
             self._has_changed = True
             if known is not None:
@@ -111,9 +111,9 @@ class AppRegistry:
                 self._watcher.forget(peer)
                 del self._processes[peer]
                 self._has_changed = True
-        self._look(now)
+        self._refresh(now)
 
-    def _look(self, now: float) -> None:
+    def _refresh(self, now: float) -> None:
         """Recompute which processes get requests. This is deferred, as thousands of hellos may come at once.
         """
         if not self._has_changed:
@@ -155,13 +155,13 @@ class AppRegistry:
         assert heard_at is not None
         return heard_at
 
-    def told(self, request: Apps, now: float, reservations: Iterable[str] = ()) -> AppsAre:
+    def routing_table(self, request: Apps, now: float, reservations: Iterable[str] = ()) -> AppsAre:
         """Return all live processes, since drained ones may have requests to finish, and reserved prefixes.
 
         `reservations` holds the names of the pages that reserve prefixes.
         """
         reserved = [reserved_app_prefix(name) for name in nsmallest(APPS_MAX, reservations)]
-        self._look(now)
+        self._refresh(now)
         is_settled = now >= self._settled_at
         if request.table == self._table:
             return AppsAre(self._table, None, is_settled, reserved)
@@ -193,7 +193,7 @@ class AppRegistry:
         return any(process.hello.name == name for process in self._live())
 
     def status(self, now: float) -> list[AppStatus]:
-        self._look(now)
+        self._refresh(now)
         return [self._status(peer, process, now) for peer, process in self._processes.items()]
 
     def _status(self, peer: bytes, process: _Process, now: float) -> AppStatus:
@@ -209,7 +209,7 @@ class AppRegistry:
         )  # fmt: skip
 
 
-def _fault(hello: AppHello) -> str | None:
+def _validate(hello: AppHello) -> str | None:
     """Return why the announced prefix or endpoint is invalid, or None if both are valid."""
     if hello.prefix != "/":
         if not hello.prefix.endswith("/"):

@@ -31,26 +31,26 @@ from dws.balancer.events import (
 from dws.balancer.expiry import Expiry
 from dws.balancer.garbage import Garbage
 from dws.balancer.health import PROBE_TIMEOUT_S, Health, Probe, is_from
-from dws.balancer.hot import Demand, Hot
-from dws.balancer.jobs import Orders
+from dws.balancer.hot import Demand, HotPageTracker
+from dws.balancer.jobs import JobDispatcher
 from dws.balancer.leases import Leases
 from dws.balancer.listing import Listings
 from dws.balancer.load import Loads
-from dws.balancer.lookup import Lookup
+from dws.balancer.lookup import PageLocator
 from dws.balancer.maintenance import Maintenance
 from dws.balancer.membership import Members
-from dws.balancer.pairs import Pairs, Reaching
+from dws.balancer.pairs import Partitions, Reaching
 from dws.balancer.placement import Placement
-from dws.balancer.plausibility import NO_ORDER, WRONG_BUCKET, Plausibility
+from dws.balancer.plausibility import NO_ORDER, WRONG_BUCKET, ReportValidator
 from dws.balancer.rebalance import Rebalancer
 from dws.balancer.rejected_hellos import RejectedHellos
 from dws.balancer.repair import Repair, SecondLook
-from dws.balancer.report import Report
-from dws.balancer.separation import Separation
+from dws.balancer.report import StatusReporter
+from dws.balancer.separation import MisplacedReplicas
 from dws.balancer.server import Server
 from dws.balancer.shortage import HotPages
 from dws.balancer.standby import Warm
-from dws.balancer.surplus import Proof, Surplus
+from dws.balancer.surplus import OverReplicated, Proof
 from dws.balancer.sync import Catching, Reading, Summing, Sync
 from dws.config import Config
 from dws.effects import Answer, Effects, Log
@@ -130,47 +130,47 @@ class Balancer:
         self.catalog = warm.catalog
         self.loads = Loads(config)
         self.members = Members(head, config, now)
-        self.orders = Orders(head, config)
+        self.dispatcher = JobDispatcher(head, config)
         self.sync = Sync(self.catalog, config, warm.shown)
         self.decisions = Decisions(head)
         self.leases = Leases(head, config.lease_s, self.counters)
         self.inherits_leases = head.epoch > 1 and config.lease_s > 0
         """True if an earlier run of the balancer may have granted cache leases."""
-        self.pairs = Pairs(self.members, now)
-        parts = (self.catalog, self.members, self.loads, self.orders, self.pairs)
+        self.partitions = Partitions(self.members, now)
+        parts = (self.catalog, self.members, self.loads, self.dispatcher, self.partitions)
         placement = Placement(*parts, config.copies, rng)
         self.expiry = Expiry(self.catalog, self.members, self.decisions)
         self.batches = Batches(
             self.catalog, self.members, placement, self.decisions, self.expiry, head, config, outcome_of
         )
-        self.garbage = Garbage(self.catalog, self.orders, head, config, self.batches.is_open)
+        self.garbage = Garbage(self.catalog, self.dispatcher, head, config, self.batches.is_open)
         self.repair = Repair(*parts, placement, self.decisions, config, now)
-        shortage = self.repair.shortage
-        self.hot = Hot(self.catalog, self.members, self.loads, self.repair, config, now)
-        self.separation = Separation(self.catalog, self.members, self.repair, now)
-        self.surplus = Surplus(
-            self.catalog, self.members, self.orders, self.pairs, shortage, self.hot, self.decisions, config,
-            now,
+        replicas = self.repair.replicas
+        self.hot = HotPageTracker(self.catalog, self.members, self.loads, self.repair, config, now)
+        self.separation = MisplacedReplicas(self.catalog, self.members, self.repair, now)
+        self.surplus = OverReplicated(
+            self.catalog, self.members, self.dispatcher, self.partitions, replicas, self.hot, self.decisions,
+            config, now,
         )  # fmt: skip
         self.rebalancer = Rebalancer(
-            self.catalog, self.members, self.loads, self.pairs, self.repair, self.surplus, now
+            self.catalog, self.members, self.loads, self.partitions, self.repair, self.surplus, now
         )
         self.maintenance = Maintenance(
-            self.catalog, self.members, shortage, self.decisions, config.copies, placement,
+            self.catalog, self.members, replicas, self.decisions, config.copies, placement,
             self.batches.open_batches, lambda server, now: self._changed([server], now), self._forgotten,
         )  # fmt: skip
-        self.plausibility = Plausibility(self.catalog, self.batches, self.loads, self.counters)
+        self.validator = ReportValidator(self.catalog, self.batches, self.loads, self.counters)
         self.health = Health(config, now)
         self.rejected = RejectedHellos()
-        self.lookup = Lookup(
+        self.lookup = PageLocator(
             self.catalog, self.members, self.loads, self.health, head.epoch, config, self.counters, self.rng,
             self.leases.shown,
         )  # fmt: skip
         self.locate = self.lookup.locate
         self.listings = Listings(self.catalog)
-        self.report = Report(self, head, config, now)
+        self.report = StatusReporter(self, head, config, now)
         self._next_tick = self._wake_at = now
-        self._told: dict[int, str] = {}  # server → last logged state
+        self._logged_states: dict[int, str] = {}  # server → last logged state
         for server in self.members.by_number.values():
             self._add(server)
         self._handlers: dict[type[Any], Callable[[Any, float], Effects]] = {
@@ -187,7 +187,7 @@ class Balancer:
 
     def handle(self, event: Event, now: float) -> Effects:
         effects = self._handlers[type(event)](event, now)
-        effects += self.orders.poll(now)
+        effects += self.dispatcher.poll(now)
         return effects
 
     def wake_at(self) -> float:
@@ -195,7 +195,7 @@ class Balancer:
 
     def hears(self, now: float) -> int:
         """Return the number of web servers whose heartbeats are arriving."""
-        return sum(server.heard == ALIVE and server.incarnation > 0 for server in self.members.by_id.values())
+        return sum(each.liveness == ALIVE and each.incarnation > 0 for each in self.members.by_id.values())
 
     def _client_asked(self, event: ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
@@ -253,7 +253,7 @@ class Balancer:
             return effects
         assert isinstance(message, CopyFailed)
         text = f"{server.name}: {message.text}"
-        silence = self.pairs.silent(server.number, message.source, now) if message.silent else []
+        silence = self.partitions.silent(server.number, message.source, now) if message.silent else []
         if message.job:
             failed = self.repair.copy_failed(server.number, message, now)
         else:
@@ -262,7 +262,7 @@ class Balancer:
             failed += silence + self.batches.servers_changed(now)
         if not failed:
             # Usually a late report: the job has since got another source, or the batch was committed.
-            failed = self.plausibility.refuse(server, NO_ORDER, message.text)
+            failed = self.validator.refuse(server, NO_ORDER, message.text)
         return [Answer(event.token, Pong("balancer", 0, self._head.epoch)), *failed]
 
     def _hello(self, token: int, hello: Hello, now: float) -> Effects:
@@ -272,15 +272,15 @@ class Balancer:
             self.counters[f"hello refused: {refusal.code}"] += 1
             self.rejected.refused(hello, refusal, now)
             refused: Effects = [Answer(token, Error(refusal.code, str(refusal), 1.0))]
-            if self.members.behind is None and self.members.is_proof(hello, refusal):
-                refused += self._renounce(refusal, now)
+            if self.members.behind is None and self.members.proves_outdated(hello, refusal):
+                refused += self._stop_serving(refusal, now)
             return [*refused, Log("error", str(refusal))]
-        self.rejected.let_in(hello.server)
+        self.rejected.accepted(hello.server)
         effects: Effects = []
         unknown = self.members.know(hello)
         if unknown is not None:
             decision = Decision(0, bytes(16), 0, [], [], 0.0, unknown)
-            effects += self.decisions.hand(decision, lambda number, now: [])[1]
+            effects += self.decisions.submit(decision, lambda number, now: [])[1]
             self._add(self.members.by_id[hello.server])
         server = self.members.by_id[hello.server]
         welcome = Welcome(
@@ -290,29 +290,29 @@ class Balancer:
         effects.append(Answer(token, welcome))
         if not self.members.follows(hello):
             return effects
-        new_life = server.incarnation != hello.incarnation
+        restarted = server.incarnation != hello.incarnation
         fresh = self.members.join(server, hello, now)
         if fresh:
             effects.append(Log("info", f"{server.name} joined at {server.pages_endpoint}"))
             effects.append(Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
             self.loads.restarted(server.number, now)
-            self.orders.worker(server.number, server.incarnation)
-            self.pairs.renewed(server.number)
-            if new_life:
+            self.dispatcher.worker(server.number, server.incarnation)
+            self.partitions.renewed(server.number)
+            if restarted:
                 self.surplus.restarted(server.number)
             self.health.watch(server.number, now)
         if fresh or not self.sync.has_begun(server.number):
             effects += self.sync.begin(server)
-        return effects + self.maintenance.greeted(server) + self._changed([server], now)
+        return effects + self.maintenance.record_place(server) + self._changed([server], now)
 
-    def _renounce(self, proof: DwsError, now: float) -> Effects:
+    def _stop_serving(self, proof: DwsError, now: float) -> Effects:
         """Disconnect all servers because the catalog is outdated: they may hold pages that it lacks."""
         effects: Effects = []
-        followers = self.members.renounce(proof)
+        followers = self.members.mark_outdated(proof)
         for server in followers:
             self.sync.stop(server.number)
             self.health.unwatch(server.number)
-            self.orders.worker(server.number, None)
+            self.dispatcher.worker(server.number, None)
             effects.append(Disconnect(server.number))
         return effects + self._changed(followers, now)
 
@@ -325,13 +325,13 @@ class Balancer:
         server, changed = self.members.beat(event.peer, event.incarnation, event.sequence, now)
         effects: Effects = []
         if server is not None:
-            refused = self.plausibility.beat(server, event.beat)
+            refused = self.validator.beat(server, event.beat)
             if refused is not None:
                 return refused + self._changed(changed, now)
             self.loads.beat(server.number, event.beat, now)
             if self.health.beat(server, event.beat, now) and server not in changed:
                 changed.append(server)
-            if server.fill_up(event.beat.disk_full):
+            if server.set_disk_full(event.beat.disk_full):
                 what = "is full: it gets no new pages" if server.disk_full else "has free space again"
                 effects.append(
                     Log("warning" if server.disk_full else "info", f"the disk of {server.name} {what}")
@@ -358,7 +358,7 @@ class Balancer:
             case Reading() if isinstance(answer, ManifestPage):
                 effects, misplaced = self.sync.page(server.number, purpose.comparison, answer, now)
                 if misplaced:
-                    effects += self.plausibility.refuse(server, WRONG_BUCKET, misplaced)
+                    effects += self.validator.refuse(server, WRONG_BUCKET, misplaced)
                 effects += self._holds(server.number, answer.records, now)
                 return self._compared(server, effects, now)
             case Catching() if isinstance(answer, ChangesAre):
@@ -370,7 +370,7 @@ class Balancer:
                 return []
             case HotPages():
                 if isinstance(answer, NodeStatsAre):
-                    self.repair.shortage.heard_hot([*answer.hot, *answer.hot_last], now)
+                    self.repair.replicas.heard_hot([*answer.hot, *answer.hot_last], now)
                 return []
             case Demand():
                 self.hot.heard(server.number, answer.demand if isinstance(answer, NodeStatsAre) else ())
@@ -381,7 +381,7 @@ class Balancer:
             case SecondLook():
                 return []
             case Reaching():
-                found = self.pairs.answered(purpose, answer, now)
+                found = self.partitions.answered(purpose, answer, now)
                 return found + self.batches.servers_changed(now) if found else []
         raise AssertionError(f"no reply handler for {type(purpose).__name__}")
 
@@ -403,9 +403,9 @@ class Balancer:
 
     def _holds(self, number: int, records: list[Record], now: float) -> Effects:
         """Notify the components that a server has reported storing these records."""
-        doubted = self.plausibility.records(self.members.by_number[number], records)
+        warnings = self.validator.records(self.members.by_number[number], records)
         self.repair.stored(number, records, now)
-        return doubted + self.batches.stored(number, records, now)
+        return warnings + self.batches.stored(number, records, now)
 
     def _forgotten(self, number: int) -> None:
         """Cancel the pending deletions on a forgotten server, whose inventory is now empty."""
@@ -430,12 +430,12 @@ class Balancer:
 
     def _link_up(self, event: LinkUp, now: float) -> Effects:
         self.members.link_up(event.server)
-        self.orders.worker(event.server, self.members.by_number[event.server].incarnation)
+        self.dispatcher.worker(event.server, self.members.by_number[event.server].incarnation)
         return []
 
     def _link_down(self, event: LinkDown, now: float) -> Effects:
         # Jobs queued on the PUSH socket are lost. They are sent again when the server reconnects.
-        self.orders.worker(event.server, None)
+        self.dispatcher.worker(event.server, None)
         return self._changed(self.members.link_down(event.server, now), now)
 
     def _tick(self, event: Tick, now: float) -> Effects:
@@ -449,7 +449,7 @@ class Balancer:
         self.loads.settle(now)
         effects = listed + self._changed(self.members.poll(now), now)
         effects += self._show(now) + self.leases.tick(now)
-        effects += self.pairs.tick(now)
+        effects += self.partitions.tick(now)
         effects += self.batches.tick(now)
         effects += self.expiry.tick(event.wall, now)
         for server in self.members.by_id.values():
@@ -473,21 +473,21 @@ class Balancer:
         effects: Effects = []
         self.lookup.states_changed()
         for server in changed:
-            if server.heard == DEAD:
+            if server.liveness == DEAD:
                 self.sync.stop(server.number)
                 self.health.unwatch(server.number)
-                self.orders.worker(server.number, None)
-                self.pairs.renewed(server.number)
+                self.dispatcher.worker(server.number, None)
+                self.partitions.renewed(server.number)
                 effects.append(Disconnect(server.number))
             elif server.incarnation and server.number not in self.health:
                 # A dead server came back without a Hello: its sockets are closed and its inventory is stale.
                 effects.append(Connect(server.number, server.pages_endpoint, server.jobs_endpoint))
                 effects += self.sync.begin(server)
-                self.orders.worker(server.number, server.incarnation)
+                self.dispatcher.worker(server.number, server.incarnation)
                 self.health.watch(server.number, now)
             server.sync(self.sync.is_live(server.number))
-            if self._told.get(server.number) != server.state:
-                self._told[server.number] = server.state
+            if self._logged_states.get(server.number) != server.state:
+                self._logged_states[server.number] = server.state
                 effects += self.leases.states_changed()
                 self.surplus.disturbed(now)
                 why = f": {server.unhealthy}" if server.unhealthy and server.state == SUSPECT else ""
@@ -499,11 +499,11 @@ class Balancer:
     def _add(self, server: Server) -> None:
         self.catalog.add_server(server.number)
         self.loads.add(server.number)
-        self.orders.add_server(server.number)
+        self.dispatcher.add_server(server.number)
         self.sync.add_server(server.number)
 
     def check(self) -> None:
-        for part in (self.decisions, self.leases, self.batches, self.orders, self.sync, self.pairs):
+        for part in (self.decisions, self.leases, self.batches, self.dispatcher, self.sync, self.partitions):
             part.check()
         for work in (self.repair, self.surplus):
             work.check()

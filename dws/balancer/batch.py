@@ -67,8 +67,8 @@ class Batch(Struct):
     opened: int = 0  # the latest decision when the batch was opened
     alive: int = -1  # the latest decision that the client is known to have outlived; -1: use `opened`
     asked: int = 0  # the latest decision when the client was asked to confirm that it waits; 0: never
-    answers: int = 0  # confirmations received from the client
-    answer_until: float = 0.0  # deadline for the next confirmation
+    confirmations: int = 0  # confirmations received from the client
+    confirm_by: float = 0.0  # deadline for the next confirmation
     text: str = ""
     names: list[str] = []
     history: list[str] = []
@@ -84,7 +84,7 @@ class Batch(Struct):
         return itertools.chain(self.pages, self.renewed, self.removes)
 
     @property
-    def is_unanswered(self) -> bool:
+    def is_unconfirmed(self) -> bool:
         """True if the client was asked to confirm that it is still waiting and has not replied yet."""
         return self.asked > self.alive
 
@@ -111,46 +111,46 @@ class Batch(Struct):
         self.state = after
 
 
-def fault_of_names(names: list[str]) -> Error | None:
+def validate_names(names: list[str]) -> Error | None:
     """Return an error for the first invalid page name, or None if all names are valid."""
     for name in names:
-        fault = name_fault(name)
-        if fault:
-            return Error(BadName.code, f"page name {name[:80]!r}: {fault}")
+        error = name_fault(name)
+        if error:
+            return Error(BadName.code, f"page name {name[:80]!r}: {error}")
     return None
 
 
-def fault_of_removal(request: Remove) -> Error | None:
+def validate_removal(request: Remove) -> Error | None:
     """Return an error if a name is invalid, or has two conditions, of which only one could be checked."""
     conditions: dict[str, int] = {}
     for page in request.pages:
         if page.condition != ANY and conditions.setdefault(page.name, page.condition) != page.condition:
             return Error(BadRequest.code, f"page {page.name[:80]!r} is listed with two different conditions")
-    return fault_of_names([page.name for page in request.pages])
+    return validate_names([page.name for page in request.pages])
 
 
-def fault_of_pages(request: Reserve) -> Error | None:
+def validate_pages(request: Reserve) -> Error | None:
     """Return an error if a page of the request has an invalid name, digest, type, size or metadata."""
     names = [page.name for page in request.pages]
     if len(set(names)) != len(names):
         return Error(BadRequest.code, "a batch must not contain the same page name twice")
-    fault = fault_of_names(names)
-    if fault is not None:
-        return fault
+    error = validate_names(names)
+    if error is not None:
+        return error
     for page in request.pages:
         if len(page.digest) not in (0, 32) or not is_content_type(page.content_type):
             text = "the digest must be 32 bytes or empty, and the content type must be printable ASCII"
             return Error(BadRequest.code, f"{page.name}: {text}")
     total = sum(max(0, page.size) for page in request.pages)
-    bound = PAGE_MAX_BYTES if len(names) == 1 else BATCH_MAX_BYTES
-    if total > bound:
-        return Error(OverBound.code, f"batch too large: {total:,} bytes (limit: {bound:,})")
+    limit = PAGE_MAX_BYTES if len(names) == 1 else BATCH_MAX_BYTES
+    if total > limit:
+        return Error(OverBound.code, f"batch too large: {total:,} bytes (limit: {limit:,})")
     if len(names) > 1 and any(page.size < 0 for page in request.pages):
         return Error(BadRequest.code, "a page of unknown size must be the only page in its batch")
-    return _fault_of_extras(request.pages)
+    return _validate_extras(request.pages)
 
 
-def _fault_of_extras(pages: list[PutPage]) -> Error | None:
+def _validate_extras(pages: list[PutPage]) -> Error | None:
     for page in pages:
         if page.packed_extra and not is_extra(page.packed_extra):
             return Error(BadRequest.code, f"{page.name}: extra must be a msgpack map of strings to strings")

@@ -29,8 +29,8 @@ from dws.balancer.batch import (
     VISIBLE,
     Batch,
     conflict_text,
-    fault_of_pages,
-    fault_of_removal,
+    validate_pages,
+    validate_removal,
 )
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
@@ -63,13 +63,13 @@ _REFUSED_NAMES: Final = 3  # conflicting page names kept per failed batch: enoug
 _RETRY_S: Final = 0.1
 #: A client that does not confirm within this time that it is still waiting is considered gone. A running
 #: client polls for the outcome every second.
-_ANSWER_S: Final = 60.0
+_CONFIRM_TIMEOUT_S: Final = 60.0
 #: Prevents starvation: after this many confirmations were overtaken by other writes, a batch gets priority.
 #: Competing writes then wait up to _PRIORITY_S for its next confirmation.
-_ANSWERS_MAX: Final = 8
-_TURN_S: Final = 1.0
+_CONFIRMATIONS_MAX: Final = 8
+_PRIORITY_S: Final = 1.0
 #: (copies seen, timeout) for a request that waits for the final outcome, however long the write takes.
-_THE_END: Final = (1 << 30, inf)
+_UNTIL_FINAL: Final = (1 << 30, inf)
 
 
 class Batches:
@@ -98,9 +98,9 @@ class Batches:
         self._batches: dict[bytes, Batch] = {}
         self._by_version: dict[int, Batch] = {}
         self._names_bytes = 0  # approximate memory used by all open batches
-        self._turn: Batch | None = None
-        self._turn_until = 0.0
-        self._in_line: dict[int, Batch] = {}  # ready to commit, but waiting for the batch that has priority
+        self._priority: Batch | None = None
+        self._priority_until = 0.0
+        self._deferred: dict[int, Batch] = {}  # ready to commit, but waiting for the batch that has priority
         # page → record in the latest pending change of its expiry time
         self._renewing: dict[str, Record] = {}
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
@@ -116,7 +116,7 @@ class Batches:
         ended = self._ended(request.batch)
         if ended is not None:
             return self._reserve_ended(request, ended)
-        fault = self._fault_of(request)
+        fault = self._validate(request)
         if fault is not None:
             return fault
         copies = request.copies or self._config.copies
@@ -160,20 +160,20 @@ class Batches:
             answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
             if answered > batch.alive:
                 batch.alive = answered
-                batch.answers += 1
+                batch.confirmations += 1
         if batch.asked or batch.renewed or batch.full:
             self._review(batch, now)
-        self._tell(batch)
+        self._notify(batch)
         return self._collect()
 
     def abort(self, token: int, request: Abort, now: float) -> Effects:
         batch = self._batches.get(request.batch)
         if batch is None:
             return self._collect(Answer(token, self._ended(request.batch) or self._refuse(request.batch)))
-        batch.waiters.append((token, *_THE_END))
+        batch.waiters.append((token, *_UNTIL_FINAL))
         if batch.state == OPEN:
             stored = len(self._placement.holders(batch))
-            why = self._placement.hindrance(batch)
+            why = self._placement.partition_hint(batch)
             batch.text = f"{stored} of {batch.copies} copies were stored when the client aborted{why}"
             self._end(batch, "abort")
         return self._collect()
@@ -181,13 +181,13 @@ class Batches:
     def remove(self, token: int, request: Remove, now: float) -> Effects:
         batch = self._batches.get(request.batch)
         if batch is not None:
-            batch.waiters.append((token, *_THE_END))
+            batch.waiters.append((token, *_UNTIL_FINAL))
             self._review(batch, now)
             return self._collect()
         refusal: Outcome | Error | None = self._ended(request.batch)
         if refusal is None and request.epoch != self._head.epoch:
             refusal = self._stale()
-        refusal = refusal or fault_of_removal(request) or self._members.doubt()
+        refusal = refusal or validate_removal(request) or self._members.unverified_error()
         if refusal is not None:
             return self._collect(Answer(token, refusal))
         names = list(dict.fromkeys(page.name for page in request.pages))
@@ -196,7 +196,7 @@ class Batches:
         batch = Batch(request.batch, self._next_version(), {}, conditions, names, 0, deadline)
         # The request may have been delayed, so it only proves that the client outlived the decision it cites.
         batch.alive = min(request.decision, self._decisions.handed)
-        batch.waiters.append((token, *_THE_END))
+        batch.waiters.append((token, *_UNTIL_FINAL))
         self._open(batch)
         self._review(batch, now)
         return self._collect()
@@ -261,17 +261,17 @@ class Batches:
         return self._collect()
 
     def tick(self, now: float) -> Effects:
-        in_line, self._in_line = self._in_line, {}
-        for batch in in_line.values():
+        deferred, self._deferred = self._deferred, {}
+        for batch in deferred.values():
             self._review(batch, now)
         for batch in list(self._batches.values()):
-            if batch.state == OPEN and batch.is_unanswered and now >= min(batch.answer_until, batch.deadline):
+            if batch.state == OPEN and batch.is_unconfirmed and now >= min(batch.confirm_by, batch.deadline):
                 batch.text = "a newer write changed these pages, and the client did not confirm this batch"
                 self._end(batch, "client gone")
                 continue
             if batch.state == OPEN and now >= batch.deadline:
                 stored = len(self._placement.holders(batch))
-                why = self._placement.hindrance(batch)
+                why = self._placement.partition_hint(batch)
                 batch.text = f"{stored} of {batch.copies} copies were stored by the deadline{why}"
                 self._end(batch, "deadline")
                 continue
@@ -320,10 +320,10 @@ class Batches:
             return
         if len(holders) < batch.copies and batch.pages:
             self._placement.order_copies(batch, holders, self._decisions.durable, now)
-            self._tell(batch)
+            self._notify(batch)
         else:
             self._decide(batch, now)
-            self._tell(batch)
+            self._notify(batch)
 
     def _decide(self, batch: Batch, now: float) -> None:
         failing = self._failing(batch.conditions, visible_only=False)
@@ -337,18 +337,18 @@ class Batches:
             else:
                 self._end(batch, "condition fails")
             return
-        expires = self._expiry.end_after(batch.keep_s, now) if batch.keep_s else 0
+        expires = self._expiry.expiry_after(batch.keep_s, now) if batch.keep_s else 0
         batch.renewed = self._renewed(batch, expires)
         if batch.renewed and not batch.pages and not batch.is_awaited:
             # Wait for an Await. A Reserve alone must change nothing, as it may arrive after its client quit.
             return
-        if not batch.removes and self._gives_way(batch, now):
-            self._in_line[batch.version] = batch
+        if not batch.removes and self._must_yield(batch, now):
+            self._deferred[batch.version] = batch
             return
         if self._decisions.decided_since(batch.changes, batch.alive):
-            self._ask(batch, now)
+            self._request_confirmation(batch, now)
             return
-        self._hand(batch, expires, now)
+        self._submit(batch, expires, now)
 
     def _renewed(self, batch: Batch, expires: int) -> dict[str, Record]:
         """Return new records for skipped pages whose expiry changes. The batch's conditions must hold."""
@@ -356,11 +356,11 @@ class Batches:
         for page in batch.skipped:
             name, wanted = page.name, page.expires or expires
             unwritten = self._renewing.get(name)
-            if wanted != (unwritten.expires if unwritten else self._catalog.ends.by_name.get(name, 0)):
+            if wanted != (unwritten.expires if unwritten else self._catalog.expiries.by_name.get(name, 0)):
                 renewed[name] = replace(self._catalog.pages[name].record(name), expires=wanted)
         return renewed
 
-    def _hand(self, batch: Batch, expires: int, now: float) -> None:
+    def _submit(self, batch: Batch, expires: int, now: float) -> None:
         """Submit the batch's decision for writing. `expires` applies to pages without their own expiry."""
         batch.step("enough copies")
         memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
@@ -373,27 +373,27 @@ class Batches:
         puts = [*batch.records.values(), *batch.renewed.values()]
         decision = Decision(0, batch.id, batch.version, puts, batch.removes, memory_s)
         done = partial(self._persisted, batch)
-        batch.after, effects = self._decisions.hand(decision, done, batch.conditions)
+        batch.after, effects = self._decisions.submit(decision, done, batch.conditions)
         self._effects += effects
 
-    def _gives_way(self, batch: Batch, now: float) -> bool:
+    def _must_yield(self, batch: Batch, now: float) -> bool:
         """Return True if another batch that changes one of the same pages has priority.
 
         Removals skip this check, because their clients may not support waiting.
         """
-        other = self._turn
-        if other is None or other is batch or other.state != OPEN or now >= self._turn_until:
+        other = self._priority
+        if other is None or other is batch or other.state != OPEN or now >= self._priority_until:
             return False
         return not set(other.changes).isdisjoint(batch.changes)
 
-    def _ask(self, batch: Batch, now: float) -> None:
+    def _request_confirmation(self, batch: Batch, now: float) -> None:
         """Ask the batch's client to confirm that it is still waiting, now or in reply to its next Await."""
-        if not batch.is_unanswered:
-            batch.answer_until = now + _ANSWER_S
+        if not batch.is_unconfirmed:
+            batch.confirm_by = now + _CONFIRM_TIMEOUT_S
         batch.asked = self._decisions.handed
-        if batch.answers >= _ANSWERS_MAX and now >= self._turn_until:
-            self._turn, self._turn_until = batch, now + _TURN_S
-            batch.answers = 0
+        if batch.confirmations >= _CONFIRMATIONS_MAX and now >= self._priority_until:
+            self._priority, self._priority_until = batch, now + _PRIORITY_S
+            batch.confirmations = 0
         waiters, batch.waiters = batch.waiters, []
         outcome = self._outcome(batch)
         self._effects += [Answer(token, outcome) for token, _, _ in waiters]
@@ -412,7 +412,7 @@ class Batches:
         if batch.state != VISIBLE:
             self._remember(batch.id, outcome)
 
-    def _fault_of(self, request: Reserve) -> Error | None:
+    def _validate(self, request: Reserve) -> Error | None:
         if request.epoch != self._head.epoch:
             return self._stale()
         if len(self._batches) >= self._config.open_batches_max:
@@ -422,17 +422,16 @@ class Batches:
             return Error(TryAgain.code, text, _RETRY_S)
         if request.keep_s and not self._expiry.knows_time:
             return Error(TryAgain.code, "the balancer is starting and cannot set expiry times yet", _RETRY_S)
-        return fault_of_pages(request)
+        return validate_pages(request)
 
     def _failing(self, conditions: dict[str, int], visible_only: bool) -> list[str]:
         """Return the names of the pages whose current version is not the required one."""
         failing = []
         for name, wanted in conditions.items():
-            visible = self._catalog.visible(name)
-            version = visible[0] if visible else 0
+            version, _ = self._catalog.visible(name) or (0, b"")
             unwritten = None if visible_only else self._decisions.unwritten(name)
             if unwritten is not None:
-                version = unwritten[1]
+                _, version = unwritten
             if version != wanted:
                 failing.append(name)
         return failing
@@ -444,7 +443,7 @@ class Batches:
             if refusal is not None:
                 return refusal
             # The client is about to upload the data again, which may take a long time.
-            batch.answer_until = batch.deadline
+            batch.confirm_by = batch.deadline
         skip = [index for index, page in enumerate(request.pages) if page.name not in batch.pages]
         return self._reserved(batch, request, skip, now)
 
@@ -458,7 +457,7 @@ class Batches:
     def _reserved(self, batch: Batch, request: Reserve, skip: list[int], now: float) -> Reserved:
         primary = self._members.by_number[batch.targets[0]].ref() if batch.targets else None
         left_s = max(0.0, batch.deadline - now)
-        backups = self._placement.bring(batch, now) if request.direct else []
+        backups = self._placement.direct_backups(batch, now) if request.direct else []
         absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
         return Reserved(
             self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
@@ -470,7 +469,7 @@ class Batches:
         stored = batch.copies if batch.state == VISIBLE else len(holders)
         state = OPEN if batch.state in (DECIDING, DOOMED) else batch.state
         lost = batch.state == OPEN and self._placement.is_lost(batch)
-        asked = batch.asked if batch.state == OPEN and batch.is_unanswered else 0
+        asked = batch.asked if batch.state == OPEN and batch.is_unconfirmed else 0
         copying = batch.state == OPEN and self._placement.is_copying(batch, holders)
         return Outcome(
             state, batch.version, stored, batch.copies, lost, batch.text, batch.names, asked, copying
@@ -495,7 +494,7 @@ class Batches:
         if len(self._refused) > _REFUSED_MAX:
             self._refused.popitem(last=False)
 
-    def _tell(self, batch: Batch) -> None:
+    def _notify(self, batch: Batch) -> None:
         """Reply to waiting clients if more replicas have been stored or the primary server is lost."""
         if not batch.waiters or batch.state not in (OPEN, DECIDING, DOOMED):
             return

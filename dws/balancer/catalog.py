@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush
 from itertools import islice
 
-from dws.balancer.entries import Entry, Pages, pack, regroup, unpack_head, unpack_page
-from dws.balancer.groups import Group, GroupKey, Groups
-from dws.balancer.order import Order
+from dws.balancer.entries import PageEntry, Pages, pack, regroup, unpack_head, unpack_page
+from dws.balancer.groups import GroupKey, PlacementGroup, PlacementGroups
+from dws.balancer.order import NameIndex
 from dws.limits import MANIFEST_BUCKETS
 from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX, bucket_of, page_key, record_hash
@@ -23,10 +23,10 @@ _MASK_64 = (1 << 64) - 1
 #: Stands in for the result of unpack_page when a page is not in the catalog. No real version is 0.
 _NO_PAGE = (0, 0, b"", 0, 0, 0, 0)
 #: A pending move of pages between groups: (old group, new group, page slots, page sizes).
-_Move = tuple[Group, Group, list[int], list[int]]
+_Move = tuple[PlacementGroup, PlacementGroup, list[int], list[int]]
 
 
-class Picture:
+class Inventory:
     """The balancer's view of one server's disk: checksums, a record count and the records that do not count.
 
     `strays` maps (name, version) to the time when the record was found not to be a valid replica, oldest
@@ -48,12 +48,12 @@ class Picture:
         self.count += 1
 
 
-class _Joining:
+class _BulkMove:
     """Collects the pages that gained a replica on one server, and moves them to their new groups in bulk."""
 
     __slots__ = ("_groups", "_moves", "_server")
 
-    def __init__(self, groups: Groups, server: int) -> None:
+    def __init__(self, groups: PlacementGroups, server: int) -> None:
         self._groups = groups
         self._server = server
         self._moves: dict[int, _Move] = {}
@@ -62,7 +62,7 @@ class _Joining:
         """Queue a page's move and return its new group number, or None if the server already had it."""
         move = self._moves.get(number)
         if move is None:
-            move = self._moves[number] = self._joined(self._groups.numbered[number])
+            move = self._moves[number] = self._new_move(self._groups.numbered[number])
         old, new, slots, sizes = move
         if old is new:
             return None
@@ -70,7 +70,7 @@ class _Joining:
         sizes.append(size)
         return new.number
 
-    def _joined(self, group: Group) -> _Move:
+    def _new_move(self, group: PlacementGroup) -> _Move:
         if self._server in group.holders:
             return group, group, [], []
         joined = self._groups.of(group.copies, tuple(sorted((*group.holders, self._server))))
@@ -83,7 +83,7 @@ class _Joining:
                 self._groups.move(slots, sum(sizes), old, new)
 
 
-class Ends:
+class ExpiryIndex:
     """An index of page expiry times, earliest first. Pages that never expire use no memory here."""
 
     def __init__(self) -> None:
@@ -125,16 +125,16 @@ class Catalog:
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.packed: dict[str, bytes] = {}
         """Name → page, packed as described in entries.py. Lookups read this directly."""
-        self.groups = Groups()
+        self.groups = PlacementGroups()
         """All pages, grouped by the servers that store them. Used to count replicas."""
-        self.pages: Mapping[str, Entry] = Pages(self.packed, self.groups.numbered)
+        self.pages: Mapping[str, PageEntry] = Pages(self.packed, self.groups.numbered)
         """An unpacked view of `packed`, for all code except lookups."""
-        self.pictures: dict[int, Picture] = {}
-        self.ends = Ends()
+        self.pictures: dict[int, Inventory] = {}
+        self.expiries = ExpiryIndex()
         self.reservations: set[str] = set()
         """The pages that reserve app prefixes. Listing them instead would force all names to be sorted."""
         self.bytes_visible = 0
-        self._order: Order | None = None
+        self._order: NameIndex | None = None
         for record in records:
             self._insert(record.name, record, ())
 
@@ -143,8 +143,8 @@ class Catalog:
         name = self._retire(record.name, now) or record.name
         holding = []
         for server in holders:
-            picture = self.pictures.get(server)
-            if picture is not None and picture.strays.pop((name, record.version), None) is not None:
+            inventory = self.pictures.get(server)
+            if inventory is not None and inventory.strays.pop((name, record.version), None) is not None:
                 holding.append(server)
         self._insert(name, record, tuple(sorted(holding)))
 
@@ -153,7 +153,7 @@ class Catalog:
         version, _, _, _, number, _, slot = unpack_page(self.packed[record.name])
         assert version == record.version
         self.packed[record.name] = pack(record, number, slot)
-        self.ends.note(record.name, record.expires)
+        self.expiries.note(record.name, record.expires)
 
     def hide(self, name: str, now: float) -> bool:
         """Remove a page from the catalog. Return False if it did not exist."""
@@ -174,7 +174,7 @@ class Catalog:
         if name.startswith(RESERVATIONS_PREFIX):
             self.reservations.add(name)
         if record.expires:
-            self.ends.note(name, record.expires)
+            self.expiries.note(name, record.expires)
         if self._order is not None and (is_new or not self._order.is_complete):
             self._order.note(name, is_new)
 
@@ -192,8 +192,8 @@ class Catalog:
         for server in group.holders:
             self.pictures[server].strays[(name, version)] = now
         self.bytes_visible -= size
-        if name in self.ends.by_name:
-            self.ends.note(name, 0)
+        if name in self.expiries.by_name:
+            self.expiries.note(name, 0)
         return name
 
     def visible(self, name: str) -> tuple[int, bytes] | None:
@@ -221,11 +221,11 @@ class Catalog:
 
         This is a bulk operation because a balancer loads millions of records when it starts.
         """
-        picture, pages = self.pictures[server], self.packed
-        strays, disowned, sums = picture.strays, picture.disowned, picture.sums
-        known = picture.count
-        joining = _Joining(self.groups, server)
-        join = joining.take
+        inventory, pages = self.pictures[server], self.packed
+        strays, disowned, sums = inventory.strays, inventory.disowned, inventory.sums
+        known = inventory.count
+        moves = _BulkMove(self.groups, server)
+        move = moves.take
         for record in records:
             name, version = record.name, record.version
             if strays and (name, version) in strays:
@@ -238,16 +238,16 @@ class Catalog:
                 strays[name, version] = now
                 known_hash = record_hash(page_key(name), version)
             else:
-                joined = join(number, slot, size)
+                joined = move(number, slot, size)
                 if joined is None:
                     continue
                 known_hash = known_hash or record_hash(page_key(name), version)
                 pages[name] = regroup(packed, joined, known_hash)
-            picture.count += 1
+            inventory.count += 1
             bucket = bucket_of(version)
             sums[bucket] = (sums[bucket] + known_hash) & _MASK_64
-        joining.end()
-        return picture.count - known
+        moves.end()
+        return inventory.count - known
 
     def release(self, server: int, name: str, version: int) -> bool:
         """Record that a server no longer stores this record. Return False if that was already known."""
@@ -255,19 +255,19 @@ class Catalog:
 
     def release_all(self, server: int, copies: Iterable[tuple[str, int]]) -> int:
         """Record that a server no longer stores these records, and return how many were removed."""
-        picture = self.pictures[server]
-        strays, sums = picture.strays, picture.sums
-        known = picture.count
+        inventory = self.pictures[server]
+        strays, sums = inventory.strays, inventory.sums
+        known = inventory.count
         for name, version in copies:
             # Most are deleted garbage. A record is never both a stray and a replica.
             if strays.pop((name, version), None) is None:
                 if not self._is_copy(server, name, version):
                     continue
                 self._take_from(server, name)
-            picture.count -= 1
+            inventory.count -= 1
             bucket = bucket_of(version)
             sums[bucket] = (sums[bucket] - record_hash(page_key(name), version)) & _MASK_64
-        return known - picture.count
+        return known - inventory.count
 
     def holds(self, server: int, name: str, version: int) -> bool:
         return self._is_copy(server, name, version) or (name, version) in self.pictures[server].strays
@@ -287,17 +287,17 @@ class Catalog:
         self.pictures[server].strays[(name, version)] = now
         self._take_from(server, name)
 
-    def drop_over(self, server: int, name: str, version: int) -> None:
+    def clear_disowned(self, server: int, name: str, version: int) -> None:
         """Let a disowned replica count again if it is reported. Call this once its delete job has ended."""
         self.pictures[server].disowned.discard((name, version))
 
     def add_server(self, server: int) -> None:
-        self.pictures.setdefault(server, Picture())
+        self.pictures.setdefault(server, Inventory())
 
     def forget(self, server: int, limit: int) -> bool:
         """Remove a forgotten server from up to `limit` pages. Return True when no pages are left."""
-        self.pictures[server] = Picture()
-        for key in [key for key in self.groups if server in key[1]]:
+        self.pictures[server] = Inventory()
+        for key in [key for key in self.groups if server in key.holders]:
             for name in list(islice(self.groups.names(key), limit)):
                 self._take_from(server, name)
                 limit -= 1
@@ -320,7 +320,7 @@ class Catalog:
 
     def _records_of(self, server: int) -> Iterator[tuple[str, int]]:
         for key in self.groups:
-            if server in key[1]:
+            if server in key.holders:
                 for name in self.groups.names(key):
                     yield name, unpack_head(self.packed[name])[0]
         yield from list(self.pictures[server].strays)
@@ -337,7 +337,7 @@ class Catalog:
     def order_names(self) -> bool:
         """Do one step of sorting the page names for listings. Return True if the index is up to date."""
         if self._order is None:
-            self._order = Order(self.packed, self.groups)
+            self._order = NameIndex(self.packed, self.groups)
         return self._order.work()
 
     def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
@@ -354,21 +354,21 @@ class Catalog:
 
     def check(self) -> None:
         """Assert that the catalog is consistent. This scans every page, so use it only in tests."""
-        pictures = {server: Picture() for server in self.pictures}
+        pictures = {server: Inventory() for server in self.pictures}
         for name, entry in self.pages.items():
             assert list(entry.holders) == sorted(set(entry.holders))
             for server in entry.holders:
                 assert (name, entry.version) not in self.pictures[server].strays
                 assert (name, entry.version) not in self.pictures[server].disowned
                 pictures[server].account(name, entry.version)
-        for server, picture in self.pictures.items():
-            for name, version in picture.strays:
+        for server, inventory in self.pictures.items():
+            for name, version in inventory.strays:
                 pictures[server].account(name, version)
-            assert pictures[server].sums == picture.sums
-            assert pictures[server].count == picture.count
+            assert pictures[server].sums == inventory.sums
+            assert pictures[server].count == inventory.count
         self.groups.check()
-        self.ends.check()
-        assert self.ends.by_name == {name: each.expires for name, each in self.pages.items() if each.expires}
+        self.expiries.check()
+        assert self.expiries.by_name == {name: e.expires for name, e in self.pages.items() if e.expires}
         if self._order is not None:
             self._order.check()
         kept = {name: name for name in self.packed}

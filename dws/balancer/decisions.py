@@ -35,7 +35,7 @@ class Decisions:
         self._last: dict[str, tuple[int, int]] = {}
         """Page name → (decision, version) of its latest pending or remembered decision."""
 
-    def hand(
+    def submit(
         self, decision: Decision, done: Done, conditions: Mapping[str, int] = _NO_CONDITIONS
     ) -> tuple[int, Effects]:
         """Number a decision and submit it for writing. Return its number and the effects.

@@ -24,7 +24,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from dws.balancer.groups import Group
+from dws.balancer.groups import PlacementGroup
 from dws.messages import Record, encode
 
 _HEAD: Final = Layout("<QQ32sBIQI")
@@ -51,7 +51,7 @@ class _Rest(Struct, array_like=True, gc=False):
 _decode_rest = msgspec.msgpack.Decoder(_Rest).decode
 
 
-class Entry(Struct, gc=False):
+class PageEntry(Struct, gc=False):
     """A snapshot of a visible page's metadata.
 
     `copies` is the requested replica count, or 0 for the cluster default. `holders` lists the numbers of the
@@ -95,14 +95,14 @@ def regroup(packed: bytes, group: int, known_hash: int) -> bytes:
     return b"".join((packed[:_MOVED_AT], _MOVED.pack(group, known_hash), packed[_MOVED_END:]))
 
 
-class Pages(Mapping[str, Entry]):
+class Pages(Mapping[str, PageEntry]):
     """A read-only mapping that unpacks pages on access. Returned entries do not reflect later changes."""
 
-    def __init__(self, packed: Mapping[str, bytes], groups: Mapping[int, Group]) -> None:
+    def __init__(self, packed: Mapping[str, bytes], groups: Mapping[int, PlacementGroup]) -> None:
         self._packed = packed
         self._groups = groups
 
-    def __getitem__(self, name: str) -> Entry:
+    def __getitem__(self, name: str) -> PageEntry:
         packed = self._packed[name]
         version, size, digest, list_bytes, number = unpack_head(packed)
         batch_at = HEAD_BYTES + list_bytes
@@ -110,7 +110,7 @@ class Pages(Mapping[str, Entry]):
         list_digest, batch = packed[HEAD_BYTES:batch_at], packed[batch_at:rest_at]
         rest = _decode_rest(packed[rest_at:])
         group = self._groups[number]
-        return Entry(
+        return PageEntry(
             version, size, digest, list_digest, batch, rest.content_type, rest.modified, rest.format,
             group.copies, group.holders, rest.expires, rest.packed_extra,
         )  # fmt: skip

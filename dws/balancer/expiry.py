@@ -36,7 +36,7 @@ class Expiry:
     def knows_time(self) -> bool:
         return self._offset_s is not None
 
-    def end_after(self, keep_s: float, now: float) -> int:
+    def expiry_after(self, keep_s: float, now: float) -> int:
         """Return the Unix time `keep_s` seconds from now. `knows_time` must be True."""
         assert self._offset_s is not None
         return min(TIME_MAX, ceil(now + self._offset_s + keep_s))
@@ -50,7 +50,7 @@ class Expiry:
     def _set_clock(self, wall: float, now: float) -> Effects:
         jump_s = 0.0 if self._offset_s is None else wall - now - self._offset_s
         self._offset_s = wall - now
-        if jump_s <= _JUMP_S or not self._catalog.ends.by_name:
+        if jump_s <= _JUMP_S or not self._catalog.expiries.by_name:
             return []
         self._held_until = max(self._held_until, now + min(jump_s, HOLD_MAX_S))
         text = f"the clock jumped ahead by {jump_s:,.0f} s; in case it is wrong, no page expires"
@@ -59,14 +59,14 @@ class Expiry:
     def _remove_due(self, wall: float, now: float) -> Effects:
         if now < self._held_until or self._last > self._decisions.durable:
             return []
-        if self._members.behind is not None or self._members.doubt() is not None:
+        if self._members.behind is not None or self._members.unverified_error() is not None:
             return []
-        due = self._catalog.ends.due(wall, BATCH_MAX_PAGES)
+        due = self._catalog.expiries.due(wall, BATCH_MAX_PAGES)
         names = [name for name in due if self._decisions.unwritten(name) is None]
         if not names:
             return []
         decision = Decision(0, bytes(16), 0, [], names, 0.0)
-        self._last, effects = self._decisions.hand(decision, partial(self._persisted, names))
+        self._last, effects = self._decisions.submit(decision, partial(self._persisted, names))
         return effects
 
     def _persisted(self, names: list[str], number: int, now: float) -> Effects:

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.log import Standing, decode_standing
+from dws.balancer.log import Standing, decode_follower_status
 from dws.errors import Refused, TryAgain
 from dws.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
 from dws.stores.shared_log import Item
@@ -24,7 +24,7 @@ _ASK_AGAIN_S: Final = 0.3
 class _Follower(Struct):
     """A tracked follower. It is kept after being forgotten, to handle late reads and repeated requests."""
 
-    standing: Standing
+    status: Standing
     revision: int
     heard_at: float
     is_given_up: bool = False
@@ -36,33 +36,33 @@ class Followers:
         self._leader = leader
         self._by_key: dict[str, _Follower] = {}
 
-    def read(self, standings: Sequence[Item], now: float) -> None:
+    def read(self, records: Sequence[Item], now: float) -> None:
         """Update the followers from all status records in etcd, excluding the leader's own."""
-        for item in standings:
+        for item in records:
             known = self._by_key.get(item.key)
             if known is None or known.revision != item.revision:
-                self._by_key[item.key] = _Follower(decode_standing(item.value), item.revision, now)
-        for key in self._by_key.keys() - {item.key for item in standings}:
+                self._by_key[item.key] = _Follower(decode_follower_status(item.value), item.revision, now)
+        for key in self._by_key.keys() - {item.key for item in records}:
             self._by_key[key].is_forgotten = self._by_key[key].is_given_up
 
     def heard_within(self, age_s: float, now: float) -> list[Standing]:
-        return [each.standing for each in self._by_key.values() if now - each.heard_at < age_s]
+        return [each.status for each in self._by_key.values() if now - each.heard_at < age_s]
 
     def status(self, last_entry: int, now: float) -> list[BalancerStatus]:
-        told = [
+        statuses = [
             BalancerStatus(
-                each.standing.name, each.standing.endpoint,
+                each.status.name, each.status.endpoint,
                 FOLLOWING if now - each.heard_at < AWAY_S else AWAY,
-                max(0, last_entry - each.standing.number), max(0.0, now - each.heard_at),
+                max(0, last_entry - each.status.number), max(0.0, now - each.heard_at),
             )
             for each in self._by_key.values()
             if not each.is_forgotten
         ]  # fmt: skip
-        return sorted(told, key=lambda each: each.name)
+        return sorted(statuses, key=lambda each: each.name)
 
     def forget(self, name: str, now: float) -> Maintained | Error | None:
         """Forget the offline balancers with this name or endpoint. Return None if no balancer matches."""
-        meant = [each for each in self._by_key.values() if _is_called(each.standing, name)]
+        meant = [each for each in self._by_key.values() if _is_called(each.status, name)]
         if not meant and not _is_called(self._leader, name):
             return None
         away = [each for each in meant if now - each.heard_at >= AWAY_S]
@@ -73,7 +73,7 @@ class Followers:
             each.is_given_up = True
         if not all(each.is_forgotten for each in away):
             return Error(TryAgain.code, f"balancer {name} is still being removed from etcd", _ASK_AGAIN_S)
-        return Maintained(0, away[0].standing.name, "forgotten", False, 0, 0)
+        return Maintained(0, away[0].status.name, "forgotten", False, 0, 0)
 
     def trim(self, now: float) -> list[str]:
         """Drop followers that have been offline for FORGET_S, and return the etcd keys to delete."""

@@ -74,7 +74,7 @@ _HEAD_BYTES: Final = 500
 RELAYED_S: Final = 10.0
 
 
-class Passed(Struct, frozen=True):
+class PendingRelay(Struct, frozen=True):
     """A request that is being forwarded to the leader. `leader` is the leader's client endpoint."""
 
     leader: str
@@ -90,20 +90,20 @@ class Relays:
     """
 
     def __init__(self) -> None:
-        self._on_the_way_bytes = 0
+        self._in_flight_bytes = 0
 
-    def begin(self, relay: Relay, leader: str) -> Passed | Error:
+    def begin(self, relay: Relay, leader: str) -> PendingRelay | Error:
         """Admit a request for forwarding, or return an error. If admitted, call `end` within `within_s`."""
         size_bytes = len(relay.request) + _HEAD_BYTES
-        if self._on_the_way_bytes + size_bytes > RELAYED_BYTES:
+        if self._in_flight_bytes + size_bytes > RELAYED_BYTES:
             text = f"too many requests are being forwarded to the leader (limit: {RELAYED_BYTES >> 20} MiB)"
             return Error(TryAgain.code, text, 0.1)
-        self._on_the_way_bytes += size_bytes
-        return Passed(leader, size_bytes, min(relay.within_s, RELAYED_S))
+        self._in_flight_bytes += size_bytes
+        return PendingRelay(leader, size_bytes, min(relay.within_s, RELAYED_S))
 
-    def end(self, passed: Passed, body: Any) -> bytes:
+    def end(self, passed: PendingRelay, body: Any) -> bytes:
         """Finish a forwarded request and return the client's reply. `body` is None after a timeout."""
-        self._on_the_way_bytes -= passed.size_bytes
+        self._in_flight_bytes -= passed.size_bytes
         try:
             answer = None if body is None else messages.decode_server_reply(body)
         except messages.MalformedMessage:
@@ -129,7 +129,7 @@ class PassOn(Effect):
     """Send `body` to the leader's server port, and call `relayed` with the reply or after the timeout."""
 
     body: bytes
-    passed: Passed
+    passed: PendingRelay
     peer: Any
     header: bytes
 
@@ -175,7 +175,7 @@ class Front:
         message = self._client_request(body)
         if type(message) is Relay:
             relay, message = message, self._unwrap(message, user)
-            if type(message) is Passed:
+            if type(message) is PendingRelay:
                 return PassOn(encode(Relayed(relay.request, user)), message, peer, frame[:HEADER_BYTES])
         return self._serve(CLIENTS, peer, frame, message, user, now)
 
@@ -245,7 +245,7 @@ class Front:
         if not isinstance(self.machine, Balancer):
             return None
         if type(message) is Apps:
-            return self.apps.told(message, now, self.machine.catalog.reservations)
+            return self.apps.routing_table(message, now, self.machine.catalog.reservations)
         if not isinstance(message, Drain | Resume | Forget):
             return None
         # Apps and balancers can have any name. A web server with the same name takes precedence.
@@ -276,12 +276,12 @@ class Front:
             case Relayed():
                 request = self._client_request(message.request)
                 return self._serve(_RELAYED, peer, frame, request, message.user, now)
-            case Hello() if self._is_out_of_touch():
+            case Hello() if self._may_be_deposed():
                 # A Hello from a server that follows a newer leader would mark this catalog as outdated.
                 return None
         return self._defer(SERVERS, peer, frame, message)
 
-    def _is_out_of_touch(self) -> bool:
+    def _may_be_deposed(self) -> bool:
         """Return True if another balancer may have taken over from this leader."""
         return isinstance(self.machine, Balancer) and bool(self.log_refusal and self.log_refusal())
 

@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.groups import Group, GroupKey
-from dws.balancer.spread import Spread
+from dws.balancer.groups import GroupKey, PlacementGroup
+from dws.balancer.spread import FailureDomains
 from dws.limits import KIB
 
 #: The storage overhead assumed for each page.
@@ -21,7 +21,8 @@ _SHARED_BYTES: Final = 64 * KIB
 #: The maximum number of transfers in one plan. The rest is left to the next plan.
 _TRANSFERS_MAX: Final = 1_000
 
-Fullness = dict[int, float]
+Utilization = dict[int, float]
+_Groups = Mapping[GroupKey, PlacementGroup]
 
 
 class Transfer(Struct):
@@ -36,7 +37,7 @@ def weight(pages: int, size_bytes: int) -> int:
     return size_bytes + pages * PAGE_BYTES
 
 
-def stored(groups: Mapping[GroupKey, Group], counting: Collection[int]) -> Fullness:
+def stored(groups: _Groups, counting: Collection[int]) -> Utilization:
     """Return the weighted bytes stored on each of the servers in `counting`."""
     found = dict.fromkeys(counting, 0.0)
     for (_, holders), group in groups.items():
@@ -56,12 +57,12 @@ def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
 
 
 def after_drops(
-    full: Fullness, groups: Mapping[GroupKey, Group], surplus: Mapping[GroupKey, int], spread: Spread
-) -> Fullness:
+    full: Utilization, groups: _Groups, surplus: Mapping[GroupKey, int], domains: FailureDomains
+) -> Utilization:
     """Predict utilization after excess replicas are deleted. `surplus` gives their number per group."""
     left = dict(full)
     for key, count in surplus.items():
-        holders = spread.may_go([number for number in key[1] if number in left])
+        holders = domains.may_drop([number for number in key.holders if number in left])
         group = groups[key]
         to_drop = float(count * weight(group.pages, group.size_bytes))
         while to_drop > 0:
@@ -73,47 +74,44 @@ def after_drops(
 
 
 def fair_shares(
-    servers: Collection[int],
-    groups: Mapping[GroupKey, Group],
-    surplus: Mapping[GroupKey, int],
-    spread: Spread,
-) -> Fullness:
+    servers: Collection[int], groups: _Groups, surplus: Mapping[GroupKey, int], domains: FailureDomains
+) -> Utilization:
     """Return each server's target utilization: the mean, unless failure domains require more or less."""
     pages: Counter[int] = Counter()
     for key, group in groups.items():
-        copies = sum(number in servers for number in key[1]) - surplus.get(key, 0)
+        copies = sum(number in servers for number in key.holders) - surplus.get(key, 0)
         if copies > 0:
             pages[copies] += weight(group.pages, group.size_bytes)
-    return spread.shares(list(servers), pages)
+    return domains.shares(list(servers), pages)
 
 
-def unevenness(full: Fullness, fair: Fullness) -> float:
+def unevenness(full: Utilization, fair: Utilization) -> float:
     """Return the largest relative deviation of any server from its target utilization."""
     return max((abs(full[number] - share) / share for number, share in fair.items() if share), default=0.0)
 
 
 def plan(
-    full: Fullness,
-    fair: Fullness,
-    room: Mapping[int, int],
-    groups: Mapping[GroupKey, Group],
+    full: Utilization,
+    fair: Utilization,
+    free_bytes: Mapping[int, int],
+    groups: _Groups,
     may_move: Callable[[GroupKey, int, int], bool],
 ) -> list[Transfer]:
     """Return the transfers that bring each server to its target utilization.
 
-    `room` is each server's free space. `may_move(group, source, target)` says whether a move is allowed.
+    `may_move(group, source, target)` says whether a move is allowed.
     """
     excess = {number: full[number] - share for number, share in fair.items()}
-    lack = {number: min(-over, room[number]) for number, over in excess.items() if over < 0}
+    lack = {number: min(-over, free_bytes[number]) for number, over in excess.items() if over < 0}
     transfers: list[Transfer] = []
     for key in sorted(groups, key=lambda key: groups[key].size_bytes, reverse=True):
         left = float(weight(groups[key].pages, groups[key].size_bytes))
         while left >= PAGE_BYTES:
             moves = (
                 (giver, taker)
-                for giver in _most_first(key[1], excess)
+                for giver in _most_first(key.holders, excess)
                 for taker in _most_first(lack, lack)
-                if taker not in key[1] and may_move(key, giver, taker)
+                if taker not in key.holders and may_move(key, giver, taker)
             )
             if (move := next(moves, None)) is None:
                 break
@@ -128,7 +126,7 @@ def plan(
     return transfers
 
 
-def _most_first(numbers: Iterable[int], amounts: Fullness) -> list[int]:
+def _most_first(numbers: Iterable[int], amounts: Utilization) -> list[int]:
     """Return the servers whose amount is at least PAGE_BYTES, largest amount first."""
     some = [number for number in numbers if amounts.get(number, 0.0) >= PAGE_BYTES]
     return sorted(some, key=amounts.__getitem__, reverse=True)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 
 from dws.balancer.catalog import Catalog
-from dws.balancer.jobs import Orders
+from dws.balancer.jobs import JobDispatcher
 from dws.config import Config
 from dws.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.messages import Dropped
@@ -28,13 +28,13 @@ class Garbage:
     def __init__(
         self,
         catalog: Catalog,
-        orders: Orders,
+        dispatcher: JobDispatcher,
         head: CatalogHead,
         config: Config,
         is_open: Callable[[int], bool],
     ) -> None:
         self._catalog = catalog
-        self._orders = orders
+        self._dispatcher = dispatcher
         self._head = head
         self._config = config
         self._is_open = is_open
@@ -46,7 +46,7 @@ class Garbage:
 
     def sweep(self, number: int, decision: int, now: float) -> None:
         """Send a delete job for the collectable strays on one server, which must be in sync."""
-        if self._dropping.get(number) or not self._orders.has_room(number):
+        if self._dropping.get(number) or not self._dispatcher.has_room(number):
             return
         due: list[tuple[str, int]] = []
         begin, spared = self._reached.get(number, (0, 0))
@@ -71,7 +71,7 @@ class Garbage:
             self._serial += 1
             self._dropping.setdefault(number, {})[self._serial] = due
             records = [Dropped(*copy) for copy in due]
-            self._orders.drop(number, ("drop", self._serial), records, decision)
+            self._dispatcher.drop(number, ("drop", self._serial), records, decision)
 
     def reported(self, number: int) -> None:
         """Complete the delete jobs whose records have disappeared from the server's inventory."""
@@ -81,7 +81,7 @@ class Garbage:
         for serial, copies in list(drops.items()):
             if strays.isdisjoint(copies):
                 del drops[serial]
-                self._orders.done(number, ("drop", serial))
+                self._dispatcher.done(number, ("drop", serial))
 
     def _is_visible(self, name: str, version: int) -> bool:
         """Return True if this is the page's visible version.
@@ -101,4 +101,4 @@ class Garbage:
         return older and not superseded
 
     def count(self) -> int:
-        return sum(len(picture.strays) for picture in self._catalog.pictures.values())
+        return sum(len(inventory.strays) for inventory in self._catalog.pictures.values())

@@ -18,7 +18,7 @@ from msgspec import Struct
 from dws.balancer.catalog import Catalog
 from dws.balancer.effects import Ask
 from dws.balancer.groups import GroupKey
-from dws.balancer.lanes import Queue
+from dws.balancer.lanes import QueueItem
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
 from dws.balancer.repair import Repair
@@ -27,7 +27,7 @@ from dws.effects import Effects, Log, Purpose
 from dws.limits import HOT_MAX
 from dws.messages import HotPage, NodeStats
 
-_ASKS_A_PERIOD: Final = 3
+_POLLS_PER_PERIOD: Final = 3
 _TIMEOUT_S: Final = 2.0
 _REVIEW_S: Final = 1.0
 #: A cap on reported visits, so that their sum always fits in a message.
@@ -50,25 +50,25 @@ class _Heat(Struct):
     until: float
 
 
-class Hot:
+class HotPageTracker:
     def __init__(
         self, catalog: Catalog, members: Members, loads: Loads, repair: Repair, config: Config, now: float
     ) -> None:
         self._catalog = catalog
         self._members = members
         self._loads = loads
-        self._shortage = repair.shortage
-        self._lane = repair.hot
+        self._replicas = repair.replicas
+        self._queue = repair.hot
         self._config = config
         self._pages: dict[str, _Heat] = {}
         self._cooled: dict[str, float] = {}  # formerly hot page → its last keep_s
-        self._told: dict[int, dict[str, int]] = {}  # server → page → visits per period
+        self._reported: dict[int, dict[str, int]] = {}  # server → page → visits per period
         self._visits: Counter[str] = Counter()  # page → visits on all servers
         self._ask_at = self._review_at = now
 
     def keeps(self, name: str, key: GroupKey) -> bool:
         """Return True if the page is hot and has at most copies_max replicas, so none may be deleted."""
-        return name in self._pages and self._shortage.found(key[1]) <= self._config.copies_max
+        return name in self._pages and self._replicas.found(key.holders) <= self._config.copies_max
 
     def kept(self) -> Counter[GroupKey]:
         """Return the number of hot pages in each group whose extra replicas must be kept."""
@@ -78,7 +78,7 @@ class Hot:
     def status(self) -> list[HotPage]:
         """Return the hot pages, most visited first."""
         pages = [
-            HotPage(name, self._visits[name], entry.size, self._shortage.found(entry.holders), self._wanted)
+            HotPage(name, self._visits[name], entry.size, self._replicas.found(entry.holders), self._wanted)
             for name in self._pages
             if (entry := self._catalog.pages.get(name)) is not None
         ]
@@ -86,17 +86,17 @@ class Hot:
 
     @property
     def _wanted(self) -> int:
-        return min(self._config.copies_max, len(self._shortage.counting))
+        return min(self._config.copies_max, len(self._replicas.counting))
 
     def heard(self, number: int, demand: Iterable[tuple[str, int]]) -> None:
         """Replace a server's reported visit counts with its latest report."""
-        for name, visits in self._told.pop(number, {}).items():
+        for name, visits in self._reported.pop(number, {}).items():
             self._visits[name] -= visits
             if not self._visits[name]:
                 del self._visits[name]
-        if told := {name: min(visits, _VISITS_MAX) for name, visits in demand}:
-            self._told[number] = told
-            self._visits.update(told)
+        if reported := {name: min(visits, _VISITS_MAX) for name, visits in demand}:
+            self._reported[number] = reported
+            self._visits.update(reported)
 
     def tick(self, now: float) -> Effects:
         if now < self._review_at:
@@ -104,7 +104,7 @@ class Hot:
         self._review_at = now + _REVIEW_S
         effects = self._ask(now) + self._review(now)
         lacking = [page.name for page in reversed(self.status()) if page.copies < page.wanted]
-        self._lane.queues = [Queue(key, [name]) for name in lacking if (key := self._catalog.group_of(name))]
+        self._queue.pending = [QueueItem(key, [n]) for n in lacking if (key := self._catalog.group_of(n))]
         return effects
 
     def _ask(self, now: float) -> Effects:
@@ -112,7 +112,7 @@ class Hot:
         config = self._config
         if now < self._ask_at or config.copies_max == 1:
             return []
-        self._ask_at = now + config.period_s / _ASKS_A_PERIOD
+        self._ask_at = now + config.period_s / _POLLS_PER_PERIOD
         least = _STAYS_HOT * config.hot_visits / config.copies_max
         effects: Effects = []
         for number, server in self._members.by_number.items():
@@ -125,22 +125,22 @@ class Hot:
     def _review(self, now: float) -> Effects:
         config = self._config
         effects: Effects = []
-        room = config.hot_bytes
+        bytes_left = config.hot_bytes
         for name, heat in list(self._pages.items()):
             if self._visits[name] >= _STAYS_HOT * config.hot_visits:
                 heat.until = now + heat.keep_s
             # The page may have been removed, or replaced by a larger version.
             cost = self._cost_bytes(name)
-            if cost is not None and cost <= room and now < heat.until:
-                room -= cost
+            if cost is not None and cost <= bytes_left and now < heat.until:
+                bytes_left -= cost
             else:
                 effects.append(self._cool(name))
         for name, visits in self._visits.most_common(2 * HOT_MAX):
             if visits < config.hot_visits or len(self._pages) == HOT_MAX:
                 break
             cost = self._cost_bytes(name)
-            if name not in self._pages and cost is not None and cost <= room:
-                room -= cost
+            if name not in self._pages and cost is not None and cost <= bytes_left:
+                bytes_left -= cost
                 effects.append(self._heat(name, now))
         return effects
 
@@ -149,7 +149,7 @@ class Hot:
         entry = self._catalog.pages.get(name)
         if entry is None:
             return None
-        further = self._config.copies_max - self._shortage.wanted(entry.copies)
+        further = self._config.copies_max - self._replicas.wanted(entry.copies)
         return further * entry.size if further > 0 else None
 
     def _heat(self, name: str, now: float) -> Log:

@@ -15,7 +15,7 @@ from patterns.jobs import Dispatcher
 Key = tuple[str, int]
 
 
-class Orders:
+class JobDispatcher:
     def __init__(self, head: CatalogHead, config: Config) -> None:
         self._head = head
         self._config = config
@@ -72,7 +72,7 @@ class Orders:
                 del self._busy[number]
         return effects
 
-    def open_orders(self) -> int:
+    def pending_jobs(self) -> int:
         return sum(len(dispatcher) for dispatcher in self._dispatchers.values())
 
     def check(self) -> None:

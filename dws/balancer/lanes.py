@@ -13,7 +13,7 @@ _WINDOW_S: Final = 5
 _SAVED_S: Final = 0.25
 
 
-class Queue(Struct):
+class QueueItem(Struct):
     """Pages of one placement group that are waiting to be copied.
 
     `names` is consumed from the end. None means the whole group, which is listed on first use. `to` is the
@@ -37,12 +37,12 @@ class Budget:
         self.left_bytes = min(self._most_bytes, self.left_bytes + self.bytes_s * past_s)
 
 
-class Lane:
+class CopyQueue:
     """The pages that need copying for one reason, such as repair. Several queues may share a budget."""
 
     def __init__(self, budget: Budget) -> None:
         self.budget = budget
-        self.queues: list[Queue] = []
+        self.pending: list[QueueItem] = []
         """The most urgent item is last. Items may contain pages that have already been copied."""
         self.meter = Meter()
         self.jobs = 0

@@ -42,7 +42,7 @@ class _Holder(Struct, eq=False):
     poll: _Poll | None = None
 
 
-class _Unshown(Struct):
+class _PendingDecision(Struct):
     """A durable decision that is not visible yet. `awaited` maps lease holders to their lease expiry."""
 
     number: int
@@ -56,7 +56,7 @@ class Leases:
         self._lease_s = lease_s
         self._counters = counters
         self._holders: dict[bytes, _Holder] = {}
-        self._unshown: deque[_Unshown] = deque()
+        self._pending: deque[_PendingDecision] = deque()
         self._shown = head.decision
         self._states = 0
 
@@ -73,43 +73,43 @@ class Leases:
         holder = self._holders.setdefault(hold.holder, _Holder())
         if hold.serial < holder.serial:
             return self._refuse(token, "lease request superseded by a newer request from the same holder")
-        effects = self._answer(holder)
+        effects = self._reply(holder)
         holder.serial = hold.serial
         if not hold.lease_s:
-            holder.until, holder.confirmed = -inf, self._told().decision
+            holder.until, holder.confirmed = -inf, self._position().decision
         elif hold.heard is not None and hold.heard.start == self._start:
             holder.confirmed = max(holder.confirmed, hold.heard.decision)
         if now < holder.barred_until:
             return effects + self._refuse(token, "lease refused: a change was not acknowledged in time")
         lease_s = min(hold.lease_s, self._lease_s)
-        can_wait = hold.heard == self._told() and holder.until - now > self._lease_s / 2
+        can_wait = hold.heard == self._position() and holder.until - now > self._lease_s / 2
         holder.until = max(holder.until, now + lease_s)
         holder.poll = _Poll(token, hold.heard, lease_s, now + RENEW_S)
-        return effects if can_wait else effects + self._answer(holder)
+        return effects if can_wait else effects + self._reply(holder)
 
     def persisted(self, number: int, names: list[str], now: float) -> Effects:
         """Notify lease holders that the next decision is durable and may change the pages in `names`."""
         awaited = {holder: holder.until for holder in self._holders.values() if now < holder.until}
-        self._unshown.append(_Unshown(number, names, awaited))
-        return self._answer_all()
+        self._pending.append(_PendingDecision(number, names, awaited))
+        return self._reply_all()
 
     def states_changed(self) -> Effects:
         """Notify lease holders that server states have changed. No acknowledgement is awaited."""
         self._states += 1
-        return self._answer_all()
+        return self._reply_all()
 
     def due(self, now: float) -> int | None:
         """Return the number of the next decision if it may become visible now, otherwise None."""
-        if not self._unshown:
+        if not self._pending:
             return None
-        first = self._unshown[0]
+        first = self._pending[0]
         silent = [holder for holder in first.awaited if holder.confirmed < first.number]
         if any(now < first.awaited[holder] for holder in silent):
             return None
         for holder in silent:
             self._counters["leases lapsed"] += now >= holder.barred_until
             holder.barred_until = now + BARRED_S
-        self._shown = self._unshown.popleft().number
+        self._shown = self._pending.popleft().number
         return self._shown
 
     def tick(self, now: float) -> Effects:
@@ -117,28 +117,28 @@ class Leases:
         effects: Effects = []
         for key, holder in list(self._holders.items()):
             if holder.poll is not None:
-                effects += self._answer(holder) if now >= holder.poll.answer_at else []
+                effects += self._reply(holder) if now >= holder.poll.answer_at else []
             elif now >= max(holder.until + self._lease_s, holder.barred_until):
                 del self._holders[key]
         return effects
 
-    def _told(self) -> Mark:
-        return Mark(self._start, self._shown + len(self._unshown), self._states)
+    def _position(self) -> Mark:
+        return Mark(self._start, self._shown + len(self._pending), self._states)
 
-    def _answer_all(self) -> Effects:
-        return [effect for holder in self._holders.values() for effect in self._answer(holder)]
+    def _reply_all(self) -> Effects:
+        return [effect for holder in self._holders.values() for effect in self._reply(holder)]
 
-    def _answer(self, holder: _Holder) -> Effects:
+    def _reply(self, holder: _Holder) -> Effects:
         poll, holder.poll = holder.poll, None
         if poll is None:
             return []
-        return [Answer(poll.token, Held(self._told(), self._changed_since(poll.heard), poll.lease_s))]
+        return [Answer(poll.token, Held(self._position(), self._changed_since(poll.heard), poll.lease_s))]
 
     def _changed_since(self, heard: Mark | None) -> list[str] | None:
         """Return the pages changed since position `heard`, or None if any page may have changed."""
         if heard is None or (heard.start, heard.states) != (self._start, self._states):
             return None
-        news = [each.names for each in self._unshown if each.number > heard.decision]
+        news = [each.names for each in self._pending if each.number > heard.decision]
         if heard.decision < self._shown or sum(map(len, news)) > HELD_MAX_NAMES:
             return None
         return [name for names in news for name in names]
@@ -149,7 +149,7 @@ class Leases:
 
     def check(self) -> None:
         """Assert that no decision is skipped and that no Hold request waits while changes are unreported."""
-        told = self._told()
-        assert [each.number for each in self._unshown] == list(range(self._shown + 1, told.decision + 1))
-        assert all(each.poll is None or each.poll.heard == told for each in self._holders.values())
+        position = self._position()
+        assert [each.number for each in self._pending] == list(range(self._shown + 1, position.decision + 1))
+        assert all(each.poll is None or each.poll.heard == position for each in self._holders.values())
         assert len(self._holders) <= HOLDERS_MAX

@@ -21,22 +21,22 @@ class Listings:
         self._catalog = catalog
         self._waiting: deque[tuple[int, List, Listing]] = deque()
         """Requests with their partial replies. The node's limit on pending replies also limits this queue."""
-        self._told = 0
+        self._listed = 0
         """The number of names listed since the last step."""
         self.due = inf
         self.is_ordering = False
 
     def asked(self, token: int, message: List, now: float) -> Effects:
         listing = Listing([], False, [], message.delimiter)
-        is_its_turn = not self._waiting and self._told < LIST_MAX_ENTRIES
-        if is_its_turn and self._order() and self._fill(listing, message):
+        can_start = not self._waiting and self._listed < LIST_MAX_ENTRIES
+        if can_start and self._order() and self._fill(listing, message):
             return [Answer(token, listing)]
         self._waiting.append((token, message, listing))
         self.due = now
         return []
 
     def step(self, now: float) -> Effects:
-        self._told = 0
+        self._listed = 0
         effects: Effects = []
         if self._waiting and self._order():
             token, message, listing = self._waiting[0]
@@ -54,12 +54,12 @@ class Listings:
     def _fill(self, listing: Listing, message: List) -> bool:
         """Add one step's results to the listing. Return True if the reply is complete."""
         prefix, delimiter = message.prefix, message.delimiter
-        room = message.limit - len(listing.records) - len(listing.folders)
-        names, listing.more = self._catalog.names_from(prefix, listing.last or message.after, room, delimiter)
-        self._told += len(names)
+        left = message.limit - len(listing.records) - len(listing.folders)
+        names, listing.more = self._catalog.names_from(prefix, listing.last or message.after, left, delimiter)
+        self._listed += len(names)
         for name in names:
             if delimiter and name.endswith(delimiter, len(prefix)):
                 listing.folders.append(name)
             else:
                 listing.records.append(self._catalog.pages[name].record(name))
-        return len(names) == room or not listing.more
+        return len(names) == left or not listing.more

@@ -13,7 +13,7 @@ from dws.config import Config
 from dws.messages import Beat
 
 #: An upper limit on any plausible byte count or counter in a heartbeat.
-_FIGURE_MAX = 1 << 60
+_METRIC_MAX = 1 << 60
 #: Heartbeat metrics that never decrease within one incarnation, and metrics that only have an upper limit.
 _RISING = ("number", "served", "failed", "bytes_sent", "damaged")
 _BOUNDED = ("waiting", "bytes_stored", "bytes_free", "pages", "visits", "visits_last")
@@ -31,7 +31,7 @@ _RTT_NEAR_S = 10e-3
 #: How long a link counts as saturated. This exceeds the time for load to shift from one server to the next.
 _FULL_S = 10.0
 #: The decay per heartbeat in the moving average of the time per page on saturated links.
-_KEPT = 0.9
+_DECAY = 0.9
 
 
 class ServerLoad:
@@ -79,8 +79,8 @@ class Congestion:
         elif number != last:
             self._until = last_at + _FULL_S
         self._last = number, now
-        self._took_s = _KEPT * self._took_s + took_s
-        self._served = _KEPT * self._served + served
+        self._took_s = _DECAY * self._took_s + took_s
+        self._served = _DECAY * self._served + served
 
     def per_page_s(self, now: float) -> float:
         """Return the time per page on saturated links, or 0 unless two links were saturated recently."""
@@ -142,11 +142,11 @@ class Loads:
         """Return the seconds until the server finishes its queued reads, excluding network latency."""
         return max(0.0, self.download[number] - now - self.far_s[number])
 
-    def fault_of(self, number: int, beat: Beat) -> str:
+    def validate_beat(self, number: int, beat: Beat) -> str:
         """Return why a heartbeat's metrics are impossible, or "" if they are plausible."""
         last = self.servers[number].beat
         for name in (*_RISING, *_BOUNDED):
-            if getattr(beat, name) > _FIGURE_MAX:
+            if getattr(beat, name) > _METRIC_MAX:
                 return f"{name} is too large: {getattr(beat, name):,}"
         for name in _RISING if last else ():
             if getattr(beat, name) < getattr(last, name):
@@ -169,11 +169,11 @@ class Loads:
         service_s = self._service(number, (beat.service_s or _SERVICE_S) / beat.workers)
         load.per_page_s = max(service_s, self._congestion.per_page_s(now))
         self.per_page_s[number] = load.per_page_s
-        ends = self.download[number]
-        if ends != inf:
+        busy_until = self.download[number]
+        if busy_until != inf:
             self._restart_clock(number, now)
             if not load.waiting:
-                self.download[number] = min(ends, self.download[number])
+                self.download[number] = min(busy_until, self.download[number])
 
     def _restart_clock(self, number: int, now: float) -> None:
         load = self.servers[number]
@@ -197,15 +197,15 @@ class Loads:
         before its outage would keep readers away for a dozen more probes.
         """
         load = self.servers[number]
-        self._near(load, number, _RTT_NEW if load.measured else 1.0, rtt_s)
+        self._update_rtt(load, number, _RTT_NEW if load.measured else 1.0, rtt_s)
         load.least_rtt_s = min(load.least_rtt_s, rtt_s) if load.measured else rtt_s
         load.measured = True
 
     def not_answered(self, number: int, waited_s: float) -> None:
         """Record a probe timeout as a round-trip time of `waited_s`."""
-        self._near(self.servers[number], number, _RTT_NEW, waited_s)
+        self._update_rtt(self.servers[number], number, _RTT_NEW, waited_s)
 
-    def _near(self, load: ServerLoad, number: int, weight: float, rtt_s: float) -> None:
+    def _update_rtt(self, load: ServerLoad, number: int, weight: float, rtt_s: float) -> None:
         load.rtt_s += weight * (rtt_s - load.rtt_s)
         far_s = max(0.0, load.rtt_s - _RTT_NEAR_S)
         self.download[number] += far_s - self.far_s[number]

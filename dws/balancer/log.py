@@ -38,7 +38,7 @@ ENTRIES_MAX: Final = 50_000
 _DIGEST_BYTES: Final = 16
 
 
-class Founding(Struct, array_like=True, frozen=True):
+class LogIdentity(Struct, array_like=True, frozen=True):
     cluster: bytes
     log: bytes
 
@@ -63,9 +63,9 @@ class Standing(Struct, array_like=True, frozen=True):
     hears: int = 0  # the number of web servers whose heartbeats it receives
 
 
-decode_founding = msgspec.msgpack.Decoder(Founding).decode
+decode_founding = msgspec.msgpack.Decoder(LogIdentity).decode
 decode_leader = msgspec.msgpack.Decoder(Leader).decode
-decode_standing = msgspec.msgpack.Decoder(Standing).decode
+decode_follower_status = msgspec.msgpack.Decoder(Standing).decode
 decode_entry = msgspec.msgpack.Decoder(Entry).decode
 
 
@@ -90,7 +90,7 @@ def next_step(position: Position, entry: Entry, value: bytes) -> Step:
     return Step(Position(position.log, position.number + 1, digest_of(value)), entry, len(value))
 
 
-class Sizes:
+class EntrySizes:
     """Tracks the sizes of recently applied log entries, so that the log can be trimmed to a byte limit.
 
     Entries from before this run are not counted. They were kept within the same limit.

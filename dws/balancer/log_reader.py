@@ -9,7 +9,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.effects import Leave, Transact
-from dws.balancer.log import CLUSTER, LOG, Founding, decode_entry, digest_of, key_of, next_step, number_of
+from dws.balancer.log import CLUSTER, LOG, LogIdentity, decode_entry, digest_of, key_of, next_step, number_of
 from dws.effects import Purpose
 from dws.messages import encode
 from dws.stores.interface import Position, Step
@@ -19,10 +19,10 @@ from dws.stores.shared_log import Has, Item, Read, Transacted, Transaction
 ENTRIES_MAX: Final = 8
 QUICK_S: Final = 2.0
 #: The timeout for the start of a response. It is short because etcd serves reads from memory.
-_BEGINS_S: Final = 3.0
+_TIMEOUT_S: Final = 3.0
 
 
-class Entries(Purpose, frozen=True):
+class LogRead(Purpose, frozen=True):
     """Tags a read of the log after `position`. If `checks` is set, a quorum also verifies that position."""
 
     position: Position
@@ -30,7 +30,7 @@ class Entries(Purpose, frozen=True):
     asked_at: float
 
 
-class Found(Struct, frozen=True):
+class ReadResult(Struct, frozen=True):
     """The entries read from the log. `is_known` is False if etcd now holds a different log, or none."""
 
     steps: list[Step]
@@ -43,7 +43,7 @@ class LogReader:
         self._count = 1
         self.is_asking = False
 
-    def ask(self, founding: Founding, position: Position, checks: bool, now: float) -> Transact:
+    def ask(self, identity: LogIdentity, position: Position, checks: bool, now: float) -> Transact:
         """Return a request for the entries after `position`. Only one request may be in flight."""
         assert not self.is_asking
         self.is_asking = True
@@ -51,19 +51,19 @@ class LogReader:
         first = position.number if checks_own else position.number + 1
         count = self._count + 1 if checks_own else self._count
         transaction = Transaction(
-            (Has(CLUSTER, encode(founding)),), (Read(key_of(first), LOG[1], count),), may_lag=not checks
+            (Has(CLUSTER, encode(identity)),), (Read(key_of(first), LOG[1], count),), may_lag=not checks
         )
-        return Transact(self._lane, transaction, Entries(position, checks_own, now), _BEGINS_S)
+        return Transact(self._lane, transaction, LogRead(position, checks_own, now), _TIMEOUT_S)
 
     def unanswered(self) -> None:
         self.is_asking = False
         self._count = 1
 
-    def answered(self, tag: Entries, answer: Transacted, now: float) -> Found | Leave:
+    def answered(self, tag: LogRead, answer: Transacted, now: float) -> ReadResult | Leave:
         """Return the entries in etcd's response, or `EndRun` if the local catalog cannot follow the log."""
         self.is_asking = False
         if not answer.done:
-            return Found([], is_known=False)
+            return ReadResult([], is_known=False)
         is_quick = now - tag.asked_at <= QUICK_S
         self._count = min(2 * self._count, ENTRIES_MAX) if is_quick else max(1, self._count // 2)
         items = list(answer.found[0])
@@ -86,7 +86,7 @@ def _other_position(position: Position, items: list[Item]) -> Leave | None:
     return None
 
 
-def _follow(position: Position, items: list[Item]) -> Found | Leave:
+def _follow(position: Position, items: list[Item]) -> ReadResult | Leave:
     steps: list[Step] = []
     for item in items:
         if number_of(item) != position.number + 1:
@@ -96,7 +96,7 @@ def _follow(position: Position, items: list[Item]) -> Found | Leave:
             return _other_entry(position.number)
         steps.append(next_step(position, entry, item.value))
         position = steps[-1].position
-    return Found(steps)
+    return ReadResult(steps)
 
 
 def _other_entry(number: int) -> Leave:

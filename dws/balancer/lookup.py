@@ -50,7 +50,7 @@ def _take(pages: dict[str, bytes], names: list[str]) -> Sequence[bytes | None]:
     return [pages.get(name) for name in names]
 
 
-class Lookup:
+class PageLocator:
     def __init__(
         self,
         catalog: Catalog,
@@ -78,7 +78,7 @@ class Lookup:
         self.choices = Choices(config.policy)
         self._live_of: dict[tuple[int, ...], tuple[int, ...]] = {}
         self._near_s = config.near_s
-        self._detours: dict[str, dict[int, float]] = {}
+        self._penalties: dict[str, dict[int, float]] = {}
 
     def locate(self, request: Locate, now: float) -> Located | Error:
         """Return each page's version and holders, best first, and charge a read to the best holder.
@@ -92,7 +92,7 @@ class Lookup:
         live_of, policy, rng = self._live_of, self._policy, self._rng
         avoid = self._complaints(request.avoid, now) if request.avoid else None
         gathers, chosen = self._gathers, set[int]()
-        detours = self._detours_from(request.place) if request.place else None
+        penalties = self._penalties_for(request.place) if request.place else None
         found: list[Any] = []
         later: list[Later] = []
         for packed in _take(pages, request.names):
@@ -111,34 +111,34 @@ class Lookup:
                     or [number for number in holders if number not in avoid]
                     or live
                 )
-            if detours and len(live) == 2 and detours[live[0]] != detours[live[1]]:
+            if penalties and len(live) == 2 and penalties[live[0]] != penalties[live[1]]:
                 # Fast path for the common case of one replica in each of two regions: no policy is needed.
-                near, far = live if detours[live[0]] < detours[live[1]] else live[::-1]
+                near, far = live if penalties[live[0]] < penalties[live[1]] else live[::-1]
                 live = [near, far]
                 if loads[near] - far_s[near] > now + self._near_s:
-                    live = self._near_first(live, detours, now)
+                    live = self._near_first(live, penalties, now)
             elif len(live) > 1:
                 live = policy(live, loads, rng)
                 if gathers and chosen and live[0] not in chosen:
                     live = gather(live, chosen, loads, now, _GATHER_PAGES * per_page_s[live[0]])
-                if detours:
-                    live = self._near_first(live, detours, now)
+                if penalties:
+                    live = self._near_first(live, penalties, now)
             if live:
                 best = live[0]
                 chosen.add(best)
-                ends, idle = loads[best], now + far_s[best]
-                loads[best] = (ends if ends > idle else idle) + per_page_s[best]
+                busy_until, idle = loads[best], now + far_s[best]
+                loads[best] = (busy_until if busy_until > idle else idle) + per_page_s[best]
             else:
                 later.append(self._later(len(found), holders))
             list_digest = packed[HEAD_BYTES : HEAD_BYTES + list_bytes] if list_bytes else b""
             found.append((version, size, digest, list_digest, live))
-        if None in found and (doubt := self._members.doubt()) is not None:
+        if None in found and (unverified_error := self._members.unverified_error()) is not None:
             # A newer catalog might contain the missing page.
-            return doubt
+            return unverified_error
         if now >= self.choices.due and any(found):
             # Sample the last page that exists. Gateways also look up rule files, which most folders lack.
             last = max(index for index, each in enumerate(found) if each)
-            self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, detours)
+            self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, penalties)
         self._counters["lookups"] += 1
         self._counters["names looked up"] += len(found)
         table = self._members.table
@@ -149,36 +149,36 @@ class Lookup:
     def states_changed(self) -> None:
         """Clear the caches after a server's state or replicas may have changed."""
         self._live_of.clear()
-        self._detours.clear()
+        self._penalties.clear()
 
-    def _detours_from(self, place: str) -> dict[int, float]:
+    def _penalties_for(self, place: str) -> dict[int, float]:
         """Return each server's distance penalty for a client at `place`, or {} if all are equal.
 
         The penalty is near_s for each level of the client's place that the server does not share.
         """
-        detours = self._detours.get(place)
-        if detours is None:
-            if len(self._detours) >= _PLACES_MAX:
-                self._detours.clear()
+        penalties = self._penalties.get(place)
+        if penalties is None:
+            if len(self._penalties) >= _PLACES_MAX:
+                self._penalties.clear()
             parts, servers = nearness(place, place), self._members.by_number.values()
-            detours = {each.number: (parts - nearness(each.place, place)) * self._near_s for each in servers}
-            detours = self._detours[place] = detours if len(set(detours.values())) > 1 else {}
-        return detours
+            penalties = {s.number: (parts - nearness(s.place, place)) * self._near_s for s in servers}
+            penalties = self._penalties[place] = penalties if len(set(penalties.values())) > 1 else {}
+        return penalties
 
-    def _near_first(self, holders: list[int], detours: dict[int, float], now: float) -> list[int]:
+    def _near_first(self, holders: list[int], penalties: dict[int, float], now: float) -> list[int]:
         """Sort holders nearest first, keeping ties in order, unless the nearest is too busy to be fastest."""
-        holders = sorted(holders, key=detours.__getitem__)
+        holders = sorted(holders, key=penalties.__getitem__)
         backlog_s = self._loads.backlog_s
         if backlog_s(holders[0], now) > self._near_s:
-            holders.sort(key=lambda number: backlog_s(number, now) + detours[number])
+            holders.sort(key=lambda number: backlog_s(number, now) + penalties[number])
         return holders
 
     def find_live(self, holders: tuple[int, ...]) -> tuple[int, ...]:
         """Return and cache the live servers among `holders`. Suspects are used only as a last resort."""
         servers = [self._members.by_number[number] for number in holders]
         live = [server for server in servers if server.live]
-        sure = [server for server in live if server.sure]
-        self._live_of[holders] = found = tuple(server.number for server in sure or live)
+        preferred = [server for server in live if server.preferred]
+        self._live_of[holders] = found = tuple(server.number for server in preferred or live)
         return found
 
     def preview(self, holders: tuple[int, ...], place: str, now: float) -> list[int]:
@@ -189,14 +189,14 @@ class Lookup:
         rng = Random()
         rng.setstate(self._rng.getstate())
         order = copy(self._policy)(live, self._loads.download, rng)
-        detours = self._detours_from(place)
-        return self._near_first(order, detours, now) if detours else order
+        penalties = self._penalties_for(place)
+        return self._near_first(order, penalties, now) if penalties else order
 
     def _later(self, index: int, holders: tuple[int, ...]) -> Later:
         last = ", ".join(self._members.by_number[number].name for number in holders)
         if self._members.still_to_sync():
             return Later(index, _RETRY_S, last)
-        gone = [server.name for server in self._members.by_id.values() if server.heard == DEAD]
+        gone = [server.name for server in self._members.by_id.values() if server.liveness == DEAD]
         return Later(index, 0.0, last or ", ".join(gone))
 
     def _complaints(self, numbers: list[int], now: float) -> set[int]:
@@ -237,7 +237,7 @@ class Choices:
         avoid: set[int] | None,
         loads: Loads,
         now: float,
-        detours: dict[int, float] | None = None,
+        penalties: dict[int, float] | None = None,
     ) -> None:
         """Record a sample of the lookup of `name`. `found` is its element of `Located.pages`."""
         version, *_, live = found or (0, ())
@@ -249,8 +249,8 @@ class Choices:
         candidates = [(best, loads.download_load_s(best, now) - loads.per_page_s[best])]
         candidates += [(number, loads.download_load_s(number, now)) for number in live[1:_CANDIDATES_MAX]]
         reason = self._reason(len(live), len(set(holders)), avoid is not None and best not in avoid)
-        if detours and len(far_s := {detours[number] for number in live}) > 1:
-            reason = "the nearest copy" if detours[best] == min(far_s) else "a nearer copy is much busier"
+        if penalties and len(far_s := {penalties[number] for number in live}) > 1:
+            reason = "the nearest copy" if penalties[best] == min(far_s) else "a nearer copy is much busier"
         self._ring.append(_Sample(now, name, version, candidates, reason))
 
     def _reason(self, live: int, holders: int, avoiding: bool) -> str:

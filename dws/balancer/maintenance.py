@@ -16,7 +16,7 @@ from dws.balancer.decisions import Decisions
 from dws.balancer.membership import Members
 from dws.balancer.placement import Placement
 from dws.balancer.server import Server
-from dws.balancer.shortage import Shortage
+from dws.balancer.shortage import UnderReplicated
 from dws.effects import Answer, Effects, Log
 from dws.errors import DwsError, Refused, TooFewServers
 from dws.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
@@ -40,7 +40,7 @@ class Maintenance:
         self,
         catalog: Catalog,
         members: Members,
-        shortage: Shortage,
+        replicas: UnderReplicated,
         decisions: Decisions,
         default_copies: int,
         placement: Placement,
@@ -50,13 +50,13 @@ class Maintenance:
     ) -> None:
         self._catalog = catalog
         self._members = members
-        self._shortage = shortage
+        self._replicas = replicas
         self._decisions = decisions
         self._default_copies = default_copies
         self._placement = placement
         self._open_batches = open_batches
         self._changed = changed
-        self._tell_forgotten = forgotten
+        self._on_forgotten = forgotten
         self._forgotten: list[int] = []  # forgotten servers that pages still refer to
         self._last_decision = 0
 
@@ -80,7 +80,7 @@ class Maintenance:
             return [Answer(token, self._maintained(server, now))]
         return self._record(server, draining, partial(self._drain, token, server, draining))
 
-    def greeted(self, server: Server) -> Effects:
+    def record_place(self, server: Server) -> Effects:
         """Persist a server's place after its Hello, so that a lost region is noticed even after a restart.
 
         This waits for the next Hello if a drain or forget is being written, because it would undo that write.
@@ -88,8 +88,8 @@ class Maintenance:
         is_known = self._members.places_in_catalog[server.number] == server.place
         if is_known or self._last_decision > self._decisions.durable:
             return []
-        told = Log("info", f"{server.name} is located in {server.place}")
-        return self._record(server, server.draining, lambda number, now: [told])
+        log = Log("info", f"{server.name} is located in {server.place}")
+        return self._record(server, server.draining, lambda number, now: [log])
 
     def _record(self, server: Server, draining: bool, done: _Done) -> Effects:
         self._members.places_in_catalog[server.number] = server.place
@@ -98,7 +98,7 @@ class Maintenance:
 
     def _decide(self, server: KnownServer | None, forget: int, done: _Done) -> Effects:
         decision = Decision(0, bytes(16), 0, [], [], 0.0, server, forget)
-        self._last_decision, effects = self._decisions.hand(decision, done)
+        self._last_decision, effects = self._decisions.submit(decision, done)
         return effects
 
     def _refusal(self, server: Server, request: Request) -> DwsError | None:
@@ -118,7 +118,7 @@ class Maintenance:
         return None
 
     def _refusal_to_forget(self, server: Server, request: Forget) -> DwsError | None:
-        if server.heard != DEAD:
+        if server.liveness != DEAD:
             return Refused(f"{server.name} is {server.state}: stop it first, and wait until it is shown dead")
         if request.force:
             return None
@@ -127,7 +127,7 @@ class Maintenance:
             group.pages
             for (_, holders), group in self._catalog.groups.items()
             # A server that has not been in sync since the balancer started may hold any page.
-            if not self._shortage.live(holders) and (server.number in holders or not server.compared)
+            if not self._replicas.live(holders) and (server.number in holders or not server.compared)
         )
         if not last:
             return None
@@ -160,12 +160,12 @@ class Maintenance:
         """Return (pages, bytes) that would be under-replicated if this draining server stopped now."""
         if not server.draining:
             return 0, 0
-        visible = self._shortage.on_server(server.number)
-        found = self._shortage.found
-        undecided = self._placement.undecided_on(server.number, self._open_batches, found)
-        return visible[0] + undecided[0], visible[1] + undecided[1]
+        pages, size_bytes = self._replicas.on_server(server.number)
+        found = self._replicas.found
+        open_pages, open_bytes = self._placement.undecided_on(server.number, self._open_batches, found)
+        return pages + open_pages, size_bytes + open_bytes
 
     def tick(self, now: float) -> None:
         """Remove forgotten servers from the catalog, a limited number of pages per call."""
         if self._forgotten and self._catalog.forget(self._forgotten[0], _FORGET_PAGES):
-            self._tell_forgotten(self._forgotten.pop(0))
+            self._on_forgotten(self._forgotten.pop(0))

@@ -5,7 +5,7 @@ from typing import Final
 
 from dws.addresses import endpoint_fault
 from dws.balancer.server import Server
-from dws.balancer.spread import Spread
+from dws.balancer.spread import FailureDomains
 from dws.config import Config
 from dws.errors import BadRequest, BehindCatalog, DwsError, OverBound, Refused, Stale, TryAgain, WrongCluster
 from dws.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
@@ -16,7 +16,7 @@ from patterns.heartbeat import Watcher
 
 _RETRY_S: Final = 0.1
 #: A heartbeat from an older incarnation this long after a newer Hello means two processes share an identity.
-_TWINS_AFTER_S: Final = 2.0
+_DUPLICATE_AFTER_S: Final = 2.0
 #: The maximum number of server names listed in a message.
 _NAMED_MAX: Final = 5
 
@@ -35,14 +35,14 @@ class Members:
         self._counters: Counter[str] = Counter()
         self.places_in_catalog: dict[int, str] = {}
         """Server number → its failure domain as stored on disk, used after a restart if it is offline."""
-        self._spread: Spread | None = None
+        self._domains: FailureDomains | None = None
         self._last_number = head.last_number
         self._vouching = {known.server for known in head.servers}
         """Servers that could reveal an outdated catalog. Cleared when the first of them joins."""
         for known in head.servers:
             server = self._register(known)
             # Assume that it will register soon. The heartbeat timeout marks it dead otherwise.
-            server.hear(ALIVE)
+            server.set_liveness(ALIVE)
             self._watcher.join(server.id, 0, now)
 
     @property
@@ -50,11 +50,11 @@ class Members:
         return dict(self._watcher.counters + self._counters)
 
     @property
-    def spread(self) -> Spread:
+    def domains(self) -> FailureDomains:
         """The failure domains of the servers, recomputed when a server's place changes."""
-        if self._spread is None:
-            self._spread = Spread({number: server.place for number, server in self.by_number.items()})
-        return self._spread
+        if self._domains is None:
+            self._domains = FailureDomains({number: each.place for number, each in self.by_number.items()})
+        return self._domains
 
     def refs(self) -> list[ServerRef]:
         return [server.ref() for server in self.by_number.values() if server.incarnation]
@@ -63,14 +63,14 @@ class Members:
         """Return True if a known server is still joining and may therefore hold more replicas."""
         return any(server.state == JOINING for server in self.by_number.values())
 
-    def doubt(self) -> Error | None:
+    def unverified_error(self) -> Error | None:
         """Return a retryable error until a known server has confirmed that the catalog is not outdated.
 
         Return None if the catalog lists no servers, because then no server could confirm it.
         """
         if not self._vouching:
             return None
-        awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].heard != DEAD]
+        awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].liveness != DEAD]
         text = "no known web server has connected yet to confirm that the catalog is up to date"
         advice = (
             f"waiting for {_names_of(awaited)}" if awaited else "start one, or forget those that are gone"
@@ -119,7 +119,7 @@ class Members:
             return Refused(f"{hello.name} has {hello.pages} pages but no cluster: adopt them with --rebuild")
         if known is not None and hello.incarnation < known.incarnation:
             return Stale(f"a newer run of {hello.name} has registered; is its data directory in use twice?")
-        if any(self._is_namesake(server, hello) for server in self.by_number.values()):
+        if any(self._has_same_name(server, hello) for server in self.by_number.values()):
             return Refused(f"the name {hello.name} is already in use; start this server with another --name")
         if known is None and len(self.by_id) >= SERVERS_MAX:
             return OverBound(f"too many servers (limit: {SERVERS_MAX}): remove some with `dws node forget`")
@@ -127,7 +127,7 @@ class Members:
             return OverBound(f"this catalog has run out of server numbers (limit: {SERVER_NUMBER_MAX})")
         return None
 
-    def is_proof(self, hello: Hello, refusal: DwsError) -> bool:
+    def proves_outdated(self, hello: Hello, refusal: DwsError) -> bool:
         """Return True if a rejected Hello proves that the catalog is outdated.
 
         Unknown servers are not trusted, nor is a second process with the identity of a registered server.
@@ -135,7 +135,7 @@ class Members:
         known = self.by_id.get(hello.server)
         return isinstance(refusal, BehindCatalog) and known is not None and not known.incarnation
 
-    def renounce(self, proof: DwsError) -> list[Server]:
+    def mark_outdated(self, proof: DwsError) -> list[Server]:
         """Mark the catalog as outdated, unregister all servers, and return those that were registered."""
         self.behind = Error(BehindCatalog.code, f"the balancer refuses all requests: {proof}")
         followers = [server for server in self.by_id.values() if server.incarnation]
@@ -143,16 +143,16 @@ class Members:
             server.end_membership()
         return followers
 
-    def _is_namesake(self, server: Server, hello: Hello) -> bool:
+    def _has_same_name(self, server: Server, hello: Hello) -> bool:
         """Return True if `server` is a different, running server with the same name as in `hello`."""
         return (server.name, bool(server.incarnation)) == (hello.name, True) and (
-            server.id != hello.server and server.heard != DEAD
+            server.id != hello.server and server.liveness != DEAD
         )
 
     def _is_from_before_rebuild(self, hello: Hello) -> bool:
         # A rebuild raises the epoch by REBUILD_EPOCH_STEP, so it shows in the upper bits.
-        told, ours = hello.start_epoch // REBUILD_EPOCH_STEP, self._head.epoch // REBUILD_EPOCH_STEP
-        return self._head.rebuilt and told < ours
+        theirs, ours = hello.start_epoch // REBUILD_EPOCH_STEP, self._head.epoch // REBUILD_EPOCH_STEP
+        return self._head.rebuilt and theirs < ours
 
     def know(self, hello: Hello) -> KnownServer | None:
         """Assign a number to a new server and return the record to persist, or None if it is known."""
@@ -204,14 +204,14 @@ class Members:
         place = server.place
         server.join(hello, now)
         if server.place != place:
-            self._spread = None
+            self._domains = None
         self._watcher.join(server.id, hello.incarnation, now)
         return fresh or moved
 
     def _register(self, known: KnownServer) -> Server:
         server = Server(known.number, known.server, known.name, place=known.place, draining=known.draining)
         self.places_in_catalog[known.number] = known.place
-        self._spread = None
+        self._domains = None
         self._last_number = max(self._last_number, known.number)
         self.by_number[known.number] = server
         self.by_id[known.server] = server
@@ -227,21 +227,21 @@ class Members:
             return None, []
         if incarnation != server.incarnation:
             self._counters["other-incarnation"] += 1
-            older_lives = incarnation < server.incarnation and now - server.joined_at > _TWINS_AFTER_S
-            if not older_lives or server.contested:
+            is_duplicate = incarnation < server.incarnation and now - server.joined_at > _DUPLICATE_AFTER_S
+            if not is_duplicate or server.contested:
                 return None, []
             server.contest()
             return None, [server]
-        return server, self._told(self._watcher.beat(peer, incarnation, sequence, now))
+        return server, self._apply_verdicts(self._watcher.beat(peer, incarnation, sequence, now))
 
     def link_down(self, number: int, now: float) -> list[Server]:
-        return self._told(self._watcher.down(self.by_number[number].id, now))
+        return self._apply_verdicts(self._watcher.down(self.by_number[number].id, now))
 
     def link_up(self, number: int) -> None:
         self._watcher.up(self.by_number[number].id)
 
     def poll(self, now: float) -> list[Server]:
-        return self._told(self._watcher.poll(now))
+        return self._apply_verdicts(self._watcher.poll(now))
 
     def wake_at(self) -> float | None:
         return self._watcher.wake_at()
@@ -250,11 +250,11 @@ class Members:
         heard_at = self._watcher.heard_at(server.id)
         return now - heard_at if heard_at is not None else 0.0
 
-    def _told(self, changes: list[tuple[bytes, str]]) -> list[Server]:
+    def _apply_verdicts(self, changes: list[tuple[bytes, str]]) -> list[Server]:
         changed = []
         for peer, state in changes:
             server = self.by_id[peer]
-            server.hear(state)
+            server.set_liveness(state)
             changed.append(server)
         return changed
 

@@ -17,35 +17,35 @@ NO_MAJORITY: Final = "etcd has no reachable quorum, so no balancer can be the le
 
 class News:
     def __init__(self) -> None:
-        self._trouble = ""
+        self._error = ""
         """The error of the last etcd request, or "" after a successful write."""
         self._since = 0.0
-        self._told_trouble = ""
+        self._logged_error = ""
         self._leader = b""
         """The run id of the last known leader."""
         self._named_at = 0.0
-        self._is_leader_told = False
+        self._is_leader_logged = False
 
     def trouble(self, now: float) -> str:
         """Return the current etcd error if it has lasted for LEASE_S, otherwise ""."""
-        return self._trouble if now - self._since >= LEASE_S else ""
+        return self._error if now - self._since >= LEASE_S else ""
 
     def answered(self, transaction: Transaction, now: float) -> list[Log]:
         """Clear the error after a successful write. Reads can succeed without a quorum or when etcd is full.
         """
         if not any(isinstance(step, Put | Delete) for step in transaction.then):
             return []
-        told, self._trouble, self._told_trouble = self._told_trouble, "", ""
-        return [Log("info", f"etcd has recovered after {now - self._since:,.0f} s")] if told else []
+        logged, self._error, self._logged_error = self._logged_error, "", ""
+        return [Log("info", f"etcd has recovered after {now - self._since:,.0f} s")] if logged else []
 
     def failed(self, trouble: str, detail: str, now: float) -> list[Log]:
         """Log an etcd error once it persists. `trouble` must be a stable text, while `detail` may vary."""
-        if not self._trouble:
+        if not self._error:
             self._since = now
-        self._trouble = trouble
-        if now - self._since < LEASE_S or trouble == self._told_trouble:
+        self._error = trouble
+        if now - self._since < LEASE_S or trouble == self._logged_error:
             return []
-        self._told_trouble = trouble
+        self._logged_error = trouble
         return [Log("warning", f"{trouble}{f' ({detail})' if detail else ''}; retrying")]
 
     def follows(self, leader: Leader | None, is_heard: bool, now: float) -> list[Log]:
@@ -53,8 +53,8 @@ class News:
         if leader is None:
             return []
         if leader.id != self._leader:
-            self._leader, self._named_at, self._is_leader_told = leader.id, now, False
-        if self._is_leader_told or not is_heard or now - self._named_at <= SILENT_S:
+            self._leader, self._named_at, self._is_leader_logged = leader.id, now, False
+        if self._is_leader_logged or not is_heard or now - self._named_at <= SILENT_S:
             return []
-        self._is_leader_told = True
+        self._is_leader_logged = True
         return [Log("info", f"standby: leader is {leader.name} at {leader.endpoint}, epoch {leader.epoch}")]

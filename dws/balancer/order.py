@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Container
 from typing import Final
 
-from dws.balancer.groups import Groups
+from dws.balancer.groups import PlacementGroups
 from dws.limits import NAME_MAX_BYTES
 
 #: The names buffered per step, if no block is rebuilt. Lookups are served between steps.
@@ -28,20 +28,20 @@ _FEW: Final = 512
 #: The number of block rebuilds after which one step of a folder listing returns.
 _RENEWALS: Final = 4
 #: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
-_BEHIND: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+_AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 
 
-class Order:
+class NameIndex:
     """A sorted index of page names. `pages` tests whether a name exists; `groups` is scanned to fill it."""
 
-    def __init__(self, pages: Container[str], groups: Groups) -> None:
+    def __init__(self, pages: Container[str], groups: PlacementGroups) -> None:
         self._pages = pages
         self._groups = groups
         self._blocks: list[tuple[str, ...]] = [()]
-        self._beside: list[list[str]] = [[]]
+        self._buffers: list[list[str]] = [[]]
         self._firsts = [""]
         """The lower bound of each block. All names in the previous block sort before it."""
-        self._doubted = [False]
+        self._needs_check = [False]
         """For each block, True if a buffered name may have been removed or may already be in the block."""
         self._noted: deque[str] = deque()
         self._are_new: deque[bool] = deque()
@@ -61,13 +61,13 @@ class Order:
     def work(self) -> bool:
         """Do one step of indexing. Return True if the index is up to date with the catalog."""
         left = STEP
-        while self._noted or self._look_on():
+        while self._noted or self._scan_more():
             if left <= 0:
                 return False
-            left -= self._lay(self._noted.popleft(), self._are_new.popleft())
+            left -= self._buffer(self._noted.popleft(), self._are_new.popleft())
         return True
 
-    def _look_on(self) -> bool:
+    def _scan_more(self) -> bool:
         """Queue more names from the initial scan of the catalog. Return False if none are left."""
         while not self._noted and not self.is_complete:
             names = self._groups.names_at(self._seen, self._seen + STEP)
@@ -77,49 +77,49 @@ class Order:
             self.is_complete = self._seen >= self._groups.slots
         return bool(self._noted)
 
-    def _lay(self, name: str, is_new: bool) -> int:
+    def _buffer(self, name: str, is_new: bool) -> int:
         """Add a name to its block's buffer, and return the cost of doing so."""
         at = bisect_right(self._firsts, name) - 1
-        beside = self._beside[at]
-        beside.append(name)
+        buffer = self._buffers[at]
+        buffer.append(name)
         if not is_new:
-            self._doubted[at] = True
-        if len(beside) < _most_beside(self._blocks[at]):
+            self._needs_check[at] = True
+        if len(buffer) < _buffer_limit(self._blocks[at]):
             return 1
-        self._renew(at)
+        self._rebuild(at)
         return _RENEWAL
 
     def _names(self, at: int) -> tuple[str, ...] | list[str]:
         """Return the sorted names of a block, with its buffered changes applied."""
-        if not self._beside[at]:
+        if not self._buffers[at]:
             return self._blocks[at]
-        beside = self._beside[at][::-1]
-        if self._doubted[at]:
-            changed = set(beside)
-            names = [name for name in beside if name in self._pages]
+        buffer = self._buffers[at][::-1]
+        if self._needs_check[at]:
+            changed = set(buffer)
+            names = [name for name in buffer if name in self._pages]
             names += [name for name in self._blocks[at] if name not in changed]
         else:
-            names = [*beside, *self._blocks[at]]
+            names = [*buffer, *self._blocks[at]]
         names.sort()
         # If a name was removed and added again, the first object is the newest, which the catalog also holds.
         return list(dict.fromkeys(names))
 
-    def _renew(self, at: int) -> None:
+    def _rebuild(self, at: int) -> None:
         names = self._names(at)
         if len(names) < _FEW and at:
             names = [*self._names(at - 1), *names]
-            del self._blocks[at], self._beside[at], self._doubted[at], self._firsts[at]
+            del self._blocks[at], self._buffers[at], self._needs_check[at], self._firsts[at]
             at -= 1
         if len(names) > _MANY:
             half = len(names) // 2
             self._blocks.insert(at + 1, tuple(names[half:]))
-            self._beside.insert(at + 1, [])
-            self._doubted.insert(at + 1, False)
+            self._buffers.insert(at + 1, [])
+            self._needs_check.insert(at + 1, False)
             self._firsts.insert(at + 1, names[half])
             names = names[:half]
         self._blocks[at] = tuple(names)
-        self._beside[at].clear()
-        self._doubted[at] = False
+        self._buffers[at].clear()
+        self._needs_check[at] = False
 
     def names_from(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
         """Return sorted names that start with `prefix` and follow `after`, and whether there are more.
@@ -146,13 +146,13 @@ class Order:
         than `limit` although more names follow, but it is never empty in that case.
         """
         found: list[str] = []
-        start, renewals = max(prefix, after), 0
+        start, rebuilds = max(prefix, after), 0
         while True:
             at = bisect_right(self._firsts, start) - 1
-            if self._beside[at]:
+            if self._buffers[at]:
                 # Rebuild the block now, or every listing would sort each block in which a folder begins.
-                self._renew(at)
-                renewals += 1
+                self._rebuild(at)
+                rebuilds += 1
                 continue
             block = self._blocks[at]
             index = bisect_left(block, start)
@@ -161,28 +161,28 @@ class Order:
                 continue
             if index == len(block) or not block[index].startswith(prefix):
                 return found, False
-            if len(found) == limit or (found and renewals >= _RENEWALS):
+            if len(found) == limit or (found and rebuilds >= _RENEWALS):
                 return found, True
             head, cut, _ = block[index][len(prefix) :].partition(delimiter)
             name = prefix + head + cut
             if name > after:
                 found.append(name)
-            start = name + (_BEHIND if cut else "\0")
+            start = name + (_AFTER_FOLDER if cut else "\0")
 
     def check(self) -> None:
         """Assert that every name is in the correct block. This scans the whole index."""
         assert self._firsts[0] == "" and self._firsts == sorted(set(self._firsts))
-        assert len(self._firsts) == len(self._blocks) == len(self._beside)
+        assert len(self._firsts) == len(self._blocks) == len(self._buffers)
         for at, first in enumerate(self._firsts):
             block = self._blocks[at]
             assert list(block) == sorted(set(block)) and len(block) <= _MANY
             assert at == 0 or len(block) >= _FEW
-            assert len(self._beside[at]) < _most_beside(block)
+            assert len(self._buffers[at]) < _buffer_limit(block)
             end = self._firsts[at + 1] if at + 1 < len(self._firsts) else None
-            assert all(first <= name and (end is None or name < end) for name in (*block, *self._beside[at]))
+            assert all(first <= name and (end is None or name < end) for name in (*block, *self._buffers[at]))
 
 
-def _most_beside(block: tuple[str, ...]) -> int:
+def _buffer_limit(block: tuple[str, ...]) -> int:
     """Return the buffer size at which a block is rebuilt.
 
     A smaller size makes inserts slower. A larger one could make listings skip many blocks of deleted names.

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from dws.balancer.batch import Batch
 from dws.balancer.catalog import Catalog
-from dws.balancer.jobs import Orders
+from dws.balancer.jobs import JobDispatcher
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
-from dws.balancer.pairs import Pairs
+from dws.balancer.pairs import Partitions
 from dws.balancer.policy import draw_targets
 from dws.balancer.server import Server
 from dws.errors import Full, TooFewServers, TryAgain
@@ -22,7 +22,7 @@ from dws.places import nearness
 
 _RETRY_S: Final = 0.1
 #: The retry delay for a backup server that failed to copy a batch. The failure may be temporary.
-_FAILED_REST_S: Final = 1.0
+_FAILED_RETRY_S: Final = 1.0
 #: After this many failed copies on one backup, its retries no longer count as progress of the batch.
 _FAILURES_MAX: Final = 3
 #: How long after Reserve a client has to upload a small batch to all targets itself. Targets that still lack
@@ -52,8 +52,8 @@ class Placement:
         catalog: Catalog,
         members: Members,
         loads: Loads,
-        orders: Orders,
-        pairs: Pairs,
+        dispatcher: JobDispatcher,
+        partitions: Partitions,
         default_copies: int,
         rng: Random,
     ) -> None:
@@ -61,8 +61,8 @@ class Placement:
         self._catalog = catalog
         self._members = members
         self._loads = loads
-        self._orders = orders
-        self._pairs = pairs
+        self._dispatcher = dispatcher
+        self._partitions = partitions
         self._rng = rng
         self._run = _Run([], 0, 0.0)
 
@@ -102,8 +102,8 @@ class Placement:
         The visible version must have the same content, type and metadata. Both its live and its requested
         replica count must be at least `copies`.
         """
-        visible = self._catalog.visible(page.name)
-        if visible is None or not page.digest or page.digest != visible[1]:
+        _, digest = self._catalog.visible(page.name) or (0, b"")
+        if not page.digest or page.digest != digest:
             return False
         entry = self._catalog.pages[page.name]
         if page.content_type != entry.content_type or page.packed_extra != entry.packed_extra:
@@ -112,7 +112,7 @@ class Placement:
             return False
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
-    def bring(self, batch: Batch, now: float) -> list[ServerRef]:
+    def direct_backups(self, batch: Batch, now: float) -> list[ServerRef]:
         """Return the backups that the client should upload to directly, or [] if the batch is too large."""
         if not batch.may_be_direct:
             return []
@@ -125,28 +125,29 @@ class Placement:
         If a target is suspect or cannot reach its source, an extra job is issued and the first to finish
         wins.
         """
-        by_number, pairs = self._members.by_number, self._pairs
-        sources = [number for number in holders if by_number[number].sure] or holders
+        by_number, partitions = self._members.by_number, self._partitions
+        sources = [number for number in holders if by_number[number].preferred] or holders
         for number, source_number in list(batch.ordered.items()):
-            is_better = pairs.apart(number, source_number) and pairs.reaches(number, sources)
-            if number in holders or not by_number[number].stays or source_number not in sources or is_better:
+            is_better = partitions.is_blocked(number, source_number) and partitions.reaches(number, sources)
+            is_usable = by_number[number].keeps_uploads and source_number in sources
+            if number in holders or not is_usable or is_better:
                 self.cancel(batch, number)
         resting = {number for number, until in batch.failed.items() if now < until}
         taken = {*holders, *batch.ordered, *resting}
         direct = self._direct(batch, taken, now)
         slow = sum(
-            not by_number[number].sure or pairs.apart(number, source_number)
+            not by_number[number].preferred or partitions.is_blocked(number, source_number)
             for number, source_number in batch.ordered.items()
         )
         missing = batch.copies - len(holders) - len(batch.ordered) + slow - len(direct)
         if not holders or missing <= 0:
             return
         for number in self._backups(batch, sources, taken | set(direct), missing, slow):
-            reached = (each for each in sources if not pairs.apart(number, each))
+            reached = (each for each in sources if not partitions.is_blocked(number, each))
             source = by_number[next(reached, sources[0])]
             batch.ordered[number] = source.number
             records = list(batch.records.values())
-            self._orders.copy(number, batch.version, source.ref(), records, decision, batch.origins)
+            self._dispatcher.copy(number, batch.version, source.ref(), records, decision, batch.origins)
 
     def _backups(
         self, batch: Batch, sources: list[int], taken: set[int], missing: int, slow: int
@@ -157,16 +158,16 @@ class Placement:
         servers that cannot reach any source. The last two kinds are not used for the `slow` extra jobs that
         only hedge against slow servers.
         """
-        by_number, reaches = self._members.by_number, self._pairs.reaches
-        targets = [number for number in batch.targets if by_number[number].stays]
+        by_number, reaches = self._members.by_number, self._partitions.reaches
+        targets = [number for number in batch.targets if by_number[number].keeps_uploads]
         unasked = [number for number in targets if number not in taken]
-        good = [number for number in unasked if by_number[number].sure and reaches(number, sources)]
+        good = [number for number in unasked if by_number[number].preferred and reaches(number, sources)]
         backups = good[:missing]
         unreached: list[int] = []
         if len(backups) < missing:
             spare = [n for n in self.candidates(batch.size_bytes) if n not in taken and n not in targets]
             unreached = [number for number in spare if not reaches(number, sources)]
-            beside = [n for n in (*taken, *backups) if by_number[n].sure and n not in batch.failed]
+            beside = [n for n in (*taken, *backups) if by_number[n].preferred and n not in batch.failed]
             reached = [number for number in spare if reaches(number, sources)]
             count = missing - len(backups)
             backups += islice(self._in_order(reached, count, beside, set()), count)
@@ -184,7 +185,7 @@ class Placement:
         if number not in batch.ordered or source not in (0, batch.ordered[number]):
             return False
         self.cancel(batch, number)
-        batch.failed[number] = now + _FAILED_REST_S
+        batch.failed[number] = now + _FAILED_RETRY_S
         batch.failures[number] = batch.failures.get(number, 0) + 1
         if code == Full.code:
             batch.full.add(number)
@@ -201,7 +202,7 @@ class Placement:
         usable = {
             number
             for number, server in by_number.items()
-            if server.heard != DEAD
+            if server.liveness != DEAD
             and not server.draining
             and (
                 number in batch.targets
@@ -236,7 +237,7 @@ class Placement:
 
     def cancel(self, batch: Batch, number: int) -> None:
         del batch.ordered[number]
-        self._orders.done(number, ("copy", batch.version))
+        self._dispatcher.done(number, ("copy", batch.version))
 
     def is_copying(self, batch: Batch, holders: list[int]) -> bool:
         """Return True if a healthy server is copying the batch and has not failed at it repeatedly.
@@ -244,7 +245,7 @@ class Placement:
         Clients treat this as progress and keep waiting, so endless retries must not count.
         """
         return any(
-            self._members.by_number[number].sure and batch.failures.get(number, 0) < _FAILURES_MAX
+            self._members.by_number[number].preferred and batch.failures.get(number, 0) < _FAILURES_MAX
             for number in batch.ordered
             if number not in holders
         )
@@ -253,7 +254,7 @@ class Placement:
         """Return True if no server has the batch and its primary is gone, so it must be uploaded again."""
         if not batch.pages or self.holders(batch):
             return False
-        return not self._members.by_number[batch.targets[0]].stays
+        return not self._members.by_number[batch.targets[0]].keeps_uploads
 
     def _direct(self, batch: Batch, taken: set[int], now: float) -> list[int]:
         """Return the targets that the client is still uploading to directly, excluding suspect servers."""
@@ -261,7 +262,7 @@ class Placement:
             return []
         by_number = self._members.by_number
         targets = (number for number in batch.targets if number not in taken)
-        return [number for number in targets if by_number[number].stays and by_number[number].sure]
+        return [n for n in targets if by_number[n].keeps_uploads and by_number[n].preferred]
 
     def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
         """Return the primary and backup servers for a new batch, or an error if there are too few.
@@ -271,7 +272,7 @@ class Placement:
         run, size_bytes = self._run, batch.size_bytes
         if not batch.may_be_direct:
             return self.targets(size_bytes, batch.copies, avoid | self._without_origin(batch, avoid))
-        if now < run.until and run.left and self._may_go_on(run, size_bytes, batch.copies, avoid):
+        if now < run.until and run.left and self._can_extend(run, size_bytes, batch.copies, avoid):
             run.left -= 1
             self._reserve(run.targets, size_bytes)
             return run.targets
@@ -289,12 +290,12 @@ class Placement:
         holders = {number for number in candidates if self._catalog.holds(number, *batch.origins[0])}
         return candidates - holders if holders else set()
 
-    def _may_go_on(self, run: _Run, size_bytes: int, copies: int, avoid: set[int]) -> bool:
+    def _can_extend(self, run: _Run, size_bytes: int, copies: int, avoid: set[int]) -> bool:
         by_number = self._members.by_number
         return (
             len(run.targets) == copies
             and avoid.isdisjoint(run.targets)
-            and not self._pairs.torn(run.targets)
+            and not self._partitions.any_blocked(run.targets)
             and all(self._may_take(by_number[number], size_bytes) for number in run.targets)
         )
 
@@ -304,7 +305,7 @@ class Placement:
         A server in `avoid` is never the primary. It is a backup only if no other is equally well separated.
         """
         candidates = self.candidates(size_bytes)
-        targets = self._pairs.choose(self._in_order(candidates, copies, [], avoid), copies)
+        targets = self._partitions.choose(self._in_order(candidates, copies, [], avoid), copies)
         if targets and targets[0] in avoid:
             targets = list(islice(self._in_order(candidates, copies, [], avoid), copies))
         if len(targets) < copies or targets[0] in avoid:
@@ -318,13 +319,13 @@ class Placement:
         The first `count` are spread across failure domains, away from each other and from `beside`, as far as
         network partitions allow.
         """
-        loads, pairs, chosen = self._loads.upload(numbers), self._pairs, list(beside)
+        loads, partitions, chosen = self._loads.upload(numbers), self._partitions, list(beside)
         while loads:
             best = list(loads)
             if 0 < len(chosen) < len(beside) + count:
-                if pairs.resting:
-                    best = [number for number in best if not pairs.torn([*chosen, number])] or best
-                best = self._members.spread.next(chosen, best)
+                if partitions.blocked:
+                    best = [n for n in best if not partitions.any_blocked([*chosen, n])] or best
+                best = self._members.domains.next(chosen, best)
             best = [number for number in best if number not in avoid] or best
             chosen.append(next(draw_targets({number: loads[number] for number in best}, self._rng)))
             del loads[chosen[-1]]
@@ -335,10 +336,10 @@ class Placement:
         by_number = self._members.by_number
         return sorted(targets, key=lambda each: (each in avoid, -nearness(by_number[each].place, place)))
 
-    def hindrance(self, batch: Batch) -> str:
+    def partition_hint(self, batch: Batch) -> str:
         """Return an error message suffix that lists partitions between the batch's servers, or ""."""
-        torn = self._pairs.text({*batch.targets, *self.holders(batch), *batch.failed, *batch.ordered})
-        return f": {torn}" if torn else ""
+        text = self._partitions.text({*batch.targets, *self.holders(batch), *batch.failed, *batch.ordered})
+        return f": {text}" if text else ""
 
     def _reserve(self, targets: list[int], size_bytes: int) -> None:
         for number in targets:
@@ -350,12 +351,12 @@ class Placement:
         A server that already has the batch becomes the primary, because it can acknowledge immediately.
         """
         primary, holders = batch.targets[0], self.holders(batch)
-        if primary in holders or (primary not in avoid and self._members.by_number[primary].stays):
+        if primary in holders or (primary not in avoid and self._members.by_number[primary].keeps_uploads):
             return None
         targets = self.targets(batch.size_bytes, batch.copies, avoid)
         if not isinstance(targets, Error):
             others = [number for number in targets if number not in holders]
-            far = self._members.spread.next(holders, others)
+            far = self._members.domains.next(holders, others)
             batch.targets = list(dict.fromkeys((*holders, *far, *others)))[: batch.copies]
         elif holders:
             batch.targets = holders
@@ -369,8 +370,8 @@ class Placement:
         return [server.number for server in servers if self._may_take(server, size_bytes)]
 
     def _may_take(self, server: Server, size_bytes: int) -> bool:
-        number = server.number
-        return server.takes and self._orders.has_room(number) and self._loads.bytes_free(number) >= size_bytes
+        is_open = server.accepts_writes and self._dispatcher.has_room(server.number)
+        return is_open and self._loads.bytes_free(server.number) >= size_bytes
 
     def by_upload_load(self, numbers: list[int]) -> Iterator[int]:
         """Lazily yield the given servers in order of preference for an upload."""
@@ -378,19 +379,19 @@ class Placement:
 
     def _no_targets(self, copies: int, size_bytes: int) -> Error:
         servers = self._members.by_number.values()
-        alive = [server for server in servers if server.takes]
+        alive = [server for server in servers if server.accepts_writes]
         if len(alive) >= copies:
             if any(self._loads.servers[server.number].beat is None for server in alive):
                 text = "servers that have just joined have not reported their free space yet"
                 return Error(TryAgain.code, text, _RETRY_S)
-            room = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
-            if room[copies - 1] < size_bytes:
+            free = sorted((self._loads.bytes_free(server.number) for server in alive), reverse=True)
+            if free[copies - 1] < size_bytes:
                 text = f"not enough disk space for {size_bytes:,} bytes on each of {copies} servers, only for"
-                return Error(Full.code, f"{text} {max(0, room[copies - 1]):,}: remove pages, or add a server")
+                return Error(Full.code, f"{text} {max(0, free[copies - 1]):,}: remove pages, or add a server")
             return Error(TryAgain.code, "all servers with free space are busy or being avoided", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer
         # started, or it may be briefly unresponsive.
-        if sum(server.heard != DEAD and not server.draining for server in servers) >= copies:
+        if sum(server.liveness != DEAD and not server.draining for server in servers) >= copies:
             text = f"only {len(alive)} of the {copies} servers needed for {copies} copies are in sync"
             return Error(TryAgain.code, text, _RETRY_S)
         text = f"{copies} copies need {copies} live servers, there are {len(alive)}. "
@@ -399,5 +400,5 @@ class Placement:
 
 def _is_copy(first: Record, record: Record) -> bool:
     """Return True if two records of one page version agree in size, digest, type and modification time."""
-    told = (record.size, record.digest, record.content_type, record.modified)
-    return told == (first.size, first.digest, first.content_type, first.modified)
+    reported = (record.size, record.digest, record.content_type, record.modified)
+    return reported == (first.size, first.digest, first.content_type, first.modified)

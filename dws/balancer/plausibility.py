@@ -23,17 +23,17 @@ WRONG_BUCKET: Final = "records in the wrong bucket"
 NO_ORDER: Final = "failures of copies that nobody ordered"
 
 
-class Plausibility:
+class ReportValidator:
     def __init__(self, catalog: Catalog, batches: Batches, loads: Loads, counters: Counter[str]) -> None:
         self._catalog = catalog
         self._batches = batches
         self._loads = loads
         self._counters = counters
-        self._told: dict[tuple[int, str], int] = {}  # (server, kind) → the incarnation last logged
+        self._logged: dict[tuple[int, str], int] = {}  # (server, kind) → the incarnation last logged
 
     def beat(self, server: Server, beat: Beat) -> Effects | None:
         """Return None if the heartbeat's metrics are plausible, otherwise the log effects."""
-        fault = self._loads.fault_of(server.number, beat)
+        fault = self._loads.validate_beat(server.number, beat)
         return self.refuse(server, FIGURES, fault) if fault else None
 
     def records(self, server: Server, records: list[Record]) -> Effects:
@@ -41,18 +41,18 @@ class Plausibility:
         effects: Effects = []
         newest = self._batches.newest_version
         for record in records:
-            visible = self._catalog.visible(record.name)
+            version, digest = self._catalog.visible(record.name) or (None, None)
             if record.version > newest:
                 text = f"{record.name} version {format_version(record.version)}"
                 effects += self.refuse(server, NEVER_GIVEN, text)
-            elif visible is not None and visible[0] == record.version and visible[1] != record.digest:
+            elif version == record.version and digest != record.digest:
                 effects += self.refuse(server, OTHER_BYTES, record.name)
         return effects
 
     def refuse(self, server: Server, what: str, text: str) -> Effects:
         """Count an implausible report, and log the first of its kind from this server incarnation."""
         self._counters[f"impossible: {what}"] += 1
-        if self._told.get((server.number, what)) == server.incarnation:
+        if self._logged.get((server.number, what)) == server.incarnation:
             return []
-        self._told[server.number, what] = server.incarnation
+        self._logged[server.number, what] = server.incarnation
         return [Log("warning", f"{server.name} sent an implausible report ({what}): {text}")]

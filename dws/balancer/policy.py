@@ -28,12 +28,12 @@ def gather(
 
     A server qualifies only if its backlog is at most `behind_s` longer than that of the best holder.
     """
-    ends = loads[holders[0]]
-    ends_by = (ends if ends > now else now) + behind_s
+    busy_until = loads[holders[0]]
+    limit = (busy_until if busy_until > now else now) + behind_s
     if len(holders) == 2:
-        return [holders[1], holders[0]] if holders[1] in chosen and loads[holders[1]] <= ends_by else holders
+        return [holders[1], holders[0]] if holders[1] in chosen and loads[holders[1]] <= limit else holders
     for holder in holders[1:]:
-        if holder in chosen and loads[holder] <= ends_by:
+        if holder in chosen and loads[holder] <= limit:
             return [holder, *(each for each in holders if each != holder)]
     return holders
 
@@ -54,11 +54,11 @@ class RoundRobin:
     """A policy that rotates the holders by one more position on each call."""
 
     def __init__(self) -> None:
-        self._turn = 0
+        self._calls = 0
 
     def __call__(self, holders: Sequence[int], loads: Sequence[float], rng: Random) -> list[int]:
-        self._turn += 1
-        start = self._turn % len(holders)
+        self._calls += 1
+        start = self._calls % len(holders)
         return [*holders[start:], *holders[:start]]
 
 

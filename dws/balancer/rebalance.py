@@ -16,8 +16,8 @@ from msgspec import Struct
 from dws.balancer.catalog import Catalog
 from dws.balancer.fullness import (
     PAGE_BYTES,
-    Fullness,
     Transfer,
+    Utilization,
     after_drops,
     fair_shares,
     plan,
@@ -26,12 +26,12 @@ from dws.balancer.fullness import (
     weight,
 )
 from dws.balancer.groups import GroupKey
-from dws.balancer.lanes import Meter, Queue
+from dws.balancer.lanes import Meter, QueueItem
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
-from dws.balancer.pairs import Pair, Pairs
+from dws.balancer.pairs import Pair, Partitions
 from dws.balancer.repair import Repair
-from dws.balancer.surplus import Surplus
+from dws.balancer.surplus import OverReplicated
 from dws.effects import Answer, Effects, Log
 from dws.messages import Rebalance, RebalanceStatus, Rebalancing
 
@@ -55,7 +55,7 @@ class _Round(Struct):
     """
 
     takers: frozenset[int]
-    resting: frozenset[Pair]
+    blocked: frozenset[Pair]
     transfers: list[Transfer]
     copied: int
     copied_at: float
@@ -68,17 +68,17 @@ class Rebalancer:
         catalog: Catalog,
         members: Members,
         loads: Loads,
-        pairs: Pairs,
+        partitions: Partitions,
         repair: Repair,
-        surplus: Surplus,
+        surplus: OverReplicated,
         now: float,
     ) -> None:
         self._catalog = catalog
         self._members = members
         self._loads = loads
-        self._pairs = pairs
+        self._partitions = partitions
         self._repair = repair
-        self._lane = repair.uneven
+        self._queue = repair.uneven
         self._surplus = surplus
         self._running = False
         self._round: _Round | None = None
@@ -94,15 +94,15 @@ class Rebalancer:
             self._running = True
             self._uneven_before = None
             self._text = ""
-            self._lane.meter = Meter()
+            self._queue.meter = Meter()
             effects = [Log("info", "rebalancing started")]
         return [*effects, Answer(token, Rebalancing(self.status(now)))]
 
     def status(self, now: float) -> RebalanceStatus:
-        meter = self._lane.meter
+        meter = self._queue.meter
         pages_s, bytes_s = meter.rates(now)
         full = self._only(self._takers(), self._stored())
-        uneven = unevenness(full, fair_shares(full, self._catalog.groups, {}, self._members.spread))
+        uneven = unevenness(full, fair_shares(full, self._catalog.groups, {}, self._members.domains))
         return RebalanceStatus(
             self._running, meter.pages, meter.size_bytes, pages_s, bytes_s, uneven, self._text
         )
@@ -116,7 +116,7 @@ class Rebalancer:
     def tick(self, now: float) -> Effects:
         if not self._running:
             return []
-        if first := self._goes_first():
+        if first := self._blocking_work():
             self._text = f"{first} are repaired first"
             self._leave_round()
             return []
@@ -125,31 +125,32 @@ class Rebalancer:
                 return []
             self._review_at = now + _REVIEW_S
             return self._begin_round(now)
-        if (self._round.takers, self._round.resting) != (self._takers(), self._pairs.resting):
+        if (self._round.takers, self._round.blocked) != (self._takers(), self._partitions.blocked):
             self._leave_round()
         else:
-            self._go_on(self._round, now)
+            self._advance(self._round, now)
         return []
 
-    def _goes_first(self) -> str:
+    def _blocking_work(self) -> str:
         if not self._repair.idle:
             return "pages with too few copies"
         too_near = self._repair.too_near
-        return "misplaced copies" if too_near.jobs or (too_near.queues and not too_near.why) else ""
+        return "misplaced copies" if too_near.jobs or (too_near.pending and not too_near.why) else ""
 
     def _may_move(self, key: GroupKey, giver: int, taker: int) -> bool:
         """Return True if `taker` can fetch the group's pages and `giver` may then delete its replicas."""
-        holders = [*self._repair.shortage.counted(key[1]), taker]
-        return self._pairs.reaches(taker, key[1]) and giver in self._members.spread.may_go(holders)
+        holders = [*self._repair.replicas.counted(key.holders), taker]
+        is_reachable = self._partitions.reaches(taker, key.holders)
+        return is_reachable and giver in self._members.domains.may_drop(holders)
 
     def _takers(self) -> frozenset[int]:
         """Return the servers that take part in rebalancing: those that accept writes."""
-        return frozenset(server.number for server in self._members.by_id.values() if server.takes)
+        return frozenset(server.number for server in self._members.by_id.values() if server.accepts_writes)
 
-    def _stored(self) -> Fullness:
-        return stored(self._catalog.groups, self._repair.shortage.counting)
+    def _stored(self) -> Utilization:
+        return stored(self._catalog.groups, self._repair.replicas.counting)
 
-    def _only(self, takers: frozenset[int], full: Fullness) -> Fullness:
+    def _only(self, takers: frozenset[int], full: Utilization) -> Utilization:
         """Return the utilization of `takers`, omitting servers that are below the mean but out of space."""
         some = {number: size_bytes for number, size_bytes in full.items() if number in takers}
         mean = sum(some.values()) / len(some) if some else 0.0
@@ -163,16 +164,16 @@ class Rebalancer:
         """Discard the current plan, because it is out of date."""
         self._round = None
         self._uneven_before = None
-        self._lane.queues.clear()
+        self._queue.pending.clear()
 
     def _begin_round(self, now: float) -> Effects:
         takers = self._takers()
         if any(self._loads.servers[number].beat is None for number in takers):
             self._text = "servers that have just joined have not reported their free space yet"
             return []
-        groups, surplus, spread = self._catalog.groups, self._surplus.groups(), self._members.spread
-        full = self._only(takers, after_drops(self._stored(), groups, surplus, spread))
-        fair = fair_shares(full, groups, surplus, spread)
+        groups, surplus, domains = self._catalog.groups, self._surplus.groups(), self._members.domains
+        full = self._only(takers, after_drops(self._stored(), groups, surplus, domains))
+        fair = fair_shares(full, groups, surplus, domains)
         if not surplus:
             uneven = unevenness(full, fair)
             if uneven <= EVEN:
@@ -180,24 +181,24 @@ class Rebalancer:
             if self._uneven_before is not None and self._uneven_before - uneven < _GAIN:
                 return self._end(f"the servers are as balanced as page sizes allow, within {uneven:.0%}")
             self._uneven_before = uneven
-        room = {number: max(0, self._loads.bytes_free(number)) for number in full}
-        found, wanted = self._repair.shortage.found, self._repair.shortage.wanted
+        free_bytes = {number: max(0, self._loads.bytes_free(number)) for number in full}
+        found, wanted = self._repair.replicas.found, self._repair.replicas.wanted
         # Pages that are hot, or about to lose a replica, are not moved.
-        settled = {key: group for key, group in groups.items() if found(key[1]) <= wanted(key[0])}
-        transfers = plan(full, fair, room, settled, self._may_move)
-        self._round = _Round(takers, self._pairs.resting, transfers, self._lane.meter.pages, now)
+        settled = {key: group for key, group in groups.items() if found(key.holders) <= wanted(key.copies)}
+        transfers = plan(full, fair, free_bytes, settled, self._may_move)
+        self._round = _Round(takers, self._partitions.blocked, transfers, self._queue.meter.pages, now)
         self._text = ""
         return []
 
-    def _go_on(self, this: _Round, now: float) -> None:
-        copied = self._lane.meter.pages
-        if copied != this.copied or self._lane.jobs:
+    def _advance(self, this: _Round, now: float) -> None:
+        copied = self._queue.meter.pages
+        if copied != this.copied or self._queue.jobs:
             this.copied, this.copied_at = copied, now
         elif now >= this.copied_at + _STALLED_S:
             this.transfers.clear()
-            self._lane.queues.clear()
-        self._hand_over(this)
-        if this.transfers or self._lane.queues or self._lane.jobs or now < self._review_at:
+            self._queue.pending.clear()
+        self._enqueue(this)
+        if this.transfers or self._queue.pending or self._queue.jobs or now < self._review_at:
             return
         self._review_at = now + _REVIEW_S
         if not self._surplus.groups():
@@ -208,9 +209,9 @@ class Rebalancer:
             quiet_s = self._surplus.quiet_s
             self._text = f"old copies are dropped when no server's state has changed for {quiet_s:.0f} s"
 
-    def _hand_over(self, this: _Round) -> None:
+    def _enqueue(self, this: _Round) -> None:
         """Queue more pages for each target server that has none queued."""
-        supplied = {queue.to for queue in self._lane.queues}
+        supplied = {item.to for item in self._queue.pending}
         look = _LOOK_MAX
         for transfer in list(this.transfers):
             if look <= 0:
@@ -223,7 +224,7 @@ class Rebalancer:
             look -= looked
             if names:
                 supplied.add(transfer.to)
-                self._lane.queues.append(Queue(transfer.key, names, transfer.to))
+                self._queue.pending.append(QueueItem(transfer.key, names, transfer.to))
             else:
                 this.transfers.remove(transfer)
 

@@ -27,7 +27,7 @@ from dws.places import whole_place
 from dws.stores.interface import KnownServer
 
 _TICK_S: Final = 0.1
-_ANSWER_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.5
 #: The interval between progress messages.
 PROGRESS_S: Final = 5.0
@@ -140,8 +140,8 @@ class Rebuild:
 
     def _ask(self, source: _Source) -> Ask:
         source.asked += 1
-        question = Manifest(source.hello.incarnation, source.bucket, source.cursor, MANIFEST_MAX_RECORDS)
-        return Ask(source.number, question, _Reading(source.number, source.asked), _ANSWER_S)
+        request = Manifest(source.hello.incarnation, source.bucket, source.cursor, MANIFEST_MAX_RECORDS)
+        return Ask(source.number, request, _Reading(source.number, source.asked), _TIMEOUT_S)
 
     def _source_of(self, reading: _Reading) -> _Source | None:
         for source in self._sources.values():
@@ -170,11 +170,11 @@ class Rebuild:
         if not answer.after:
             source.bucket += 1
         if source.done:
-            self._take_in(source)
+            self._merge(source)
             return []
         return [self._ask(source)]
 
-    def _take_in(self, source: _Source) -> None:
+    def _merge(self, source: _Source) -> None:
         for record in source.records:
             best = self._records.get(record.name)
             # A server of an earlier release records no `copies`, so prefer a record that has the value.
@@ -192,7 +192,7 @@ class Rebuild:
             return []
         effects: Effects = []
         for source in self._sources.values():
-            effects += self._look_after(source, now)
+            effects += self._check_source(source, now)
         awaited = any(source.awaited for source in self._sources.values())
         quiet = now - self._news_at >= self._config.rebuild_quiet_s
         if awaited or not quiet or not self._read():
@@ -200,7 +200,7 @@ class Rebuild:
         self._finished = True
         return [*effects, *self._summary(), self._result()]
 
-    def _look_after(self, source: _Source, now: float) -> Effects:
+    def _check_source(self, source: _Source, now: float) -> Effects:
         effects: Effects = []
         if now >= source.retry_at:
             source.retry_at = inf
@@ -222,30 +222,30 @@ class Rebuild:
         awaited = [source for source in self._sources.values() if source.awaited]
         text = f"{len(self._read())} servers read, {len(self._records)} pages"
         if awaited:
-            each = [f"{source.hello.name} ({self._standing(source, now)})" for source in awaited]
-            bound_s = self._config.rebuild_absent_s
+            each = [f"{source.hello.name} ({self._progress_of(source, now)})" for source in awaited]
+            timeout_s = self._config.rebuild_absent_s
             text += f"; waiting for {', '.join(each)}. Restart any that is down; a server is skipped after "
-            text += f"{bound_s:.0f} s without a response"
+            text += f"{timeout_s:.0f} s without a response"
         if not awaited and not self._read():
-            missing = ", ".join([*self._left_out(), *self._never_came()]) or "web servers"
+            missing = ", ".join([*self._skipped(), *self._never_connected()]) or "web servers"
             text = f"no server could be read; waiting for {missing}: start them"
-        elif self._never_came():
-            text += f"; not connected: {', '.join(self._never_came())}"
+        elif self._never_connected():
+            text += f"; not connected: {', '.join(self._never_connected())}"
         return [Log("info", f"{text}. Ctrl-C cancels the rebuild without changing anything")]
 
-    def _standing(self, source: _Source, now: float) -> str:
+    def _progress_of(self, source: _Source, now: float) -> str:
         silent_s = now - source.heard_at
         silence = f", silent for {silent_s:.0f} s" if silent_s >= 1 else ""
         return f"{source.bucket} of {MANIFEST_BUCKETS} buckets read{silence}"
 
-    def _left_out(self) -> list[str]:
+    def _skipped(self) -> list[str]:
         return [source.hello.name for source in self._sources.values() if source.absent or source.fault]
 
-    def _never_came(self) -> list[str]:
+    def _never_connected(self) -> list[str]:
         return [known.name for key, known in self._expected.items() if key not in self._sources]
 
     def _summary(self) -> Effects:
-        absent = [*self._left_out(), *self._never_came()]
+        absent = [*self._skipped(), *self._never_connected()]
         effects: Effects = [
             Log("info", f"rebuilt from {len(self._read())} servers: {len(self._records)} pages"),
             Log("warning", "pages that were removed may have reappeared: remove them again with `dws rm`"),

@@ -30,7 +30,7 @@ class RejectedHellos:
             del self._last[next(iter(self._last))]
         self._last[hello.server] = _Rejection(hello.name, hello.pages, why.code, str(why), now)
 
-    def let_in(self, server: bytes) -> None:
+    def accepted(self, server: bytes) -> None:
         self._last.pop(server, None)
 
     def recent(self, now: float) -> list[RefusedServer]:

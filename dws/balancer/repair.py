@@ -14,15 +14,15 @@ from msgspec import Struct
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
 from dws.balancer.effects import Ask
-from dws.balancer.entries import Entry
+from dws.balancer.entries import PageEntry
 from dws.balancer.groups import GroupKey
-from dws.balancer.jobs import Orders
-from dws.balancer.lanes import Budget, Lane, Queue
+from dws.balancer.jobs import JobDispatcher
+from dws.balancer.lanes import Budget, CopyQueue, QueueItem
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
-from dws.balancer.pairs import Pairs
+from dws.balancer.pairs import Partitions
 from dws.balancer.placement import Placement
-from dws.balancer.shortage import Shortage
+from dws.balancer.shortage import UnderReplicated
 from dws.config import Config
 from dws.effects import Effects, Log, Purpose
 from dws.errors import IntegrityError
@@ -40,10 +40,10 @@ _ORDERS_MAX: Final = 16
 _RETRY_S: Final = 1.0
 _RETRY_MAX_S: Final = 60.0
 #: How long a server is not used as a target after it failed to store a copy.
-_REST_S: Final = 5.0
+_BACKOFF_S: Final = 5.0
 #: A job times out after this long, plus one second for every _JOB_TIMEOUT_BYTES_S bytes.
-_PATIENCE_S: Final = 60.0
-_PATIENCE_BYTES_S: Final = MIB
+_JOB_TIMEOUT_S: Final = 60.0
+_JOB_TIMEOUT_BYTES_S: Final = MIB
 VERIFY_TIMEOUT_S: Final = 30.0
 VERIFY_BYTES_S: Final = 8 * MIB
 
@@ -52,10 +52,10 @@ class _Job(Struct):
     serial: int
     source: int
     target: int
-    pages: dict[str, Entry]
+    pages: dict[str, PageEntry]
     missing: dict[str, int]  # name → version, for pages that the target has not reported yet
     until: float
-    lane: Lane
+    queue: CopyQueue
     tries: bool = False  # source and target seem partitioned, but there is no alternative
 
     @property
@@ -83,8 +83,8 @@ class Repair:
         catalog: Catalog,
         members: Members,
         loads: Loads,
-        orders: Orders,
-        pairs: Pairs,
+        dispatcher: JobDispatcher,
+        partitions: Partitions,
         placement: Placement,
         decisions: Decisions,
         config: Config,
@@ -93,111 +93,111 @@ class Repair:
         self._catalog = catalog
         self._members = members
         self._loads = loads
-        self._orders = orders
-        self._pairs = pairs
+        self._dispatcher = dispatcher
+        self._partitions = partitions
         self._placement = placement
         self._decisions = decisions
         self._config = config
         urgent = Budget(config.repair_bytes_s, config.repair_job_bytes)
-        calm = Budget(config.spread_bytes_s, config.repair_job_bytes)
-        self._budgets = urgent, calm
-        self._missing = Lane(urgent)
+        background = Budget(config.spread_bytes_s, config.repair_job_bytes)
+        self._budgets = urgent, background
+        self._missing = CopyQueue(urgent)
         # Queues for extra replicas. They are served in this order, and only while no replica is missing.
-        self.hot = Lane(calm)
-        self.too_near = Lane(calm)
-        self.uneven = Lane(urgent)
-        self.shortage = Shortage(catalog, members, self._missing, config, now)
+        self.hot = CopyQueue(background)
+        self.too_near = CopyQueue(background)
+        self.uneven = CopyQueue(urgent)
+        self.replicas = UnderReplicated(catalog, members, self._missing, config, now)
         self._jobs: dict[int, _Job] = {}
         self._jobs_from: Counter[int] = Counter()
         self._jobs_to: Counter[int] = Counter()
         self._moving: dict[str, int] = {}  # page → serial number of the job that copies it
         self._serial = 0
         self._failed: dict[str, _Failure] = {}
-        self._resting: dict[int, float] = {}  # server → time until which it is not used as a target
+        self._backoff_until: dict[int, float] = {}  # server → time until which it is not used as a target
         self._polled = now
         self._settling = ""
 
     @property
     def idle(self) -> bool:
         """True if no repair is queued or running, and no offline server is still in its grace period."""
-        return not (self._missing.queues or self._missing.jobs or self.shortage.awaited)
+        return not (self._missing.pending or self._missing.jobs or self.replicas.awaited)
 
     @property
-    def _lanes(self) -> tuple[Lane, ...]:
+    def _queues(self) -> tuple[CopyQueue, ...]:
         """The copy queues that may be served now, in order of priority."""
-        return (self._missing,) if self._missing.queues else (self.hot, self.too_near, self.uneven)
+        return (self._missing,) if self._missing.pending else (self.hot, self.too_near, self.uneven)
 
     def status(self, now: float) -> RepairStatus:
-        self.shortage.count(now)
-        missing = [self._catalog.groups[key] for key in self.shortage.missing()]
+        self.replicas.count(now)
+        missing = [self._catalog.groups[key] for key in self.replicas.missing()]
         left_bytes = sum(group.size_bytes for group in missing)
-        lane = self._missing
-        pages_s, bytes_s = lane.meter.rates(now)
+        queue = self._missing
+        pages_s, bytes_s = queue.meter.rates(now)
         settling = f"{self._settling} is still syncing" if self._settling else ""
-        why = settling or lane.why or self.shortage.awaiting(now)
+        why = settling or queue.why or self.replicas.awaiting(now)
         return RepairStatus(
             missing=sum(group.pages for group in missing),
             missing_bytes=left_bytes,
-            moving=sum(len(job.missing) for job in self._jobs.values() if job.lane is lane),
-            copied=lane.meter.pages,
-            copied_bytes=lane.meter.size_bytes,
+            moving=sum(len(job.missing) for job in self._jobs.values() if job.queue is queue),
+            copied=queue.meter.pages,
+            copied_bytes=queue.meter.size_bytes,
             pages_s=pages_s,
             bytes_s=bytes_s,
             left_s=left_bytes / bytes_s if bytes_s else -1.0,
-            text=why if missing and not lane.jobs else "",
+            text=why if missing and not queue.jobs else "",
         )
 
     def tick(self, now: float) -> Effects:
-        effects = self._end_hopeless(now)
-        self.shortage.count(now)
+        effects = self._cancel_stuck(now)
+        self.replicas.count(now)
         for budget in self._budgets:
             budget.earn(now - self._polled)
         self._polled = now
-        self._settling = self.shortage.settling(now)
+        self._settling = self.replicas.settling(now)
         if not self._settling:
-            effects += self.shortage.review(now)
-            at_work = self._jobs or any(lane.queues for lane in self._lanes)
-            if self._failed and not at_work and not any(self.shortage.missing()):
+            effects += self.replicas.review(now)
+            at_work = self._jobs or any(queue.pending for queue in self._queues)
+            if self._failed and not at_work and not any(self.replicas.missing()):
                 # Queues are briefly empty between two scans, so keep the recent failures.
                 long_ago = now - _RETRY_MAX_S
                 self._failed = {name: each for name, each in self._failed.items() if each.retry_at > long_ago}
-            self._go_on(now)
+            self._start_jobs(now)
         return effects
 
-    def _go_on(self, now: float) -> None:
+    def _start_jobs(self, now: float) -> None:
         """Start as many copy jobs as the limits allow."""
-        for lane in () if self._settling else self._lanes:
+        for queue in () if self._settling else self._queues:
             for _ in range(_ORDERS_MAX):
-                if lane.budget.left_bytes <= 0 or (job := self._next_job(lane, now)) is None:
+                if queue.budget.left_bytes <= 0 or (job := self._next_job(queue, now)) is None:
                     break
-                self._order(job)
+                self._start(job)
 
-    def _next_job(self, lane: Lane, now: float) -> _Job | None:
+    def _next_job(self, queue: CopyQueue, now: float) -> _Job | None:
         """Return the next copy job for a queue, or None if no job can start now."""
-        queues = lane.queues
-        first = len(queues) - 1 - lane.passed
+        pending = queue.pending
+        first = len(pending) - 1 - queue.passed
         for index in range(first, max(-1, first - _LOOK_MAX), -1):
-            queue = queues[index]
-            sources = self._sources(queue.key[1])
+            item = pending[index]
+            sources = self._sources(item.key.holders)
             if not sources:
                 continue
-            names = self.shortage.take_in(queue)
-            job = self._fill(lane, queue, names, sources, now)
+            names = self.replicas.names_of(item)
+            job = self._fill(queue, item, names, sources, now)
             if job is not None:
-                lane.passed = 0
+                queue.passed = 0
                 return job
             if not names:
-                del queues[index]
+                del pending[index]
         # All of these are waiting for a source or a target, so the next search starts after them.
-        lane.passed = lane.passed + _LOOK_MAX if first >= _LOOK_MAX else 0
+        queue.passed = queue.passed + _LOOK_MAX if first >= _LOOK_MAX else 0
         return None
 
     def _sources(self, holders: tuple[int, ...]) -> list[int]:
         """Return the live holders that can be the source of another job, best first."""
         out = self._jobs_from
-        free = [number for number in self.shortage.live(holders) if out[number] < self._config.repair_jobs]
+        free = [number for number in self.replicas.live(holders) if out[number] < self._config.repair_jobs]
         by_number, loads = self._members.by_number, self._loads.download
-        return sorted(free, key=lambda number: (not by_number[number].sure, out[number], loads[number]))
+        return sorted(free, key=lambda number: (not by_number[number].preferred, out[number], loads[number]))
 
     def _is_due(self, name: str, key: GroupKey, now: float) -> bool:
         """Return True if a queued page still needs copying and is not waiting for a retry delay."""
@@ -207,50 +207,51 @@ class Repair:
         return failure is None or failure.retry_at <= now
 
     def _fill(
-        self, lane: Lane, queue: Queue, names: list[str], sources: list[int], now: float
+        self, queue: CopyQueue, item: QueueItem, names: list[str], sources: list[int], now: float
     ) -> _Job | None:
         """Build a job from the last pages in `names`. Return None if no page is due or no target is free."""
-        key = queue.key
+        key = item.key
         while names and not self._is_due(names[-1], key, now):
             names.pop()
         if not names:
             return None
-        target = self._target(lane, names[-1], queue.to, sources, now)
+        target = self._target(queue, names[-1], item.to, sources, now)
         if target is None:
             return None
-        reached = [source for source in sources if not self._pairs.apart(source, target)]
+        reached = [source for source in sources if not self._partitions.is_blocked(source, target)]
         by_number = self._members.by_number
         there = by_number[target].place
         sources = sorted(
-            reached or sources, key=lambda n: (not by_number[n].sure, -nearness(by_number[n].place, there))
+            reached or sources,
+            key=lambda n: (not by_number[n].preferred, -nearness(by_number[n].place, there)),
         )
         # Rotate the source on each retry, in case the failure is specific to one source.
         failure = self._failed.get(names[-1])
         source = sources[failure.tries % len(sources) if failure else 0]
-        room = min(self._loads.bytes_free(target), self._config.repair_job_bytes)
+        free_bytes = min(self._loads.bytes_free(target), self._config.repair_job_bytes)
         strays = self._catalog.pictures[target].strays
-        pages: dict[str, Entry] = {}
+        pages: dict[str, PageEntry] = {}
         while names and len(pages) < _JOB_PAGES:
             name = names[-1]
             if self._is_due(name, key, now):
                 entry = self._catalog.pages[name]
                 # A page that failed before gets its own job, so that one bad page does not delay others.
                 alone = name in self._failed or (name, entry.version) in strays
-                if pages and (alone or entry.size > room):
+                if pages and (alone or entry.size > free_bytes):
                     break
                 pages[name] = entry
-                room -= entry.size
+                free_bytes -= entry.size
                 if name in self._failed:
                     names.pop()
                     break
             names.pop()
         self._serial += 1
         missing = {name: entry.version for name, entry in pages.items()}
-        job = _Job(self._serial, source, target, pages, missing, 0.0, lane, not reached)
-        job.until = now + _PATIENCE_S + job.size_bytes / _PATIENCE_BYTES_S
+        job = _Job(self._serial, source, target, pages, missing, 0.0, queue, not reached)
+        job.until = now + _JOB_TIMEOUT_S + job.size_bytes / _JOB_TIMEOUT_BYTES_S
         return job
 
-    def _target(self, lane: Lane, name: str, to: int, sources: list[int], now: float) -> int | None:
+    def _target(self, queue: CopyQueue, name: str, to: int, sources: list[int], now: float) -> int | None:
         """Choose the server for a new replica of a page, or return None if none is available.
 
         The choice is `to` if given, otherwise the least loaded of the servers farthest from the holders. If
@@ -266,43 +267,43 @@ class Repair:
             and number not in entry.holders
             and (name, entry.version) not in pictures[number].strays
             and (name, entry.version) not in pictures[number].disowned
-            and self._resting.get(number, 0.0) <= now
+            and self._backoff_until.get(number, 0.0) <= now
         ]
-        spread, shortage = self._members.spread, self.shortage
-        staying = [*shortage.counted(entry.holders), *shortage.awaited.intersection(entry.holders)]
-        if lane is self.too_near:
-            wanted = shortage.wanted(entry.copies)
-            candidates = [number for number in candidates if spread.mends(staying, wanted, number)]
+        domains, replicas = self._members.domains, self.replicas
+        staying = [*replicas.counted(entry.holders), *replicas.awaited.intersection(entry.holders)]
+        if queue is self.too_near:
+            wanted = replicas.wanted(entry.copies)
+            candidates = [number for number in candidates if domains.improves(staying, wanted, number)]
         if not candidates:
-            lane.why = f"no server can accept a copy of {name} ({entry.size:,} bytes)"
+            queue.why = f"no server can accept a copy of {name} ({entry.size:,} bytes)"
             return None
-        holders = shortage.live(entry.holders)
-        reaching = [number for number in candidates if self._pairs.reaches(number, holders)]
-        lane.why = "" if reaching else self._pairs.text({*holders, *candidates})
+        holders = replicas.live(entry.holders)
+        reaching = [number for number in candidates if self._partitions.reaches(number, holders)]
+        queue.why = "" if reaching else self._partitions.text({*holders, *candidates})
         # Wait for a busy server in a better failure domain, or the page would have to be copied twice.
-        candidates = spread.next(staying, reaching or candidates)
+        candidates = domains.next(staying, reaching or candidates)
         if reaching:
             # A target that can reach only busy holders waits for them.
-            candidates = [number for number in candidates if self._pairs.reaches(number, sources)]
-        elif lane is not self._missing:
+            candidates = [number for number in candidates if self._partitions.reaches(number, sources)]
+        elif queue is not self._missing:
             return None
         free = [number for number in candidates if self._jobs_to[number] < self._config.repair_jobs]
         return next(self._placement.by_upload_load(free), None)
 
     def _count(self, job: _Job, change: int) -> None:
-        job.lane.jobs += change
+        job.queue.jobs += change
         self._jobs_from[job.source] += change
         self._jobs_to[job.target] += change
 
-    def _order(self, job: _Job) -> None:
+    def _start(self, job: _Job) -> None:
         self._jobs[job.serial] = job
         self._moving |= dict.fromkeys(job.missing, job.serial)
         self._count(job, 1)
-        job.lane.budget.left_bytes -= job.size_bytes
+        job.queue.budget.left_bytes -= job.size_bytes
         self._loads.reserve(job.target, job.size_bytes)
         records = [entry.record(name) for name, entry in job.pages.items()]
         source = self._members.by_number[job.source].ref()
-        self._orders.repair(job.target, job.serial, source, records, self._decisions.durable)
+        self._dispatcher.repair(job.target, job.serial, source, records, self._decisions.durable)
 
     def stored(self, number: int, records: Iterable[Record], now: float) -> None:
         """Update the running copy jobs with the records that a server has reported storing."""
@@ -314,10 +315,10 @@ class Repair:
                 continue
             del job.missing[record.name], self._moving[record.name]
             self._failed.pop(record.name, None)
-            job.lane.meter.add(1, record.size, now)
+            job.queue.meter.add(1, record.size, now)
             if not job.missing:
                 self._end(job)
-        self._go_on(now)
+        self._start_jobs(now)
 
     def copy_failed(self, number: int, report: CopyFailed, now: float) -> Effects:
         """Handle a failed copy job. If the data was corrupt, ask the source to verify its replicas."""
@@ -326,18 +327,18 @@ class Repair:
             return []
         name = self._members.by_number[number].name
         effects: Effects = [Log("warning", f"repair on {name} failed and will be retried: {report.text}")]
-        if report.silent and not job.tries and self._pairs.apart(job.source, number):
+        if report.silent and not job.tries and self._partitions.is_blocked(job.source, number):
             # The cause is a partition, not the pages or the server, so retry with other servers at once.
             self._end(job)
-            self.shortage.look_again(now)
+            self.replicas.look_again(now)
             return effects
         if report.code == IntegrityError.code and not report.silent:
             source = self._members.by_number[job.source]
-            question = Verify(source.incarnation, list(job.missing.items()))
+            request = Verify(source.incarnation, list(job.missing.items()))
             timeout_s = VERIFY_TIMEOUT_S + job.size_bytes / VERIFY_BYTES_S
-            effects.append(Ask(job.source, question, SecondLook(job.source), timeout_s))
+            effects.append(Ask(job.source, request, SecondLook(job.source), timeout_s))
         elif not report.silent:
-            self._resting[number] = now + _REST_S
+            self._backoff_until[number] = now + _BACKOFF_S
         self._fail(job, now)
         return effects
 
@@ -354,17 +355,17 @@ class Repair:
         self._count(job, -1)
         for name in job.missing:
             del self._moving[name]
-        self._orders.done(job.target, ("repair", job.serial))
+        self._dispatcher.done(job.target, ("repair", job.serial))
 
-    def _end_hopeless(self, now: float) -> Effects:
+    def _cancel_stuck(self, now: float) -> Effects:
         """Cancel jobs that timed out, or whose source and target are not both live and connected."""
         effects: Effects = []
         for job in list(self._jobs.values()):
             source, target = (self._members.by_number[number] for number in (job.source, job.target))
-            is_torn = not job.tries and self._pairs.apart(job.source, job.target)
-            if not source.live or not target.live or is_torn:
+            is_partitioned = not job.tries and self._partitions.is_blocked(job.source, job.target)
+            if not source.live or not target.live or is_partitioned:
                 self._end(job)
-                self.shortage.look_again(now)
+                self.replicas.look_again(now)
             elif now >= job.until:
                 effects.append(Log("warning", f"repair on {target.name} from {source.name} timed out"))
                 self._fail(job, now)

@@ -9,19 +9,19 @@ from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
 from dws.balancer.garbage import Garbage
 from dws.balancer.health import Health
-from dws.balancer.hot import Hot
-from dws.balancer.jobs import Orders
+from dws.balancer.hot import HotPageTracker
+from dws.balancer.jobs import JobDispatcher
 from dws.balancer.load import Loads
-from dws.balancer.lookup import Lookup
+from dws.balancer.lookup import PageLocator
 from dws.balancer.maintenance import Maintenance
 from dws.balancer.membership import Members
-from dws.balancer.pairs import Pairs
+from dws.balancer.pairs import Partitions
 from dws.balancer.rebalance import Rebalancer
 from dws.balancer.rejected_hellos import RejectedHellos
 from dws.balancer.repair import Repair
-from dws.balancer.separation import Separation
+from dws.balancer.separation import MisplacedReplicas
 from dws.balancer.server import Server
-from dws.balancer.surplus import Surplus
+from dws.balancer.surplus import OverReplicated
 from dws.config import Config
 from dws.messages import (
     AppStatus,
@@ -41,34 +41,34 @@ from dws.messages import (
 from dws.stores.interface import CatalogHead
 
 
-class Parts(Protocol):
+class BalancerComponents(Protocol):
     """The components of the balancer that status reports read."""
 
     catalog: Catalog
     loads: Loads
     members: Members
-    orders: Orders
-    pairs: Pairs
+    dispatcher: JobDispatcher
+    partitions: Partitions
     decisions: Decisions
     batches: Batches
     garbage: Garbage
     health: Health
     rejected: RejectedHellos
     repair: Repair
-    hot: Hot
-    separation: Separation
-    surplus: Surplus
+    hot: HotPageTracker
+    separation: MisplacedReplicas
+    surplus: OverReplicated
     rebalancer: Rebalancer
     maintenance: Maintenance
-    lookup: Lookup
+    lookup: PageLocator
     counters: Counter[str]
     counted_elsewhere: Mapping[str, Mapping[str, int]]
     standing: Callable[[], tuple[list[BalancerStatus], str]]
     apps: Callable[[float], list[AppStatus]]
 
 
-class Report:
-    def __init__(self, parts: Parts, head: CatalogHead, config: Config, now: float) -> None:
+class StatusReporter:
+    def __init__(self, parts: BalancerComponents, head: CatalogHead, config: Config, now: float) -> None:
         self._parts = parts
         self._head = head
         self._config = config
@@ -91,7 +91,7 @@ class Report:
         live = parts.lookup.preview(holders, request.place, now)
         chosen = parts.members.by_number[live[0]].name if live else ""
         servers = list(parts.members.by_id.values())
-        uploads = parts.loads.upload([server.number for server in servers if server.takes])
+        uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
         choices = [self._choice(server, holders, live, uploads, now) for server in servers]
         return Because(self._config.policy, entry.version if entry else 0, chosen, choices)
 
@@ -129,7 +129,7 @@ class Report:
             live = sum(parts.members.by_number[number].live for number in holders)
             copies[min(live, 3)] += group.pages
         servers = list(parts.members.by_id.values())
-        uploads = parts.loads.upload([server.number for server in servers if server.takes])
+        uploads = parts.loads.upload([server.number for server in servers if server.accepts_writes])
         return ClusterStatus(
             self._head.cluster, self._head.epoch, parts.decisions.durable, self._config.policy,
             self._config.copies, len(parts.catalog.pages), parts.catalog.bytes_visible, copies,
@@ -138,7 +138,7 @@ class Report:
             [self._server_status(server, uploads, now) for server in servers], self._counters(),
             parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
             self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
-            parts.apps(now), parts.pairs.status(now), parts.separation.status(now), parts.hot.status(),
+            parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:
@@ -159,7 +159,7 @@ class Report:
     def _counters(self) -> dict[str, int]:
         parts = self._parts
         counters = dict(parts.counters)
-        counters["orders open"] = parts.orders.open_orders()
+        counters["orders open"] = parts.dispatcher.pending_jobs()
         counted = {"heartbeat": parts.members.counters, **parts.counted_elsewhere}
         for where, counts in counted.items():
             counters |= {f"{where} {name}": count for name, count in counts.items()}

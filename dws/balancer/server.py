@@ -18,34 +18,34 @@ from patterns.errors import LocalError
 #: Clients and other servers can read pages from the server.
 LIVE: Final = "live"
 #: Reads go to this server before other live servers.
-SURE: Final = "preferred"
+PREFERRED: Final = "preferred"
 #: The server continues the uploads that were already assigned to it.
-STAYS: Final = "keeps_uploads"
+KEEPS_UPLOADS: Final = "keeps_uploads"
 #: The server receives new pages, and excess replicas may be deleted from it.
-TAKES: Final = "accepts_writes"
+ACCEPTS_WRITES: Final = "accepts_writes"
 #: The server's replicas count toward the replication factor.
 COUNTS: Final = "counts"
-USES: Final = frozenset({LIVE, SURE, STAYS, TAKES, COUNTS})
+CAPABILITIES: Final = frozenset({LIVE, PREFERRED, KEEPS_UPLOADS, ACCEPTS_WRITES, COUNTS})
 
 
-class Matter(Struct, frozen=True):
+class Condition(Struct, frozen=True):
     """An abnormal condition of a server, with the resulting state and the capabilities that remain."""
 
-    of: "Callable[[Server], bool]"
+    applies: "Callable[[Server], bool]"
     state: str
-    uses: frozenset[str]
+    capabilities: frozenset[str]
 
 
 #: A server's capabilities are the intersection of those its active conditions allow. The first active
 #: condition determines its state. With no active condition, it is alive and has all capabilities.
-MATTERS: Final = (
-    Matter(lambda server: server.contested, CONTESTED, frozenset({LIVE, SURE, COUNTS})),
-    Matter(lambda server: server.heard == DEAD, DEAD, frozenset()),
-    Matter(lambda server: not server.synced, JOINING, frozenset()),
-    Matter(lambda server: server.heard == SUSPECT, SUSPECT, frozenset({LIVE, STAYS, COUNTS})),
-    Matter(lambda server: bool(server.unhealthy), SUSPECT, frozenset({LIVE, STAYS, COUNTS})),
-    Matter(lambda server: server.long_unhealthy, SUSPECT, frozenset({LIVE, STAYS})),
-    Matter(lambda server: server.draining, DRAINING, frozenset({LIVE, SURE, STAYS})),
+CONDITIONS: Final = (
+    Condition(lambda server: server.contested, CONTESTED, frozenset({LIVE, PREFERRED, COUNTS})),
+    Condition(lambda server: server.liveness == DEAD, DEAD, frozenset()),
+    Condition(lambda server: not server.synced, JOINING, frozenset()),
+    Condition(lambda server: server.liveness == SUSPECT, SUSPECT, frozenset({LIVE, KEEPS_UPLOADS, COUNTS})),
+    Condition(lambda server: bool(server.unhealthy), SUSPECT, frozenset({LIVE, KEEPS_UPLOADS, COUNTS})),
+    Condition(lambda server: server.long_unhealthy, SUSPECT, frozenset({LIVE, KEEPS_UPLOADS})),
+    Condition(lambda server: server.draining, DRAINING, frozenset({LIVE, PREFERRED, KEEPS_UPLOADS})),
 )
 _HISTORY: Final = 32
 
@@ -65,8 +65,8 @@ class Server(Struct, eq=False):
     """The server's full failure-domain path. Empty until the catalog or a Hello provides it."""
     joined_at: float = 0.0
 
-    # Observed facts.
-    heard: str = DEAD
+    # Observed facts. `liveness` is the failure detector's verdict.
+    liveness: str = DEAD
     synced: bool = False
     compared: bool = False
     """True if the server was in sync at some time in this epoch, so its contents are known."""
@@ -84,9 +84,9 @@ class Server(Struct, eq=False):
     # Derived from the facts by CONDITIONS.
     state: str = DEAD
     live: bool = False
-    sure: bool = False
-    stays: bool = False
-    takes: bool = False
+    preferred: bool = False
+    keeps_uploads: bool = False
+    accepts_writes: bool = False
     counts: bool = False
 
     history: deque[str] = field(default_factory=lambda: deque(maxlen=_HISTORY))
@@ -109,29 +109,29 @@ class Server(Struct, eq=False):
         self.level = hello.level
         self.place = whole_place(hello.place, hello.pages_endpoint)
         self.joined_at = now
-        self.heard = ALIVE
-        self._settle("joined")
+        self.liveness = ALIVE
+        self._update_state("joined")
 
-    def hear(self, heard: str) -> None:
+    def set_liveness(self, liveness: str) -> None:
         """Record the failure detector's verdict: alive, suspect or dead."""
-        self.heard = heard
-        if heard == DEAD:
+        self.liveness = liveness
+        if liveness == DEAD:
             # A dead server must register and be compared again before its replicas count.
             self.synced = False
-        self._settle(f"detected as {heard}")
+        self._update_state(f"detected as {liveness}")
 
     def sync(self, synced: bool) -> None:
         """Record whether the balancer's inventory of the server matches the server's disk."""
-        if synced and self.heard == DEAD:
+        if synced and self.liveness == DEAD:
             raise LocalError(f"{self.name} is dead and cannot be marked in sync", self.history)
         self.synced = synced
         self.compared = self.compared or synced
-        self._settle("in sync" if synced else "out of sync")
+        self._update_state("in sync" if synced else "out of sync")
 
     def contest(self) -> None:
         """Record that two processes are using this server's identity."""
         self.contested = True
-        self._settle("contested")
+        self._update_state("contested")
 
     def set_health(self, why: str, now: float) -> bool:
         """Set why the server is unhealthy ("" if healthy). Return True if it fell ill or recovered."""
@@ -140,10 +140,10 @@ class Server(Struct, eq=False):
         if changed:
             self.unhealthy_since = now
             self.long_unhealthy = False
-            self._settle(f"unhealthy: {why}" if why else "healthy")
+            self._update_state(f"unhealthy: {why}" if why else "healthy")
         return changed
 
-    def fill_up(self, disk_full: bool) -> bool:
+    def set_disk_full(self, disk_full: bool) -> bool:
         """Record whether the server's disk is full. Return True if the value changed."""
         changed, self.disk_full = disk_full != self.disk_full, disk_full
         return changed
@@ -153,11 +153,11 @@ class Server(Struct, eq=False):
         for_long = bool(self.unhealthy) and now - self.unhealthy_since >= long_s
         if for_long != self.long_unhealthy:
             self.long_unhealthy = for_long
-            self._settle("is long unhealthy")
+            self._update_state("is long unhealthy")
 
     def drain(self, draining: bool) -> None:
         self.draining = draining
-        self._settle("drain started" if draining else "drain cancelled")
+        self._update_state("drain started" if draining else "drain cancelled")
 
     def pause(self, until: float) -> None:
         """Allow the server to be offline until the given time. Its capabilities do not change."""
@@ -170,25 +170,25 @@ class Server(Struct, eq=False):
     def end_membership(self) -> None:
         """Reset the server to the state it had before it registered."""
         self.incarnation = 0
-        self.heard, self.synced = ALIVE, False
-        self._settle("unregistered")
+        self.liveness, self.synced = ALIVE, False
+        self._update_state("unregistered")
 
     def leave(self) -> None:
         """Mark a forgotten server as dead, even if it came back while its removal was being committed."""
         self.incarnation = 0
-        self.heard, self.synced = DEAD, False
-        self._settle("forgotten")
+        self.liveness, self.synced = DEAD, False
+        self._update_state("forgotten")
 
-    def _settle(self, event: str) -> None:
+    def _update_state(self, event: str) -> None:
         self.history.append(event)
-        matters = [matter for matter in MATTERS if matter.of(self)]
-        self.state = matters[0].state if matters else ALIVE
-        uses = USES.intersection(*(matter.uses for matter in matters))
-        self.live = LIVE in uses
-        self.sure = SURE in uses
-        self.stays = STAYS in uses
-        self.takes = TAKES in uses
-        self.counts = COUNTS in uses
+        active = [condition for condition in CONDITIONS if condition.applies(self)]
+        self.state = active[0].state if active else ALIVE
+        capabilities = CAPABILITIES.intersection(*(condition.capabilities for condition in active))
+        self.live = LIVE in capabilities
+        self.preferred = PREFERRED in capabilities
+        self.keeps_uploads = KEEPS_UPLOADS in capabilities
+        self.accepts_writes = ACCEPTS_WRITES in capabilities
+        self.counts = COUNTS in capabilities
 
     def ref(self) -> ServerRef:
         """Return the description of this server that is sent to clients and other servers."""

@@ -13,7 +13,7 @@ from typing import Final
 from dws.balancer.catalog import Catalog
 from dws.balancer.effects import Ask
 from dws.balancer.groups import GroupKey
-from dws.balancer.lanes import Lane, Queue
+from dws.balancer.lanes import CopyQueue, QueueItem
 from dws.balancer.membership import Members
 from dws.config import Config
 from dws.effects import Effects, Purpose
@@ -33,10 +33,12 @@ class HotPages(Purpose, frozen=True):
     server: int
 
 
-class Shortage:
+class UnderReplicated:
     """Counts the replicas of each placement group, and adds under-replicated groups to the repair queue."""
 
-    def __init__(self, catalog: Catalog, members: Members, lane: Lane, config: Config, now: float) -> None:
+    def __init__(
+        self, catalog: Catalog, members: Members, queue: CopyQueue, config: Config, now: float
+    ) -> None:
         self._catalog = catalog
         self._members = members
         self._config = config
@@ -45,7 +47,7 @@ class Shortage:
         self._gone: dict[int, float] = {}  # dead or restarting server → when its replicas stopped counting
         self.awaited: frozenset[int] = frozenset()
         """The offline servers that are in their grace period, so their replicas are not replaced yet."""
-        self._lane = lane
+        self._queue = queue
         self._review_at = now
         self._hot: list[str] = []
         self._hot_at = now
@@ -148,13 +150,13 @@ class Shortage:
         if now < self._review_at:
             return []
         self._review_at = now + _REVIEW_S
-        missing = {key: len(self.live(key[1])) for key in self._to_copy()}
+        missing = {key: len(self.live(key.holders)) for key in self._to_copy()}
         hot = self._hot_of(missing)
-        self._lane.queues = []
+        self._queue.pending = []
         for live in sorted(set(missing.values()), reverse=True):
             level = [key for key, count in missing.items() if count == live]
-            self._lane.queues += [Queue(key) for key in level]
-            self._lane.queues += [Queue(key, hot[key]) for key in level if key in hot]
+            self._queue.pending += [QueueItem(key) for key in level]
+            self._queue.pending += [QueueItem(key, hot[key]) for key in level if key in hot]
         return self._ask_for_hot(now) if missing else []
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
@@ -172,8 +174,8 @@ class Shortage:
         self._hot_at = now + self._config.period_s
         self._hot = []
         numbers = [server.number for server in self._members.by_number.values() if server.live]
-        question = NodeStats(_HOT_PAGES)
-        return [Ask(number, question, HotPages(number), _HOT_TIMEOUT_S) for number in numbers]
+        request = NodeStats(_HOT_PAGES)
+        return [Ask(number, request, HotPages(number), _HOT_TIMEOUT_S) for number in numbers]
 
     def heard_hot(self, pages: Iterable[tuple[str, int, int]], now: float) -> None:
         """Record one server's most visited pages, given as (name, visits, bytes)."""
@@ -183,11 +185,11 @@ class Shortage:
         # Most visited last, because queues are consumed from the end.
         names = [name for name, _ in reversed(visits.most_common(_HOT_PAGES))]
         self._hot = list(dict.fromkeys([*self._hot, *names]))[-_HOT_SERVERS * _HOT_PAGES :]
-        if self._lane.queues:
+        if self._queue.pending:
             self.look_again(now)
 
-    def take_in(self, queue: Queue) -> list[str]:
+    def names_of(self, item: QueueItem) -> list[str]:
         """Return a queue item's page names, listing its group on first use. Callers pop from the end."""
-        if queue.names is None:
-            queue.names = list(self._catalog.groups.names(queue.key))
-        return queue.names
+        if item.names is None:
+            item.names = list(self._catalog.groups.names(item.key))
+        return item.names

@@ -21,7 +21,7 @@ _Path = tuple[str, ...]
 _Bounds = tuple[float, float]
 
 
-class Spread:
+class FailureDomains:
     """An immutable tree of failure domains, built from the full place of each server by number."""
 
     def __init__(self, places: Mapping[int, str]) -> None:
@@ -50,7 +50,7 @@ class Spread:
         least = min(crowding.values())
         return [number for number in candidates if crowding[number] == least]
 
-    def may_go(self, holders: list[int]) -> list[int]:
+    def may_drop(self, holders: list[int]) -> list[int]:
         """Return the holders that are closest to the other holders. Any one of them may delete its replica.
         """
         if self.is_flat:
@@ -65,7 +65,7 @@ class Spread:
         levels = zip(self.breadth(holders), breadth, strict=True)
         return any(has < min(wanted, could) for has, could in levels)
 
-    def mends(self, holders: Collection[int], wanted: int, number: int) -> bool:
+    def improves(self, holders: Collection[int], wanted: int, number: int) -> bool:
         """Return True if a replica on server `number` would add a failure domain that the page needs."""
         return self.is_too_near(holders, wanted, self.breadth([*holders, number]))
 

@@ -33,7 +33,7 @@ from dws.messages import Changes, ChangesAre, Error, Hello, Locate, ManifestPage
 from dws.stores.interface import CatalogHead, Decision, KnownServer
 
 _TICK_S: Final = 0.1
-_ANSWER_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 #: A server counts as reachable for this long after its last heartbeat.
 _HEARD_S: Final = 1.0
 #: The number of pages from which a forgotten server is removed per call.
@@ -50,7 +50,7 @@ class Warm(Struct):
     shown: dict[int, tuple[int, int]]
 
 
-class Newer(Purpose, frozen=True):
+class RecentChanges(Purpose, frozen=True):
     """Tags a request for a server's latest changes, sent when its heartbeat shows that there are some."""
 
     server: int
@@ -121,15 +121,13 @@ class Standby:
         return []
 
     def _follow(self, decision: Decision, now: float) -> None:
-        pictures = [
-            (number, picture.strays) for number, picture in self.catalog.pictures.items() if picture.strays
-        ]
+        all_strays = [(n, each.strays) for n, each in self.catalog.pictures.items() if each.strays]
         for record in decision.puts:
             if self.catalog.visible(record.name) == (record.version, record.digest):
                 self.catalog.renew(record)
                 continue
             page = record.name, record.version
-            self.catalog.show(record, [number for number, strays in pictures if page in strays], now)
+            self.catalog.show(record, [number for number, strays in all_strays if page in strays], now)
         for name in decision.removes:
             self.catalog.hide(name, now)
         if decision.server is not None:
@@ -181,19 +179,20 @@ class Standby:
         if not 0 <= shown < number or server.number in self._asking:
             return []
         self._asking.add(server.number)
-        return [Ask(server.number, Changes(server.incarnation, shown), Newer(server.number), _ANSWER_S)]
+        request = Changes(server.incarnation, shown)
+        return [Ask(server.number, request, RecentChanges(server.number), _TIMEOUT_S)]
 
     def _asked(self, purpose: Any, answer: Any, now: float) -> Effects:
         server = self._by_number.get(purpose.server)
-        if isinstance(purpose, Newer):
+        if isinstance(purpose, RecentChanges):
             self._asking.discard(purpose.server)
         if server is None:
             return []
         match purpose:
-            case Newer() if isinstance(answer, ChangesAre) and answer.changes:
+            case RecentChanges() if isinstance(answer, ChangesAre) and answer.changes:
                 self._sync.stored(server.number, server.incarnation, answer.changes, now)
                 return self._ask_newer(server, answer.number)
-            case Newer():
+            case RecentChanges():
                 return []  # if the server no longer has the changes, its heartbeats trigger a full comparison
             case Summing() if isinstance(answer, SumsAre):
                 return self._sync.sums(server.number, purpose.comparison, answer)

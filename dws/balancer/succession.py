@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.appending import Appended, Appending
+from dws.balancer.appending import Appended, LogWriter
 from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
 from dws.balancer.followers import AWAY_S, Followers
 from dws.balancer.log import (
@@ -32,9 +32,9 @@ from dws.balancer.log import (
     GONE,
     LEADER,
     LOG,
-    Founding,
+    EntrySizes,
     Leader,
-    Sizes,
+    LogIdentity,
     Standing,
     decode_founding,
     decode_leader,
@@ -42,7 +42,7 @@ from dws.balancer.log import (
     key_of,
     number_of,
 )
-from dws.balancer.log_reader import Entries, LogReader
+from dws.balancer.log_reader import LogRead, LogReader
 from dws.effects import Effects, Log, Purpose
 from dws.errors import TryAgain
 from dws.limits import BALANCERS_MAX, EPOCH_BITS, MIB
@@ -55,16 +55,16 @@ LEASE_S: Final = 1.5
 ANSWERS_S: Final = 1.4
 #: The interval between the leader's lease renewals, and between a follower's polls of etcd.
 ALIVE_EVERY_S: Final = 0.25
-LOOK_EVERY_S: Final = 0.2
+POLL_EVERY_S: Final = 0.2
 #: A follower polls again after this long without a response, because the etcd member may be down.
-LOOK_AGAIN_S: Final = 0.5
+POLL_RETRY_S: Final = 0.5
 #: After this long without a renewal the leader may be down, so clients are no longer redirected to it.
 SILENT_S: Final = 0.9
 #: The interval between quorum reads, which also verify the local position in the log.
 CHECK_EVERY_S: Final = 5.0
 #: The next such check waits at least this multiple of the previous check's duration.
 _CHECKED_SHARE: Final = 10
-STANDING_EVERY_S: Final = 1.0
+STATUS_EVERY_S: Final = 1.0
 #: A leader steps down after this long without a response from etcd. Its renewals might still be arriving,
 #: which would keep the other balancers from taking over.
 LOST_S: Final = 5.0
@@ -97,10 +97,10 @@ LOG_LANE: Final = 1
 #: Worker pool → maximum requests in flight. Renewals fill the lease pool if etcd does not respond.
 LANES: Final = {LEASE_LANE: 6, LOG_LANE: 6}
 #: A slower response to a lease request is useless, because the lease has expired by then.
-_LEASE_ANSWER_S: Final = ANSWERS_S
+_LEASE_TIMEOUT_S: Final = ANSWERS_S
 #: etcd itself abandons a write after this long.
-_LOG_ANSWER_S: Final = 5.0
-_AGAIN_S: Final = 0.05
+_LOG_TIMEOUT_S: Final = 5.0
+_RETRY_S: Final = 0.05
 
 FOLLOWING, LEADING, LEFT = "following", "leading", "left"
 
@@ -112,25 +112,25 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 }
 
 
-class Looked(Purpose, frozen=True):
+class LeaderPoll(Purpose, frozen=True):
     """Tags a read of the current leader and the end of the log. `checks` is True for a quorum read."""
 
     checks: bool
     asked_at: float
 
 
-class Taking(Purpose, frozen=True):
+class Takeover(Purpose, frozen=True):
     """Tags this balancer's attempt to become the leader."""
 
 
-class Saying(Purpose, frozen=True):
+class LeaseRenewal(Purpose, frozen=True):
     """Tags a lease renewal sent at time `at`. `is_sure` is True if the sender knew it was the leader."""
 
     at: float
     is_sure: bool
 
 
-class Standings(Purpose, frozen=True):
+class StatusUpdate(Purpose, frozen=True):
     """Tags a follower's write of its status to etcd, which the leader reads."""
 
 
@@ -139,12 +139,12 @@ class Housekeeping(Purpose, frozen=True):
 
 
 class _Proposal(Struct, frozen=True):
-    """A bid to lead from `position`. `word` is the encoded Leader value, `start` the encoded start entry."""
+    """A bid to lead from `position`. `leader_value` and `start` are the encoded values to write to etcd."""
 
     position: Position
     epoch: int
     nonce: int
-    word: bytes
+    leader_value: bytes
     start: bytes
     at: float
 
@@ -174,14 +174,14 @@ class Succession:
         """The number of web servers whose heartbeats arrive. The caller of `poll` keeps it up to date."""
         self._heard_servers_at = now
         self._me = me
-        self._standing_key = BALANCERS[0] + me.endpoint
+        self._status_key = BALANCERS[0] + me.endpoint
         self._position = position
         self._cluster = cluster
         self._epoch = epoch
         self._is_new = is_new
         self._rng = rng
         self._began_at = now
-        self._founding: Founding | None = None
+        self._identity: LogIdentity | None = None
         self._founded: bytes = b""
         """The id of the log that this balancer tried to create."""
         self._oldest = 0
@@ -189,11 +189,11 @@ class Succession:
         """The last seen etcd revisions of the `leader` and `alive` keys."""
         self._heard_at = now
         self._is_gone = False
-        self._asked = 0
+        self._in_flight = 0
         """The number of lease requests in flight."""
         self._reader = LogReader(LOG_LANE)
-        self._taking_in = False
-        self._look_at = now
+        self._is_applying = False
+        self._poll_at = now
         self._check_at = now
         self._log_seen_at = -inf
         self._has_all = False
@@ -201,18 +201,18 @@ class Succession:
         self._proposal: _Proposal | None = None
         self._claims_until = -inf
         """A candidate renews the lease until this time, because it may have won without knowing it yet."""
-        self._answers_until = -inf
+        self._serves_until = -inf
         self._granted_until = -inf
-        self._say_at = now
+        self._renew_at = now
         self._unanswered_since: float | None = None
-        self._appending: Appending | None = None
+        self._writer: LogWriter | None = None
         self._followers = Followers(me)
-        self._stand_at = now
-        self._standing_asked = False
+        self._publish_at = now
+        self._is_publishing = False
         self._pace = pace
-        self._sizes = Sizes()
+        self._sizes = EntrySizes()
         self._trim_at = now + pace.trim_every_s
-        self._trouble = ""
+        self._error = ""
 
     def _step(self, event: str) -> None:
         self.state = TRANSITIONS[self.state, event]
@@ -221,14 +221,14 @@ class Succession:
         if self.state == LEFT:
             return inf
         waits = [self._trim_at] if self.state == LEADING else []
-        if self._wants_to_stand():
-            waits.append(self._stand_at)
-        if self._asked < LANES[LEASE_LANE]:
+        if self._should_publish():
+            waits.append(self._publish_at)
+        if self._in_flight < LANES[LEASE_LANE]:
             if self.state == FOLLOWING:
-                waits.append(self._look_at)
-            if self._is_to_say():
-                waits.append(self._say_at)
-        if self._appending is not None and (again_at := self._appending.wake_at()) is not None:
+                waits.append(self._poll_at)
+            if self._should_renew():
+                waits.append(self._renew_at)
+        if self._writer is not None and (again_at := self._writer.wake_at()) is not None:
             waits.append(again_at)
         return min(waits, default=inf)
 
@@ -238,50 +238,50 @@ class Succession:
             return []
         effects: Effects = []
         if self.state == LEADING:
-            assert self._appending is not None
-            if reason := self._why_not_lead(now):
+            assert self._writer is not None
+            if reason := self._step_down_reason(now):
                 return [*self.resign(now), *self._leave(reason)]
-            effects += self._appending.poll(now)
+            effects += self._writer.poll(now)
             if now >= self._trim_at:
                 effects += self._trim(now)
-        if self._wants_to_stand() and now >= self._stand_at:
-            self._stand_at = now + STANDING_EVERY_S
-            self._standing_asked = True
-            standing = Put(self._standing_key, encode(self._standing()))
-            effects.append(self._transact(Transaction(then=(standing,)), Standings()))
-        if self._is_to_say() and now >= self._say_at and self._asked < LANES[LEASE_LANE]:
-            effects += self._say(now)
-        if self.state == FOLLOWING and now >= self._look_at and self._asked < LANES[LEASE_LANE]:
-            effects += self._take(now) if self._may_take(now) else self._look(now)
+        if self._should_publish() and now >= self._publish_at:
+            self._publish_at = now + STATUS_EVERY_S
+            self._is_publishing = True
+            status = Put(self._status_key, encode(self._own_status()))
+            effects.append(self._transact(Transaction(then=(status,)), StatusUpdate()))
+        if self._should_renew() and now >= self._renew_at and self._in_flight < LANES[LEASE_LANE]:
+            effects += self._renew(now)
+        if self.state == FOLLOWING and now >= self._poll_at and self._in_flight < LANES[LEASE_LANE]:
+            effects += self._take_over(now) if self._may_take_over(now) else self._poll_leader(now)
         return effects
 
-    def _wants_to_stand(self) -> bool:
-        return self.state == FOLLOWING and self._founding is not None and not self._standing_asked
+    def _should_publish(self) -> bool:
+        return self.state == FOLLOWING and self._identity is not None and not self._is_publishing
 
-    def _is_to_say(self) -> bool:
-        return self.state == LEADING or self._say_at < self._claims_until
+    def _should_renew(self) -> bool:
+        return self.state == LEADING or self._renew_at < self._claims_until
 
     def answered(self, tag: Purpose, answer: Transacted, now: float) -> Effects:
         """Handle etcd's response to a `Transact` effect."""
         if self.state == LEFT:
             return []
-        if isinstance(tag, Looked | Taking | Saying):
-            self._asked -= 1
+        if isinstance(tag, LeaderPoll | Takeover | LeaseRenewal):
+            self._in_flight -= 1
         match tag:
-            case Looked():
-                return self._looked(tag, answer, now) if self.state == FOLLOWING else []
-            case Taking():
-                return self._took(answer, now) if self.state == FOLLOWING else []
-            case Saying():
-                return self._said(tag, answer, now)
-            case Entries():
+            case LeaderPoll():
+                return self._polled(tag, answer, now) if self.state == FOLLOWING else []
+            case Takeover():
+                return self._takeover_done(answer, now) if self.state == FOLLOWING else []
+            case LeaseRenewal():
+                return self._renewed(tag, answer, now)
+            case LogRead():
                 return self._have_read(tag, answer, now)
             case Appended():
-                assert self._appending is not None
-                effects = self._appending.answered(tag.number, answer, now)
+                assert self._writer is not None
+                effects = self._writer.answered(tag.number, answer, now)
                 return self._deposed() if effects is None else effects
-            case Standings():
-                self._standing_asked = False
+            case StatusUpdate():
+                self._is_publishing = False
                 return []
             case Housekeeping():
                 return [Compact(answer.revision)] if self.state == LEADING and answer.done else []
@@ -291,28 +291,28 @@ class Succession:
         """Handle a failed `Transact` effect. It may still have taken effect, unless `is_refused` is True."""
         if self.state == LEFT or isinstance(tag, Housekeeping):
             return []
-        if isinstance(tag, Standings):
-            self._standing_asked = False
+        if isinstance(tag, StatusUpdate):
+            self._is_publishing = False
             return []
         effects: Effects = []
-        if trouble != self._trouble:
+        if trouble != self._error:
             effects.append(Log("warning", f"request to the shared log in etcd failed: {trouble}; retrying"))
-            self._trouble = trouble
+            self._error = trouble
         if isinstance(tag, Appended):
-            assert self._appending is not None
-            return effects + self._appending.unanswered(tag.number, is_refused, now)
-        if isinstance(tag, Entries):
+            assert self._writer is not None
+            return effects + self._writer.unanswered(tag.number, is_refused, now)
+        if isinstance(tag, LogRead):
             self._reader.unanswered()
             self._check_at = now if tag.checks else self._check_at
         else:
-            self._asked -= 1
-        if isinstance(tag, Saying):
+            self._in_flight -= 1
+        if isinstance(tag, LeaseRenewal):
             # Count from this request, not from the last response: this balancer itself may have stalled.
             self._unanswered_since = tag.at if self._unanswered_since is None else self._unanswered_since
-            self._say_at = min(self._say_at, now + _AGAIN_S)
+            self._renew_at = min(self._renew_at, now + _RETRY_S)
         else:
-            self._look_at = min(self._look_at, now + _AGAIN_S)
-        if isinstance(tag, Taking):
+            self._poll_at = min(self._poll_at, now + _RETRY_S)
+        if isinstance(tag, Takeover):
             self._check_at = now
         return effects
 
@@ -323,36 +323,36 @@ class Succession:
         self._epoch = max(self._epoch, steps[-1].entry.epoch)
         self._is_new = False
         if self.state == LEADING:
-            assert self._appending is not None
-            self._appending.taken_in(len(steps), now)
-            return self._appending.poll(now)
+            assert self._writer is not None
+            self._writer.taken_in(len(steps), now)
+            return self._writer.poll(now)
         if self.state == LEFT:
             return []
-        self._taking_in = False
+        self._is_applying = False
         own, last = self._proposal, steps[-1].entry
         if own is None or (last.epoch, last.nonce) != (own.epoch, own.nonce):
             return self._read(False, now)
         self._step("own start taken in")
         # This is safe because the others count from when they saw the takeover, which was later.
-        self._answers_until = max(self._answers_until, own.at + ANSWERS_S)
-        self._say_at = now
+        self._serves_until = max(self._serves_until, own.at + ANSWERS_S)
+        self._renew_at = now
         # Renewals that failed during an earlier takeover attempt do not count against this term.
         self._unanswered_since = None
-        self._appending = Appending(LOG_LANE, own.word, last, self._position)
+        self._writer = LogWriter(LOG_LANE, own.leader_value, last, self._position)
         return [Lead(), *self.poll(now)]
 
     def append(self, decision: Decision, now: float) -> Effects:
         """Append one of the leader's decisions to the log. `entries_applied` later reports it as durable."""
         if self.state == LEFT:
             return []
-        assert self._appending is not None
-        self._appending.add(decision)
-        return self._appending.poll(now)
+        assert self._writer is not None
+        self._writer.add(decision)
+        return self._writer.poll(now)
 
     def refusal(self, now: float) -> Error | None:
         """Return the error to send to clients, or None if this balancer holds a valid leader lease."""
         if self.state == LEADING:
-            if now < self._answers_until:
+            if now < self._serves_until:
                 return None
             text = self.trouble(now) or "this balancer has just become the leader and is not ready yet"
             return Error(TryAgain.code, text, 0.1, leader="")
@@ -363,12 +363,12 @@ class Succession:
 
     def trouble(self, now: float) -> str:
         """Return the last etcd error if the leader lease is overdue, otherwise ""."""
-        silent = now >= self._answers_until if self.state == LEADING else now - self._heard_at >= 2 * LEASE_S
-        return self._trouble if silent else ""
+        silent = now >= self._serves_until if self.state == LEADING else now - self._heard_at >= 2 * LEASE_S
+        return self._error if silent else ""
 
     def grant(self, lease_s: float, now: float) -> float:
         """Shorten a cache lease so that it expires before another balancer can become the leader."""
-        lease_s = min(lease_s, self._answers_until - now)
+        lease_s = min(lease_s, self._serves_until - now)
         self._granted_until = max(self._granted_until, now + lease_s)
         return lease_s
 
@@ -380,7 +380,7 @@ class Succession:
         if self.state != LEADING or now < self._granted_until:
             return []
         transaction = Transaction((self._leads(),), (Put(ALIVE, GONE),))
-        return [Transact(LEASE_LANE, transaction, Housekeeping(), _LEASE_ANSWER_S)]
+        return [Transact(LEASE_LANE, transaction, Housekeeping(), _LEASE_TIMEOUT_S)]
 
     def status(self, now: float) -> list[BalancerStatus]:
         """Return the status of all balancers, as the leader sees them."""
@@ -394,27 +394,27 @@ class Succession:
             self._trim_at = now
         return answer
 
-    def _look(self, now: float) -> Effects:
+    def _poll_leader(self, now: float) -> Effects:
         checks = now >= self._check_at
         if checks:
             self._check_at = now + CHECK_EVERY_S
         reads = Read(CLUSTER), Read(LEADER), Read(ALIVE), Read(END), Read(*LOG, 1, keys_only=True)
         transaction = Transaction(then=reads, may_lag=not checks)
-        return [self._ask(transaction, Looked(checks, now), now)]
+        return [self._ask(transaction, LeaderPoll(checks, now), now)]
 
-    def _looked(self, tag: Looked, answer: Transacted, now: float) -> Effects:
-        self._look_at = now + LOOK_EVERY_S
+    def _polled(self, tag: LeaderPoll, answer: Transacted, now: float) -> Effects:
+        self._poll_at = now + POLL_EVERY_S
         cluster, leader, alive, end, oldest = answer.found
         if not cluster:
             if not tag.checks or tag.asked_at <= self._log_seen_at:
                 # The etcd member may be lagging, or this response may be out of order. Confirm with a quorum.
-                self._check_at = self._look_at = now
+                self._check_at = self._poll_at = now
                 return []
             return self._no_log(now)
         self._log_seen_at = now
-        self._trouble = ""
-        self._hear(leader, alive, now)
-        if fault := self._joins(decode_founding(cluster[0].value), leader, oldest):
+        self._error = ""
+        self._observe_leader(leader, alive, now)
+        if fault := self._check_log(decode_founding(cluster[0].value), leader, oldest):
             return fault
         self._oldest = number_of(oldest[0]) if oldest else 0
         self._has_all = bool(end) and int(end[0].value, 16) <= self._position.number
@@ -436,35 +436,35 @@ class Succession:
             self._cluster = self._cluster or self._rng.randbytes(16)
             # Followers can replay the log from its start only if the founding catalog was empty.
             self._position = Position(self._founded, 0 if self._is_new else 1)
-        self._founding = Founding(self._cluster, self._founded)
+        self._identity = LogIdentity(self._cluster, self._founded)
         own = self._propose(now)
         first = self._position.number + 1
         then = (
-            Put(CLUSTER, encode(self._founding)), Put(LEADER, own.word), Put(ALIVE, b""),
+            Put(CLUSTER, encode(self._identity)), Put(LEADER, own.leader_value), Put(ALIVE, b""),
             Put(key_of(first), own.start), Put(END, end_at(first)),
         )  # fmt: skip
         return self._claim(Transaction((Unchanged(CLUSTER, 0),), then), now)
 
-    def _joins(self, founding: Founding, leader: Sequence[Item], oldest: Sequence[Item]) -> Effects:
+    def _check_log(self, identity: LogIdentity, leader: Sequence[Item], oldest: Sequence[Item]) -> Effects:
         """Return [] if the local catalog can follow the log in etcd, otherwise the effect that ends this run.
         """
-        self._founding = founding
-        if self._founded and founding.log != self._founded:
+        self._identity = identity
+        if self._founded and identity.log != self._founded:
             # Another balancer created the log first.
             self._founded, self._proposal = b"", None
             self._claims_until = -inf
             self._position = Position()
-        if self._position.log == founding.log:
+        if self._position.log == identity.log:
             return []
         if self._is_new and not self._position.log:
             if oldest and number_of(oldest[0]) == 1:
-                self._position = Position(founding.log)
-                self._cluster = founding.cluster
+                self._position = Position(identity.log)
+                self._cluster = identity.cluster
                 return []
             return self._leave("the log in etcd is incomplete: copying the leader's catalog", copy=True)
-        if founding.cluster != self._cluster:
+        if identity.cluster != self._cluster:
             return self._leave(
-                f"the log in etcd belongs to cluster {founding.cluster.hex()}, but this catalog belongs to "
+                f"the log in etcd belongs to cluster {identity.cluster.hex()}, but this catalog belongs to "
                 f"{self._cluster.hex()}: give each cluster its own etcd prefix, as in "
                 "etcd://HOST:2379/PREFIX",
                 error=True,
@@ -477,7 +477,7 @@ class Succession:
             error=True,
         )
 
-    def _hear(self, leader: Sequence[Item], alive: Sequence[Item], now: float) -> None:
+    def _observe_leader(self, leader: Sequence[Item], alive: Sequence[Item], now: float) -> None:
         revisions = leader[0].revision if leader else 0, alive[0].revision if alive else 0
         if revisions > self._revisions:
             self._revisions = revisions
@@ -487,12 +487,12 @@ class Succession:
 
     def _read(self, checks: bool, now: float) -> Effects:
         """Request the next log entries. If `checks` is set, also verify the last applied entry."""
-        if self._reader.is_asking or self._taking_in:
+        if self._reader.is_asking or self._is_applying:
             return []
-        assert self._founding is not None
-        return [self._reader.ask(self._founding, self._position, checks, now)]
+        assert self._identity is not None
+        return [self._reader.ask(self._identity, self._position, checks, now)]
 
-    def _have_read(self, tag: Entries, answer: Transacted, now: float) -> Effects:
+    def _have_read(self, tag: LogRead, answer: Transacted, now: float) -> Effects:
         found = self._reader.answered(tag, answer, now)
         if tag.checks:
             # The verified entry may be large and the link slow, so leave bandwidth for other requests.
@@ -503,32 +503,32 @@ class Succession:
             self._step("leaves")
             return [found]
         if not found.is_known:
-            self._look_at = self._check_at = now
+            self._poll_at = self._check_at = now
         if not found.steps:
             return []
         self._has_all = False
-        self._taking_in = True
+        self._is_applying = True
         return [TakeIn(found.steps)]
 
-    def _may_take(self, now: float) -> bool:
-        if not self._has_all or self._taking_in:
+    def _may_take_over(self, now: float) -> bool:
+        if not self._has_all or self._is_applying:
             return False
         silent_s = now - self._heard_at
         if not self.hears and silent_s < LEASE_S + DEAF_S and self.leader is not None:
             return False  # defer to a balancer that may be receiving web server heartbeats
         return self.leader is None or self._is_gone or silent_s >= LEASE_S
 
-    def _take(self, now: float) -> Effects:
-        assert self._founding is not None
+    def _take_over(self, now: float) -> Effects:
+        assert self._identity is not None
         own = self._propose(now)
         leader, alive = self._revisions
         number = self._position.number
         conditions = (
-            Has(CLUSTER, encode(self._founding)), Unchanged(LEADER, leader), Unchanged(ALIVE, alive),
+            Has(CLUSTER, encode(self._identity)), Unchanged(LEADER, leader), Unchanged(ALIVE, alive),
             Has(END, end_at(number)),
         )  # fmt: skip
         then = (
-            Put(LEADER, own.word), Put(ALIVE, b""), Put(key_of(number + 1), own.start),
+            Put(LEADER, own.leader_value), Put(ALIVE, b""), Put(key_of(number + 1), own.start),
             Put(END, end_at(number + 1)),
         )  # fmt: skip
         return self._claim(Transaction(conditions, then), now)
@@ -541,8 +541,8 @@ class Succession:
         """
         self._has_all = False
         self._claims_until = now + LOST_S
-        self._say_at = now + ALIVE_EVERY_S
-        effect = self._ask(transaction, Taking(), now)
+        self._renew_at = now + ALIVE_EVERY_S
+        effect = self._ask(transaction, Takeover(), now)
         self._check_at = now
         return [effect]
 
@@ -554,28 +554,28 @@ class Succession:
             if epoch >= 1 << EPOCH_BITS:
                 raise OverflowError(f"epochs are used up: {epoch} would not fit in {EPOCH_BITS} bits")
             nonce = self._rng.getrandbits(63)
-            word = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
+            leader_value = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
             start = encode(Entry(self._position.digest, self._cluster, epoch, nonce, []))
             # Keep the time of the first attempt: a request without a response may have succeeded then.
-            self._proposal = _Proposal(self._position, epoch, nonce, word, start, now)
+            self._proposal = _Proposal(self._position, epoch, nonce, leader_value, start, now)
         return self._proposal
 
-    def _took(self, answer: Transacted, now: float) -> Effects:
+    def _takeover_done(self, answer: Transacted, now: float) -> Effects:
         if answer.done:
             return self._read(True, now)
         self._claims_until = -inf
-        self._look_at = self._check_at = now
+        self._poll_at = self._check_at = now
         return []
 
     def _leads(self) -> Has:
         """Return the transaction condition that this balancer is the leader."""
         assert self._proposal is not None
-        return Has(LEADER, self._proposal.word)
+        return Has(LEADER, self._proposal.leader_value)
 
-    def _why_not_lead(self, now: float) -> str:
+    def _step_down_reason(self, now: float) -> str:
         """Return the reason why this leader should step down, or "" if there is none."""
-        assert self._appending is not None
-        if self._appending.owed_s(now) >= STUCK_S:
+        assert self._writer is not None
+        if self._writer.stalled_s(now) >= STUCK_S:
             return "stepping down as leader: writes to the local catalog are stalled"
         if self._unanswered_since is not None and now - self._unanswered_since >= LOST_S:
             return "stepping down as leader: etcd is not responding"
@@ -586,20 +586,20 @@ class Succession:
             return f"stepping down as leader: no web server is reachable; a standby reaches {max(others)}"
         return ""
 
-    def _say(self, now: float) -> Effects:
-        self._say_at = now + ALIVE_EVERY_S
+    def _renew(self, now: float) -> Effects:
+        self._renew_at = now + ALIVE_EVERY_S
         transaction = Transaction((self._leads(),), (Put(ALIVE, b""), Read(*BALANCERS)))
-        self._asked += 1
-        return [Transact(LEASE_LANE, transaction, Saying(now, self.state == LEADING), _LEASE_ANSWER_S)]
+        self._in_flight += 1
+        return [Transact(LEASE_LANE, transaction, LeaseRenewal(now, self.state == LEADING), _LEASE_TIMEOUT_S)]
 
-    def _said(self, tag: Saying, answer: Transacted, now: float) -> Effects:
+    def _renewed(self, tag: LeaseRenewal, answer: Transacted, now: float) -> Effects:
         if not answer.done:
             # A candidate's renewal may have reached etcd before its takeover did.
             return self._deposed() if tag.is_sure else []
         self._unanswered_since = None
-        self._answers_until = max(self._answers_until, tag.at + ANSWERS_S)
-        self._trouble = ""
-        self._followers.read([item for item in answer.found[0] if item.key != self._standing_key], now)
+        self._serves_until = max(self._serves_until, tag.at + ANSWERS_S)
+        self._error = ""
+        self._followers.read([item for item in answer.found[0] if item.key != self._status_key], now)
         return []
 
     def _deposed(self) -> Effects:
@@ -622,19 +622,19 @@ class Succession:
         self._step("leaves")
         return [Leave(text, error, copy)]
 
-    def _standing(self) -> Standing:
+    def _own_status(self) -> Standing:
         return Standing(self._me.id, self._me.name, self._me.endpoint, self._position.number, self.hears)
 
     def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
-        self._asked += 1
-        self._look_at = now + LOOK_AGAIN_S
-        return Transact(LEASE_LANE, transaction, tag, _LEASE_ANSWER_S)
+        self._in_flight += 1
+        self._poll_at = now + POLL_RETRY_S
+        return Transact(LEASE_LANE, transaction, tag, _LEASE_TIMEOUT_S)
 
     def _transact(self, transaction: Transaction, tag: Purpose) -> Transact:
-        return Transact(LOG_LANE, transaction, tag, _LOG_ANSWER_S)
+        return Transact(LOG_LANE, transaction, tag, _LOG_TIMEOUT_S)
 
     def check(self) -> None:
-        if self._appending is not None:
-            self._appending.check()
-        assert (self.state == LEADING) <= (self._appending is not None)
-        assert 0 <= self._asked <= LANES[LEASE_LANE]
+        if self._writer is not None:
+            self._writer.check()
+        assert (self.state == LEADING) <= (self._writer is not None)
+        assert 0 <= self._in_flight <= LANES[LEASE_LANE]

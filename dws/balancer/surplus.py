@@ -17,12 +17,12 @@ from dws.balancer.decisions import Decisions
 from dws.balancer.effects import Ask
 from dws.balancer.fullness import share_of_fullest, stored, weight
 from dws.balancer.groups import GroupKey
-from dws.balancer.hot import Hot
-from dws.balancer.jobs import Orders
+from dws.balancer.hot import HotPageTracker
+from dws.balancer.jobs import JobDispatcher
 from dws.balancer.membership import Members
-from dws.balancer.pairs import Pairs
+from dws.balancer.pairs import Partitions
 from dws.balancer.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
-from dws.balancer.shortage import Shortage
+from dws.balancer.shortage import UnderReplicated
 from dws.config import Config
 from dws.effects import Effects, Purpose
 from dws.limits import BATCH_MAX_PAGES, VERIFY_MAX_BYTES
@@ -66,24 +66,24 @@ class _Check(Struct):
     state: str = VERIFYING
 
 
-class Surplus:
+class OverReplicated:
     def __init__(
         self,
         catalog: Catalog,
         members: Members,
-        orders: Orders,
-        pairs: Pairs,
-        shortage: Shortage,
-        hot: Hot,
+        dispatcher: JobDispatcher,
+        partitions: Partitions,
+        replicas: UnderReplicated,
+        hot: HotPageTracker,
         decisions: Decisions,
         config: Config,
         now: float,
     ) -> None:
         self._catalog = catalog
         self._members = members
-        self._orders = orders
-        self._pairs = pairs
-        self._shortage = shortage
+        self._dispatcher = dispatcher
+        self._partitions = partitions
+        self._replicas = replicas
         self._hot = hot
         self._decisions = decisions
         self._config = config
@@ -91,14 +91,14 @@ class Surplus:
         self._serial = 0
         self._quiet_since = now
         self._review_at = now
-        self._resting: dict[GroupKey, float] = {}  # group that failed verification → earliest retry time
+        self._backoff_until: dict[GroupKey, float] = {}  # group whose check failed → earliest retry time
         self.quiet_s = config.garbage_s
         self.dropped = 0
 
     def groups(self) -> dict[GroupKey, int]:
         """Return the over-replicated groups, each with its number of excess replicas per page."""
-        wanted, found = self._shortage.wanted, self._shortage.found
-        more = ((key, found(key[1]) - wanted(key[0])) for key in self._catalog.groups)
+        wanted, found = self._replicas.wanted, self._replicas.found
+        more = ((key, found(key.holders) - wanted(key.copies)) for key in self._catalog.groups)
         groups, hot = self._catalog.groups, self._hot.kept()
         return {key: count for key, count in more if count > 0 and groups[key].pages > hot[key]}
 
@@ -122,33 +122,33 @@ class Surplus:
         if not self.is_quiet(now) or now < self._review_at:
             return []
         self._review_at = now + _REVIEW_S
-        self._resting = {key: until for key, until in self._resting.items() if until > now}
+        self._backoff_until = {key: until for key, until in self._backoff_until.items() if until > now}
         effects: Effects = []
         groups = self.groups()
-        full = stored(self._catalog.groups, self._shortage.counting) if groups else {}
+        full = stored(self._catalog.groups, self._replicas.counting) if groups else {}
         busy = {check.server for check in self._checks.values()}
         verifying = {check.key for check in self._checks.values() if check.state == VERIFYING}
         for key in groups:
-            if key in self._resting or key in verifying:
+            if key in self._backoff_until or key in verifying:
                 continue
             # Delete from the fullest eligible server, preferring one whose removal leaves no partition.
-            counting = [number for number in key[1] if number in full]
-            may_go = self._members.spread.may_go(counting)
-            whole = [number for number in may_go if self._leaves_whole(counting, number)]
-            server = max(whole or may_go, key=lambda number: (full[number], number))
-            if server in busy or not self._members.by_number[server].takes:
+            counting = [number for number in key.holders if number in full]
+            may_drop = self._members.domains.may_drop(counting)
+            connected = [number for number in may_drop if self._stays_connected(counting, number)]
+            server = max(connected or may_drop, key=lambda number: (full[number], number))
+            if server in busy or not self._members.by_number[server].accepts_writes:
                 continue
-            if not self._orders.has_room(server):
+            if not self._dispatcher.has_room(server):
                 continue
             busy.add(server)
             group = self._catalog.groups[key]
-            share = share_of_fullest((full[each] for each in may_go), weight(group.pages, group.size_bytes))
+            share = share_of_fullest((full[each] for each in may_drop), weight(group.pages, group.size_bytes))
             effects += self._begin(key, server, share)
         return effects
 
-    def _leaves_whole(self, holders: list[int], number: int) -> bool:
+    def _stays_connected(self, holders: list[int], number: int) -> bool:
         """Return True if the other holders can all reach each other, so each can repair any other."""
-        return not self._pairs.torn([holder for holder in holders if holder != number])
+        return not self._partitions.any_blocked([holder for holder in holders if holder != number])
 
     def _begin(self, key: GroupKey, server: int, share: float) -> Effects:
         """Start verifying the replicas that will remain, in order to delete `share` bytes from `server`."""
@@ -164,7 +164,7 @@ class Surplus:
                 break
             records[name] = entry.version
             size_bytes += entry.size
-        stay = [number for number in key[1] if number in self._shortage.counting and number != server]
+        stay = [number for number in key.holders if number in self._replicas.counting and number != server]
         asked = {number: self._members.by_number[number].incarnation for number in stay}
         self._serial += 1
         self._checks[self._serial] = _Check(self._serial, server, key, records, asked)
@@ -197,36 +197,36 @@ class Surplus:
         proven = [
             name
             for name, version in check.records.items()
-            if all(name in good for good in check.good.values()) and self._is_as_it_was(check, name, version)
+            if all(name in ok for ok in check.good.values()) and self._page_unchanged(check, name, version)
         ]
-        if not proven or not self._are_as_they_were(check):
+        if not proven or not self._servers_unchanged(check):
             self._give_up(check, now)
             return
         if len(proven) < len(check.records):
-            self._resting[check.key] = now + self._config.garbage_s
+            self._backoff_until[check.key] = now + self._config.garbage_s
         check.records = {name: check.records[name] for name in proven}
         self._step(check, "all are good")
         drops = []
         for name, version in check.records.items():
             self._catalog.disown(check.server, name, version, now)
             drops.append(Dropped(name, version))
-        self._orders.drop(check.server, ("surplus", check.serial), drops, self._decisions.durable)
+        self._dispatcher.drop(check.server, ("surplus", check.serial), drops, self._decisions.durable)
 
-    def _is_as_it_was(self, check: _Check, name: str, version: int) -> bool:
+    def _page_unchanged(self, check: _Check, name: str, version: int) -> bool:
         entry = self._catalog.pages.get(name)
         return entry is not None and entry.version == version and (entry.copies, entry.holders) == check.key
 
-    def _are_as_they_were(self, check: _Check) -> bool:
+    def _servers_unchanged(self, check: _Check) -> bool:
         """Return True if the verifying servers have not restarted, still count, and hold enough replicas."""
         same = all(
-            number in self._shortage.counting and self._members.by_number[number].incarnation == incarnation
+            number in self._replicas.counting and self._members.by_number[number].incarnation == incarnation
             for number, incarnation in check.asked.items()
         )
         server = self._members.by_number[check.server]
-        return same and server.live and len(check.asked) >= self._shortage.wanted(check.key[0])
+        return same and server.live and len(check.asked) >= self._replicas.wanted(check.key.copies)
 
     def _give_up(self, check: _Check, now: float) -> None:
-        self._resting[check.key] = now + self._config.garbage_s
+        self._backoff_until[check.key] = now + self._config.garbage_s
         self._step(check, "no proof")
 
     def reported(self, number: int) -> None:
@@ -261,9 +261,9 @@ class Surplus:
             return
         del self._checks[check.serial]
         if event in ("reported", "new life"):
-            self._orders.done(check.server, ("surplus", check.serial))
+            self._dispatcher.done(check.server, ("surplus", check.serial))
             for name, version in check.records.items():
-                self._catalog.drop_over(check.server, name, version)
+                self._catalog.clear_disowned(check.server, name, version)
 
     def check(self) -> None:
         """Assert that each server has at most one check, and that replicas being deleted do not count."""

@@ -23,7 +23,7 @@ from dws.names import bucket_of, sums_digest
 from patterns.snapshot import APPLY, COMPARING, EMPTY, GAP, LIVE, LOADING, Follower
 
 #: The timeout for a manifest page, after which it is requested again.
-_ANSWER_S = 5.0
+_TIMEOUT_S = 5.0
 _RETRY_S = 0.2
 #: The number of buckets whose first page is prefetched.
 _AHEAD = 4
@@ -181,11 +181,11 @@ class Sync:
                 break
             records, elsewhere = _in_bucket(page)
             misplaced = elsewhere or misplaced
-            effects += self._take_in(number, session, page, records, now)
+            effects += self._apply_page(number, session, page, records, now)
             page = session.ahead.pop(session.follower.part, None) if not page.after else None
         return effects, misplaced
 
-    def _take_in(
+    def _apply_page(
         self, number: int, session: _Session, page: ManifestPage, records: list[Record], now: float
     ) -> Effects:
         """Apply a manifest page of the current bucket, and return the next request."""
@@ -194,8 +194,8 @@ class Sync:
             mine.difference_update((record.name, record.version) for record in records)
         session.cursor = page.after
         if page.after:
-            question = Manifest(session.incarnation, page.bucket, page.after, MANIFEST_MAX_RECORDS)
-            return [self._ask(number, session, question)]
+            request = Manifest(session.incarnation, page.bucket, page.after, MANIFEST_MAX_RECORDS)
+            return [self._ask(number, session, request)]
         self._catalog.release_all(number, session.mine.pop(page.bucket))
         session.follower.loaded()
         return self._ask_ahead(number, session)
@@ -215,11 +215,11 @@ class Sync:
         """Request the first page of the next bucket, if any is left."""
         if not session.to_ask:
             return []
-        question = Manifest(session.incarnation, session.to_ask.pop(), b"", MANIFEST_MAX_RECORDS)
-        return [self._ask(number, session, question)]
+        request = Manifest(session.incarnation, session.to_ask.pop(), b"", MANIFEST_MAX_RECORDS)
+        return [self._ask(number, session, request)]
 
-    def _ask(self, number: int, session: _Session, question: Sums | Manifest | Changes) -> Ask:
-        return Ask(number, question, _PURPOSES[type(question)](number, session.asked), _ANSWER_S)
+    def _ask(self, number: int, session: _Session, request: Sums | Manifest | Changes) -> Ask:
+        return Ask(number, request, _PURPOSES[type(request)](number, session.asked), _TIMEOUT_S)
 
     def stored(
         self, number: int, incarnation: int, changes: list[Change], now: float

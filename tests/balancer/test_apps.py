@@ -62,7 +62,7 @@ class Town:
 
     def getting(self) -> str:
         """Who gets requests; in brackets, who may have some left."""
-        told = self.registry.told(Apps(), self.now).apps
+        told = self.registry.routing_table(Apps(), self.now).apps
         assert told is not None
         names = [(each.endpoint[6:].split(":")[0], each.draining) for each in told]
         return " ".join(f"({name})" if draining else name for name, draining in sorted(names))
@@ -121,22 +121,22 @@ def test_a_hello_and_a_beat_are_both_a_sign_of_life() -> None:
 def test_whoever_knows_the_table_hears_of_changes_alone() -> None:
     town = Town()
     town.start("a1")
-    table = town.registry.told(Apps(), town.now).table
+    table = town.registry.routing_table(Apps(), town.now).table
     assert table > TABLE
     town.wait(10.0)
-    assert town.registry.told(Apps(table), town.now).apps is None
+    assert town.registry.routing_table(Apps(table), town.now).apps is None
     town.start("a2")
-    assert town.registry.told(Apps(table), town.now).apps
+    assert town.registry.routing_table(Apps(table), town.now).apps
 
 
 def test_a_balancer_that_has_just_started_says_that_it_may_not_know_all() -> None:
     town = Town(settled=False)
     town.start("a1")
-    assert not town.registry.told(Apps(), town.now).settled
+    assert not town.registry.routing_table(Apps(), town.now).settled
     refusal = town.drain("shop")
     assert isinstance(refusal, Error) and (refusal.code, refusal.retry_s) == ("try-again", SETTLED_S)
     town.wait(SETTLED_S)
-    assert town.registry.told(Apps(), town.now).settled
+    assert town.registry.routing_table(Apps(), town.now).settled
     assert isinstance(town.drain("shop"), Maintained)
 
 
@@ -152,7 +152,9 @@ def test_who_was_there_first_keeps_a_prefix_and_the_other_is_told_why() -> None:
     town.wait(1.0)
     assert town.getting() == "a1 (b1)", "b1 may have requests to end"
     told = town.answers["b1"]
-    assert isinstance(told, AppWelcome) and "/shop/ is served by shop:v1 (old): drain that one" in told.text
+    assert isinstance(told, AppWelcome) and (
+        "/shop/ is already served by shop:v1 (old): drain that app" in told.text
+    )
     assert town.status("b1").text == told.text
 
 

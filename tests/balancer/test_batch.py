@@ -21,7 +21,7 @@ def test_a_step_is_in_the_table_or_an_error(state: str, event: str) -> None:
         one.step(event)
         assert one.state == TRANSITIONS[state, event]
     else:
-        with pytest.raises(LocalError, match=f"{event!r} while {state}"):
+        with pytest.raises(LocalError, match=f"{event!r} in state {state}"):
             one.step(event)
         assert one.state == state
 
@@ -30,7 +30,8 @@ def test_the_error_tells_which_batch_and_what_became_of_it() -> None:
     one = batch()
     one.step("enough copies")
     one.step("persisted")
-    with pytest.raises(LocalError, match=r"batch 31313131, 1\.7: 'abort' while visible") as error:
+    text = r"batch 31313131, 1\.7: unexpected event 'abort' in state visible"
+    with pytest.raises(LocalError, match=text) as error:
         one.step("abort")
     assert error.value.history == (
         f"{OPEN} --enough copies--> {DECIDING}",

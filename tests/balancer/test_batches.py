@@ -449,7 +449,7 @@ def test_a_backup_that_hung_may_still_be_the_first(desk: Desk) -> None:
     assert not desk.take_jobs(Copy)
     desk.store_on(desk.figure(job.server), record("/a", reserved.version))
     desk.fsync()
-    assert desk.version("/a") == reserved.version and desk.balancer.orders.open_orders() == 0
+    assert desk.version("/a") == reserved.version and desk.balancer.dispatcher.pending_jobs() == 0
 
 
 def test_where_nobody_else_is_a_backup_that_hangs_is_asked_once() -> None:
@@ -890,7 +890,7 @@ def test_a_client_that_does_not_answer_for_a_minute_is_gone(desk: Desk) -> None:
     desk.wait(2.0)
     assert not desk.balancer.batches.open_batches
     outcome = desk.outcome(1)
-    assert outcome.state == "never" and "did not say that it waits" in outcome.text
+    assert outcome.state == "never" and "did not confirm this batch" in outcome.text
 
 
 def test_a_client_that_stages_again_has_time_for_it(desk: Desk) -> None:
@@ -1065,7 +1065,7 @@ def test_one_backup_may_be_ordered_every_open_batch() -> None:
     for number in range(1, 301):
         reserved = desk.reserve(number, page(f"/{number}"))
         desk.store_on(desk.figures["web-1"], record(f"/{number}", reserved.version))
-    assert desk.balancer.orders.open_orders() == 300
+    assert desk.balancer.dispatcher.pending_jobs() == 300
     assert isinstance(desk.reserve(301, page("/more")), Error)
 
 

@@ -22,7 +22,7 @@ def test_decisions_are_numbered_on_from_the_catalogs_last_and_take_effect_in_ord
 ) -> None:
     done: list[int] = []
     for name in ("/a", "/b"):
-        number, (effect,) = decisions.hand(decision(name), lambda number, now: done.append(number) or [])  # type: ignore[func-returns-value]
+        number, (effect,) = decisions.submit(decision(name), lambda number, now: done.append(number) or [])  # type: ignore[func-returns-value]
         assert isinstance(effect, Persist) and effect.decision.number == number
     assert decisions.durable == 41 and not done
     decisions.persisted(42, 1.0)
@@ -32,8 +32,8 @@ def test_decisions_are_numbered_on_from_the_catalogs_last_and_take_effect_in_ord
 
 
 def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(decisions: Decisions) -> None:
-    decisions.hand(decision("/a", version=5), lambda number, now: [])
-    decisions.hand(decision(removes=("/a",)), lambda number, now: [])
+    decisions.submit(decision("/a", version=5), lambda number, now: [])
+    decisions.submit(decision(removes=("/a",)), lambda number, now: [])
     assert decisions.unwritten("/a") == (43, 0)
     decisions.persisted(42, 1.0)
     decisions.check()
@@ -45,7 +45,7 @@ def test_what_is_handed_over_is_seen_until_it_is_durable_and_the_last_one_wins(d
 
 def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(decisions: Decisions) -> None:
     for each in (decision("/a"), decision("/b", removes=("/c",))):
-        decisions.hand(each, lambda number, now: [])
+        decisions.submit(each, lambda number, now: [])
     assert decisions.decided_since(["/x", "/a"], 41) and not decisions.decided_since(["/a"], 42)
     assert decisions.decided_since(["/c"], 42) and not decisions.decided_since(["/b", "/c"], 43)
     decisions.persisted(42, 1.0)
@@ -59,7 +59,7 @@ def test_whether_a_page_was_decided_since_is_known_until_nobody_asks_any_more(de
 def test_of_many_the_oldest_are_forgotten(decisions: Decisions, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.balancer.decisions.NAMES_MAX", 3)
     for number, names in enumerate((("/a", "/b"), ("/b", "/c"), ("/d",)), 42):
-        decisions.hand(decision(*names), lambda number, now: [])
+        decisions.submit(decision(*names), lambda number, now: [])
         decisions.persisted(number, 1.0)
         decisions.forget(0)
         decisions.check()
@@ -68,7 +68,7 @@ def test_of_many_the_oldest_are_forgotten(decisions: Decisions, monkeypatch: pyt
 
 
 def test_an_answer_of_the_writer_out_of_order_is_our_own_bug(decisions: Decisions) -> None:
-    decisions.hand(decision("/a"), lambda number, now: [])
-    decisions.hand(decision("/b"), lambda number, now: [])
+    decisions.submit(decision("/a"), lambda number, now: [])
+    decisions.submit(decision("/b"), lambda number, now: [])
     with pytest.raises(AssertionError, match="43"):
         decisions.persisted(43, 1.0)

@@ -87,7 +87,8 @@ def test_an_abandoned_put_gives_no_end_to_what_was_made_permanent_since(desk: De
 
 def test_after_a_restart_nothing_expires_before_a_server_vouches_for_the_catalog(desk: Desk) -> None:
     again = Desk(store=desk.store)
-    assert again.reserve(2, page("/b"), keep_s=1).text == "the balancer has yet to read its clock"
+    text = again.reserve(2, page("/b"), keep_s=1).text
+    assert text == "the balancer is starting and cannot set expiry times yet"
     assert is_there_after(again, 4)
     again.figures = desk.figures
     for figure in again.figures.values():

@@ -46,7 +46,7 @@ def test_extras_that_are_malformed_or_too_much_for_one_decision_are_refused() ->
     assert desk.reserve(1, replace(page("/a"), packed_extra=b"a=b")).code == "bad-request"
     full = pack_extra({"a": "x" * 4090})
     pages = [replace(page(f"/{number}"), packed_extra=full) for number in range(256)]
-    assert "over the bound of 1,048,576" in desk.reserve(2, *pages).text
+    assert "(limit: 1,048,576)" in desk.reserve(2, *pages).text
     assert desk.reserve(3, *pages[1:]).primary is not None
 
 

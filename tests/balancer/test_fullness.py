@@ -1,13 +1,12 @@
 """How much is to go from where to where: plans on sums alone."""
 
-
 from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.balancer.fullness import (
     PAGE_BYTES,
-    Fullness,
     Transfer,
+    Utilization,
     after_drops,
     fair_shares,
     plan,
@@ -16,23 +15,23 @@ from dws.balancer.fullness import (
     unevenness,
     weight,
 )
-from dws.balancer.groups import Group, GroupKey
-from dws.balancer.spread import Spread
+from dws.balancer.groups import GroupKey, PlacementGroup
+from dws.balancer.spread import FailureDomains
 from dws.limits import MIB
 
 ROOM = dict.fromkeys(range(10), 1 << 50)
-FLAT = Spread(dict.fromkeys(range(10), "host"))
+FLAT = FailureDomains(dict.fromkeys(range(10), "host"))
 
 
-def planned(full: Fullness, room: dict[int, int], told: dict[GroupKey, Group]) -> list[Transfer]:
+def planned(full: Utilization, room: dict[int, int], told: dict[GroupKey, PlacementGroup]) -> list[Transfer]:
     """Where any page may go anywhere."""
     return plan(full, fair_shares(full, told, {}, FLAT), room, told, lambda key, giver, taker: True)
 
 
-def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, Group]:
+def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, PlacementGroup]:
     """(holders, MiB) of pages of 64 KiB."""
     return {
-        (0, holders): Group(number, 0, holders, size * 16, size * MIB)
+        GroupKey(0, holders): PlacementGroup(number, 0, holders, size * 16, size * MIB)
         for number, (holders, size) in enumerate(kinds)
     }
 
@@ -55,7 +54,7 @@ def test_who_has_little_room_gets_little() -> None:
 
 def test_pages_that_have_a_copy_too_many_already_are_counted_as_they_will_be() -> None:
     told = groups(((1, 2, 3), 100), ((1, 2), 100))
-    left = after_drops(stored(told, {1, 2, 3}), told, {(0, (1, 2, 3)): 1}, FLAT)
+    left = after_drops(stored(told, {1, 2, 3}), told, {GroupKey(0, (1, 2, 3)): 1}, FLAT)
     whole = weight(1_600, 100 * MIB)
     assert left == {1: 1.5 * whole, 2: 1.5 * whole, 3: whole}
 

@@ -84,7 +84,7 @@ def test_a_drop_is_ordered_again_until_its_effect_is_reported(desk: Desk) -> Non
     assert again.message.records == first.message.records and again.number > first.number
     desk.store_on(desk.figures["web-1"], drop=(("/a", old),))
     desk.wait(2 * desk.config.job_reissue_s)
-    assert not desk.take_jobs() and not desk.balancer.orders.open_orders()
+    assert not desk.take_jobs() and not desk.balancer.dispatcher.pending_jobs()
 
 
 def test_a_drop_that_its_server_did_before_it_restarted_is_done_when_it_has_synced(desk: Desk) -> None:
@@ -96,7 +96,7 @@ def test_a_drop_that_its_server_did_before_it_restarted_is_done_when_it_has_sync
     desk.store_on(figure, drop=(("/a", old),), tell=False)
     desk.rejoin(figure)
     desk.wait(2 * desk.config.job_reissue_s)
-    assert desk.balancer.orders.open_orders() == 0
+    assert desk.balancer.dispatcher.pending_jobs() == 0
 
 
 def test_one_drop_at_a_time_for_each_server_of_at_most_a_batch(desk: Desk) -> None:
@@ -169,7 +169,7 @@ def test_after_a_rebuild_a_record_that_is_named_nowhere_is_kept_and_reported() -
     desk.wait(2 * MINUTE)
     assert not drops(desk), "the second is of a higher version than the catalog names"
     (status,) = desk.balancer.report.status(desk.now).servers
-    assert "2 records that no catalog" in status.note
+    assert "2 records that are not in the cluster's catalog" in status.note
 
 
 def test_after_a_rebuild_expired_locks_and_parts_are_dropped() -> None:

@@ -36,7 +36,7 @@ class Bench:
     def __init__(self) -> None:
         self.now = 100.0
         self.health = Health(SILENT, self.now)
-        self.server = Server(1, b"1" * 16, "web-1", heard=ALIVE, synced=True)
+        self.server = Server(1, b"1" * 16, "web-1", liveness=ALIVE, synced=True)
         self.health.watch(1, self.now)
 
     def probe(self, within_s: float = 3.0) -> float:
@@ -129,7 +129,7 @@ def test_a_disk_that_owes_an_answer_makes_its_server_suspect_though_it_beats(des
     stuck(desk, figure, HASTY.sick_s)
     assert state(desk, "web-1") == "suspect" and holders(desk) == [desk.figures["web-2"].no]
     told = next(server for server in desk.get(Status()).servers if server.name == "web-1")
-    assert "its disk has owed an answer to writes" in told.note
+    assert "its disk has not completed writes" in told.note
     stuck(desk, figure, 0.0)
     assert state(desk, "web-1") == ALIVE and len(holders(desk)) == 2
 
@@ -137,8 +137,8 @@ def test_a_disk_that_owes_an_answer_makes_its_server_suspect_though_it_beats(des
 @pytest.mark.parametrize(
     ("beat", "note"),
     [
-        ({"write_wait_s": 9.0}, "its disk has owed an answer to writes for 9.0 s"),
-        ({"read_wait_s": 9.0}, "its disk has owed an answer to reads for 9.0 s"),
+        ({"write_wait_s": 9.0}, "its disk has not completed writes for 9.0 s"),
+        ({"read_wait_s": 9.0}, "its disk has not completed reads for 9.0 s"),
         (
             {"read_wait_s": 9.0, "refuses": "reads: Input/output error"},
             "its disk refuses reads: Input/output error",
@@ -167,7 +167,7 @@ def test_a_server_with_a_full_disk_is_alive_and_told_once_as_full(desk: Desk) ->
     desk.beat(figure)
     assert desk.log[logged:] == [
         "warning: the disk of web-1 is full: it gets no new pages",
-        "info: the disk of web-1 has room again",
+        "info: the disk of web-1 has free space again",
     ]
 
 

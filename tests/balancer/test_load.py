@@ -201,7 +201,7 @@ def test_a_restarted_server_counts_from_zero() -> None:
     made.assign(1, 10, 0.0)
     made.restarted(1, 0.0)
     assert made.pages_left(1, 0.0) == (0, 0)
-    assert not made.fault_of(1, beat(served=0))
+    assert not made.validate_beat(1, beat(served=0))
 
 
 def test_the_first_answer_of_a_server_that_comes_back_counts_alone() -> None:

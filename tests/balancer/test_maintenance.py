@@ -251,7 +251,7 @@ def test_one_that_died_while_it_was_compared_may_have_anything(desk: Desk) -> No
 
 def test_a_server_of_an_unknown_or_an_ambiguous_name_is_refused(desk: Desk) -> None:
     refusal = tell(desk, Drain("web-9"))
-    assert refusal.code == Refused.code and "known are web-1, web-2" in refusal.text
+    assert refusal.code == Refused.code and "known: web-1, web-2" in refusal.text
     old = desk.figures["web-1"]
     desk.die(old)
     del desk.figures["web-1"]

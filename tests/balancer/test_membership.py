@@ -105,7 +105,7 @@ def test_a_name_belongs_to_one_server_at_a_time() -> None:
     welcomed(known, hello(ONE, "web-1"))
     refusal = known.examine(hello(TWO, "web-1"), True, DECISION)
     assert refusal is not None and refusal.code == "refused" and "--name" in str(refusal)
-    known.by_id[ONE].heard = DEAD
+    known.by_id[ONE].liveness = DEAD
     welcomed(known, hello(TWO, "web-1"))
     assert known.examine(hello(THREE, "web-1"), True, DECISION) is not None, "its first owner is dead"
     assert known.examine(hello(ONE, "web-1"), True, DECISION) is not None, "nor may that one have it back"
@@ -359,7 +359,7 @@ def test_a_server_joins_with_the_hello_that_names_the_start(desk: Desk) -> None:
     offered = again.report(figure.hello())
     assert isinstance(offered, Welcome)
     assert not again.asks and not again.linked
-    assert again.report(Stored(figure.incarnation, [])).text == "say hello first"
+    assert again.report(Stored(figure.incarnation, [])).text == "server is not registered: send Hello first"
     figure.told = (offered.cluster, offered.epoch, offered.nonce, offered.decision)
     assert again.report(figure.hello()) == offered
     assert again.linked == [figure.no]
@@ -492,7 +492,7 @@ def test_once_one_server_knows_better_nothing_is_served_by_an_old_copy() -> None
     ):  # fmt: skip
         refusal = wrong.get(message)
         assert (refusal.code, refusal.retry_s) == ("behind", 0.0), message
-        assert "web-3 was told" in refusal.text and "--rebuild" in refusal.text
+        assert "web-3 has seen" in refusal.text and "--rebuild" in refusal.text
     assert {server.state for server in wrong.get(Status()).servers} == {JOINING}
 
 

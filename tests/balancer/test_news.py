@@ -18,8 +18,8 @@ def test_an_outage_is_told_at_its_beginning_and_at_its_end() -> None:
         told += news.failed(NO_MAJORITY, f"a:2379: no answer in 0.{tenth} s", now)
         told += news.answered(READS, now)
         assert news.trouble(now) == (NO_MAJORITY if now >= 1.5 else "")
-    assert told == [Log("warning", f"{NO_MAJORITY} (a:2379: no answer in 0.15 s); trying on")]
-    assert news.answered(WRITES, 10.0) == [Log("info", "etcd is well again, after 10 s")]
+    assert told == [Log("warning", f"{NO_MAJORITY} (a:2379: no answer in 0.15 s); retrying")]
+    assert news.answered(WRITES, 10.0) == [Log("info", "etcd has recovered after 10 s")]
     assert not news.trouble(60.0) and news.answered(WRITES, 60.0) == []
 
 
@@ -33,7 +33,7 @@ def test_another_trouble_is_told_too() -> None:
     news = News()
     news.failed(NO_MAJORITY, "", 0.0)
     assert len(news.failed(NO_MAJORITY, "", 2.0)) == 1
-    assert news.failed(FULL, "", 3.0) == [Log("warning", f"{FULL}; trying on")]
+    assert news.failed(FULL, "", 3.0) == [Log("warning", f"{FULL}; retrying")]
     assert news.failed(FULL, "", 4.0) == []
 
 
@@ -46,5 +46,7 @@ def test_whom_it_follows_is_told_when_that_one_is_there() -> None:
     old, new = leader(b"1", 7), leader(b"2", 8)
     assert news.follows(old, True, 0.0) == news.follows(old, False, 1.0) == [], "it was gone already"
     assert news.follows(new, True, 1.5) == []
-    assert news.follows(new, True, 2.5) == [Log("info", "stands by: b-2 at tcp://b:5600 leads, epoch 8")]
+    assert news.follows(new, True, 2.5) == [
+        Log("info", "standby: leader is b-2 at tcp://b:5600, epoch 8")
+    ]
     assert news.follows(new, False, 9.0) == news.follows(new, True, 9.5) == []

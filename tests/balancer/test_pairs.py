@@ -56,7 +56,7 @@ def route(desk: Desk, job: Job) -> frozenset[str]:
 
 def test_where_all_can_talk_no_pair_rests(desk: Desk) -> None:
     desk.wait(60.0)
-    assert not resting(desk) and not desk.balancer.pairs._doubts
+    assert not resting(desk) and not desk.balancer.partitions._states
 
 
 def test_a_copy_that_met_silence_goes_elsewhere_at_once_and_the_next_put_too(desk: Desk) -> None:
@@ -82,13 +82,13 @@ def test_one_lost_connection_is_no_cut_pair_for_minutes(desk: Desk) -> None:
     version, job = ordered(desk)
     fail(desk, job, version)
     assert resting(desk)
-    desk.wait(pairs._REST_S + 1.5)
+    desk.wait(pairs._BLOCK_S + 1.5)
     assert not resting(desk)
 
 
 def test_a_pair_is_found_before_a_put_meets_it_and_one_miss_does_not_tell(desk: Desk) -> None:
     desk.cut.add(ONE_TWO)
-    while not desk.balancer.pairs._doubts:
+    while not desk.balancer.partitions._states:
         desk.wait(0.1)
     desk.cut.clear()
     desk.wait(5.0)
@@ -123,7 +123,7 @@ def test_a_server_that_does_not_know_the_question_is_asked_once_in_its_life(desk
     assert sorted(asked) == ["web-1", "web-2", "web-3", "web-4"]
     version, job = ordered(desk)
     fail(desk, job, version)
-    desk.wait(pairs._REST_S - 0.2)
+    desk.wait(pairs._BLOCK_S - 0.2)
     assert resting(desk)
     desk.wait(0.5)
     assert not resting(desk)
@@ -134,7 +134,7 @@ def test_a_server_that_does_not_know_the_question_is_asked_once_in_its_life(desk
 
 def test_an_opened_firewall_is_noticed_soon_however_long_it_was_closed(desk: Desk) -> None:
     cut(desk, "web-1", "web-2")
-    desk.wait(3 * pairs._REST_MAX_S)
+    desk.wait(3 * pairs._BLOCK_MAX_S)
     assert resting(desk)
     desk.cut.clear()
     desk.wait(NEXT_LOOK_S)
@@ -147,12 +147,12 @@ def test_a_pair_whose_copies_fail_though_it_answers_rests_longer_each_time(desk:
     rests = []
     for _ in range(7):
         began = desk.now
-        assert desk.balancer.pairs.silent(job.server, job.message.source.number, desk.now)
+        assert desk.balancer.partitions.silent(job.server, job.message.source.number, desk.now)
         while resting(desk):
             desk.wait(0.5)
         rests.append(desk.now - began)
     assert rests == sorted(rests) and rests[-1] > 50 and rests[0] < 4
-    assert max(rests) < pairs._REST_MAX_S + 3
+    assert max(rests) < pairs._BLOCK_MAX_S + 3
 
 
 def test_a_pair_is_found_again_when_the_other_one_of_the_two_gets_no_answer(desk: Desk) -> None:
@@ -218,7 +218,7 @@ def test_two_servers_alone_are_tried_all_the_same_and_the_put_is_told_why() -> N
     assert tried > 3
     desk.wait(2.0)
     outcome = desk.outcome(1)
-    assert outcome.state == "never" and "gets no answer from" in outcome.text
+    assert outcome.state == "never" and "cannot reach" in outcome.text
 
 
 def test_repair_copies_from_and_to_servers_that_can_talk(desk: Desk) -> None:
@@ -251,7 +251,7 @@ def test_repair_tries_where_there_is_nobody_else_and_says_why_it_waits() -> None
     desk.die(desk.figures["web-3"])
     (job,) = desk.take_jobs(Copy)
     fail(desk, job)
-    assert "gets no answer from" in desk.get(Status()).repair.text
+    assert "cannot reach" in desk.get(Status()).repair.text
     desk.wait(10.0)
     assert desk.take_jobs(Copy)
 
@@ -280,5 +280,5 @@ def test_a_rebalance_goes_round_the_pair_and_ends() -> None:
     assert frozenset({"web-2", "web-3"}) in routes and ONE_TWO not in routes
     told = desk.get(Status())
     assert not told.rebalance.running and told.page_copies == [0, 0, 40, 0]
-    together = [key for key in desk.balancer.catalog.groups if desk.balancer.pairs.torn(key[1])]
+    together = [key for key in desk.balancer.catalog.groups if desk.balancer.partitions.any_blocked(key[1])]
     assert not together, "what was too many went from where it leaves two that can talk"

@@ -132,6 +132,6 @@ def test_the_names_of_open_batches_are_bounded_in_bytes() -> None:
         answers.append(desk.reserve(number, *pages, deadline_s=5.0))
     refused = [each for each in answers if isinstance(each, Error)]
     assert refused and {each.code for each in refused} == {"try-again"}
-    assert "2,0" in refused[0].text or "bytes, over the bound" in refused[0].text
+    assert "2,0" in refused[0].text or "reached their memory limit" in refused[0].text
     desk.wait(6.0)
     assert not isinstance(desk.reserve(50, page("/a")), Error), "when they have ended there is room"

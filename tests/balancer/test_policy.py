@@ -112,7 +112,7 @@ def test_an_uploads_targets_are_those_of_a_model_that_draws_all(avoid: set[str])
     machine = desk.balancer
     for seed in range(200):
         rng = CountingRandom(seed)
-        parts = (machine.catalog, machine.members, machine.loads, machine.orders, machine.pairs)
+        parts = (machine.catalog, machine.members, machine.loads, machine.dispatcher, machine.partitions)
         placement = Placement(*parts, 2, rng)
         order = slow_order(machine.loads.upload(placement.candidates(1)), Random(seed))
         wanted = sorted(order, key=shunned.__contains__)[:3]

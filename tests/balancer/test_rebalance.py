@@ -62,7 +62,7 @@ def test_servers_that_were_added_get_their_share(desk: Desk) -> None:
     begun = desk.get(Rebalance()).status
     assert begun.running and begun.uneven == 1.0
     ended = go_on(desk, 60.0)
-    assert not ended.running and ended.uneven <= EVEN and "even" in ended.text
+    assert not ended.running and ended.uneven <= EVEN and "balanced" in ended.text
     assert set(pages_on(desk).values()) == {PAGES // 2}
     assert ended.copied == PAGES, "no page was copied in vain"
     assert set(copies(desk).values()) == {2}
@@ -154,7 +154,7 @@ def test_it_ends_where_pages_are_too_large_to_be_even() -> None:
     desk.join("web-4")
     desk.get(Rebalance())
     ended = go_on(desk, 60.0)
-    assert not ended.running and "as even as" in ended.text
+    assert not ended.running and "as balanced as" in ended.text
     assert ended.copied <= 40, "the large page does not go round"
     assert pages_on(desk)["web-3"] > 5
 

@@ -142,10 +142,10 @@ def test_a_server_that_falls_silent_is_waited_for_by_name_then_left_out() -> Non
     site.hello("web-2", record("/a", 9), record("/only", 9))
     site.wait(PROGRESS_S + 0.5)
     assert site.result is None
-    assert len(site.told("info", "waits for web-2", "start it again", "Ctrl-C")) == 1
+    assert len(site.told("info", "waiting for web-2", "Restart any that is down", "Ctrl-C")) == 1
     site.wait(CONFIG.rebuild_absent_s)
     assert site.versions() == {"/a": make_version(7, 1)}, "half a manifest may show half a batch"
-    assert site.told("warning", "web-2", "12 s", "left out")
+    assert site.told("warning", "web-2", "12 s", "skipped")
     assert site.told("warning", "not read", "web-2", "kept and reported")
     known = {each.name for each in site.result.servers} if site.result else set()
     assert known == {"web-1", "web-2"}, "known, so that its pages are awaited"
@@ -161,7 +161,7 @@ def test_a_server_that_comes_back_in_time_is_read_from_the_start() -> None:
     site.hello("web-2", record("/a", 9), incarnation=2)
     site.wait(CONFIG.rebuild_quiet_s + 0.5)
     assert site.versions() == {"/a": make_version(7, 9)}, "what its life before held may be gone"
-    assert not site.told("warning", "left out")
+    assert not site.told("warning", "skipped")
 
 
 def test_one_that_was_left_out_and_answers_again_before_the_end_is_read() -> None:
@@ -171,7 +171,7 @@ def test_one_that_was_left_out_and_answers_again_before_the_end_is_read() -> Non
     site.hello("web-2", record("/a", 9))
     site.wait(3 * CONFIG.rebuild_absent_s)
     assert site.result is None, "never a catalog made of nothing"
-    assert site.told("info", "no server could be read") and len(site.told("warning", "left out")) == 2
+    assert site.told("info", "no server could be read") and len(site.told("warning", "skipped")) == 2
     site.silent.clear()
     site.wait(CONFIG.rebuild_quiet_s + 6.0)
     assert site.versions() == {"/a": make_version(7, 9)}
@@ -193,7 +193,7 @@ def test_a_cursor_that_does_not_rise_is_the_servers_fault(cursors: list[bytes]) 
         question.bucket, [record("/wrong", 9)], next(pages)
     )
     site.hello("web-2", record("/a", 9))
-    assert len(site.told("error", "left out: web-2", "cursor")) == 1
+    assert len(site.told("error", "skipped web-2", "cursor")) == 1
     site.hello("web-2", record("/a", 9))
     assert len(site.told("error")) == 1, "the same life is not read again"
     site.wait(CONFIG.rebuild_quiet_s + 0.5)
@@ -209,4 +209,4 @@ def test_what_is_no_manifest_is_asked_for_again_at_a_pace_and_not_for_ever() -> 
     site.wait(4.0)
     assert 4 <= sum(name == "web-2" for name, _ in site.asked) <= 12
     site.wait(CONFIG.rebuild_absent_s)
-    assert site.versions() == {} and site.told("warning", "web-2", "left out")
+    assert site.versions() == {} and site.told("warning", "web-2", "skipped")

@@ -3,7 +3,7 @@
 import pytest
 
 from dws import messages
-from dws.balancer.front import RELAYED_BYTES, RELAYED_S, Passed, Relays
+from dws.balancer.front import RELAYED_BYTES, RELAYED_S, PendingRelay, Relays
 from dws.errors import TryAgain
 from dws.messages import Error, Ping, Pong, Relay, RelayReply, encode
 
@@ -11,9 +11,9 @@ LEADER = "tcp://leader:5600"
 PONG = encode(Pong("balancer", 0, 3))
 
 
-def begun(relays: Relays, request: bytes = encode(Ping()), within_s: float = 1.0) -> Passed:
+def begun(relays: Relays, request: bytes = encode(Ping()), within_s: float = 1.0) -> PendingRelay:
     passed = relays.begin(Relay(request, within_s), LEADER)
-    assert isinstance(passed, Passed)
+    assert isinstance(passed, PendingRelay)
     return passed
 
 
@@ -37,9 +37,9 @@ def test_what_is_on_the_way_is_bounded_in_bytes_and_time() -> None:
     relays = Relays()
     large = Relay(bytes(RELAYED_BYTES // 4), 1_000.0)
     *first, last = (relays.begin(large, LEADER) for _ in range(4))
-    assert [passed.within_s for passed in first if isinstance(passed, Passed)] == [RELAYED_S] * 3
+    assert [passed.within_s for passed in first if isinstance(passed, PendingRelay)] == [RELAYED_S] * 3
     assert isinstance(last, Error)
     assert (last.code, last.leader) == (TryAgain.code, None), "who leads is as it was"
-    assert isinstance(first[0], Passed)
+    assert isinstance(first[0], PendingRelay)
     relays.end(first[0], None)
     begun(relays, large.request)

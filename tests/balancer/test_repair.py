@@ -48,7 +48,7 @@ def test_a_dead_servers_pages_are_copied_from_who_has_them_to_who_has_not(desk: 
     assert source == "web-2" and target in ("web-3", "web-4")
     carry_out(desk, job)
     desk.wait(2.0)
-    assert not repairs(desk) and not desk.balancer.orders.open_orders()
+    assert not repairs(desk) and not desk.balancer.dispatcher.pending_jobs()
     told = desk.get(Status())
     assert told.page_copies == [0, 0, 2, 0]
     assert (told.repair.missing, told.repair.copied, told.repair.copied_bytes) == (0, 1, 5)
@@ -70,7 +70,7 @@ def test_a_server_that_died_is_awaited_before_its_pages_are_copied() -> None:
     assert not repairs(desk)
     told = desk.get(Status())
     assert told.page_copies == [0, 1, 0, 0] and told.repair.missing == 1, "that is said all the same"
-    assert "web-1 may come back" in told.repair.text
+    assert "for web-1 to come back" in told.repair.text
     desk.silent.clear()
     desk.rejoin(desk.figures["web-1"])
     desk.wait(5.0)
@@ -157,7 +157,7 @@ def test_nothing_is_copied_while_a_server_is_still_compared(desk: Desk) -> None:
     again.wait(1.5)
     assert not repairs(again), "web-2 may have it, and has"
     told = again.get(Status()).repair
-    assert told.missing == 1 and "still to be compared" in told.text
+    assert told.missing == 1 and "still syncing" in told.text
     again.wait(HASTY.dead_s)  # those who did not come are dead by now
     (job,) = repairs(again)
     assert route(again, job) == ("web-1", "web-3")
@@ -299,7 +299,7 @@ def test_after_a_failure_another_source_is_asked(desk: Desk) -> None:
         target.incarnation, batch_id(1), 1, "no answer", source.number, first.message.job, "unreachable"
     )
     desk.report(no_way)
-    desk.wait(repair._REST_S + 2.0)
+    desk.wait(repair._BACKOFF_S + 2.0)
     (again,) = repairs(desk)
     assert again.server == first.server, "there is no other"
     assert again.message.source.number != source.number

@@ -114,7 +114,7 @@ def test_pages_with_too_few_copies_go_first() -> None:
     desk.take_jobs()
     desk.wait(3.0)
     assert {each.name for job in desk.jobs for each in job.message.records} == {"/short"}
-    assert desk.get(Status()).separation.text == "pages with too few copies go first"
+    assert desk.get(Status()).separation.text == "pages with too few copies are repaired first"
 
 
 @pytest.mark.parametrize(

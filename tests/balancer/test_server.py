@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dws.balancer.server import MATTERS, USES, Server
+from dws.balancer.server import CAPABILITIES, CONDITIONS, Server
 from dws.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello
 from patterns.errors import LocalError
 
@@ -22,19 +22,19 @@ def server() -> Server:
 
 
 def uses(server: Server) -> set[str]:
-    return {use for use in USES if getattr(server, use)}
+    return {use for use in CAPABILITIES if getattr(server, use)}
 
 
 @pytest.mark.parametrize(
     ("befalls", "state", "good_for"),
     [
-        (lambda server: None, ALIVE, "live sure stays takes counts"),
+        (lambda server: None, ALIVE, "live preferred keeps_uploads accepts_writes counts"),
         (lambda server: server.sync(False), JOINING, ""),
-        (lambda server: server.hear(SUSPECT), SUSPECT, "live stays counts"),
-        (lambda server: server.hear(DEAD), DEAD, ""),
-        (lambda server: server.set_health("its disk is slow", 6.0), SUSPECT, "live stays counts"),
-        (lambda server: server.contest(), CONTESTED, "live sure counts"),
-        (lambda server: server.drain(True), DRAINING, "live sure stays"),
+        (lambda server: server.set_liveness(SUSPECT), SUSPECT, "live keeps_uploads counts"),
+        (lambda server: server.set_liveness(DEAD), DEAD, ""),
+        (lambda server: server.set_health("its disk is slow", 6.0), SUSPECT, "live keeps_uploads counts"),
+        (lambda server: server.contest(), CONTESTED, "live preferred counts"),
+        (lambda server: server.drain(True), DRAINING, "live preferred keeps_uploads"),
         (lambda server: server.leave(), DEAD, ""),
     ],
     ids=["nothing", "not compared", "silent", "dead", "unhealthy", "contested", "drained", "forgotten"],
@@ -48,8 +48,8 @@ def test_what_is_the_matter_decides_what_it_is_good_for(
 
 def test_of_several_matters_the_first_names_the_state_and_all_must_allow_a_use(server: Server) -> None:
     server.drain(True)
-    server.hear(SUSPECT)
-    assert (server.state, uses(server)) == (SUSPECT, {"live", "stays"})
+    server.set_liveness(SUSPECT)
+    assert (server.state, uses(server)) == (SUSPECT, {"live", "keeps_uploads"})
     server.contest()
     assert (server.state, uses(server)) == (CONTESTED, {"live"})
 
@@ -61,7 +61,7 @@ def test_copies_on_a_server_that_is_unhealthy_for_long_do_not_count(server: Serv
     server.expire(15.0, 25.0)
     assert server.live and not server.counts
     server.set_health("", 26.0)
-    assert (server.state, uses(server)) == (ALIVE, set(USES))
+    assert (server.state, uses(server)) == (ALIVE, set(CAPABILITIES))
 
 
 def test_a_new_life_has_nothing_the_matter_with_it_but_that_it_is_to_be_compared(server: Server) -> None:
@@ -70,16 +70,16 @@ def test_a_new_life_has_nothing_the_matter_with_it_but_that_it_is_to_be_compared
     server.join(hello(2), 20.0)
     assert (server.state, uses(server)) == (JOINING, set())
     server.sync(True)
-    assert (server.state, uses(server)) == (ALIVE, set(USES))
+    assert (server.state, uses(server)) == (ALIVE, set(CAPABILITIES))
 
 
 def test_the_dead_are_not_in_sync_and_the_error_tells_the_story(server: Server) -> None:
-    server.hear(SUSPECT)
-    server.hear(DEAD)
-    with pytest.raises(LocalError, match="web-1 is dead, and in sync") as error:
+    server.set_liveness(SUSPECT)
+    server.set_liveness(DEAD)
+    with pytest.raises(LocalError, match="web-1 is dead and cannot be marked in sync") as error:
         server.sync(True)
-    assert error.value.history == ("joined", "in sync", "heard of as suspect", "heard of as dead")
+    assert error.value.history == ("joined", "in sync", "detected as suspect", "detected as dead")
 
 
 def test_the_table_names_uses_that_there_are() -> None:
-    assert all(matter.uses < USES for matter in MATTERS)
+    assert all(each.capabilities < CAPABILITIES for each in CONDITIONS)

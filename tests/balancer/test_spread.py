@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.balancer.spread import Spread
+from dws.balancer.spread import FailureDomains
 
 PLACE = st.lists(st.sampled_from("abc"), min_size=2, max_size=3).map("/".join)
 PLACES = st.lists(PLACE, min_size=4, max_size=7)
@@ -24,7 +24,7 @@ def most_places(places: list[str], copies: int) -> list[int]:
 
 @given(PLACES, st.integers(1, 4), st.randoms())
 def test_no_other_servers_lie_farther_apart(places: list[str], copies: int, rng: Random) -> None:
-    spread, holders = Spread(dict(enumerate(places))), []
+    spread, holders = FailureDomains(dict(enumerate(places))), []
     for _ in range(copies):
         holders.append(rng.choice(spread.next(holders, [n for n in range(len(places)) if n not in holders])))
     assert places_used(places, holders) == most_places(places, copies)
@@ -32,18 +32,18 @@ def test_no_other_servers_lie_farther_apart(places: list[str], copies: int, rng:
 
 @given(PLACES, st.integers(1, 4), st.randoms())
 def test_mending_ends_as_far_apart_as_can_be(places: list[str], copies: int, rng: Random) -> None:
-    spread, servers = Spread(dict(enumerate(places))), range(len(places))
+    spread, servers = FailureDomains(dict(enumerate(places))), range(len(places))
     holders = rng.sample(servers, copies)
     while spread.is_too_near(holders, copies, spread.breadth(servers)):
         before = places_used(places, holders)
-        holders.append(rng.choice([number for number in servers if spread.mends(holders, copies, number)]))
-        holders.remove(rng.choice(spread.may_go(holders)))
+        holders.append(rng.choice([number for number in servers if spread.improves(holders, copies, number)]))
+        holders.remove(rng.choice(spread.may_drop(holders)))
         assert places_used(places, holders) > before
     assert places_used(places, holders) == most_places(places, copies)
 
 
 def test_a_server_without_a_place_is_where_its_host_is() -> None:
-    assert Spread({1: "north/a", 2: "a", 3: "north/b"}).next([1], [2, 3]) == [3]
+    assert FailureDomains({1: "north/a", 2: "a", 3: "north/b"}).next([1], [2, 3]) == [3]
 
 
 @pytest.mark.parametrize(
@@ -57,5 +57,5 @@ def test_a_server_without_a_place_is_where_its_host_is() -> None:
     ],
 )
 def test_shares_are_as_even_as_places_allow(places: str, copies: int, shares: list[int]) -> None:
-    found = Spread(dict(enumerate(places.split()))).shares([*range(len(shares))], {copies: 120e6})
+    found = FailureDomains(dict(enumerate(places.split()))).shares([*range(len(shares))], {copies: 120e6})
     assert [round(found[number] / 1e6) for number in sorted(found)] == shares

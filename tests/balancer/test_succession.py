@@ -10,7 +10,16 @@ from dws.balancer.appending import AHEAD_MAX
 from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
 from dws.balancer.followers import AWAY_S
 from dws.balancer.log import ALIVE, CLUSTER, LEADER, LOG, Standing, decode_entry
-from dws.balancer.succession import ANSWERS_S, LEASE_S, LOST_S, SILENT_S, STUCK_S, Looked, Pace, Succession
+from dws.balancer.succession import (
+    ANSWERS_S,
+    LEASE_S,
+    LOST_S,
+    SILENT_S,
+    STUCK_S,
+    LeaderPoll,
+    Pace,
+    Succession,
+)
 from dws.effects import Effects, Log
 from dws.messages import Error
 from dws.sim.shared_store import Items
@@ -359,8 +368,8 @@ def test_an_answer_from_before_there_was_a_log_is_too_old() -> None:
     lab = Lab("a", "b").led_by("a")
     machine = lab["b"].machine
     nothing = Transacted(True, 0, ((), (), (), (), ()))
-    assert machine.answered(Looked(True, lab.now - 1.0), nothing, lab.now) == []
-    [left] = machine.answered(Looked(True, lab.now), nothing, lab.now)
+    assert machine.answered(LeaderPoll(True, lab.now - 1.0), nothing, lab.now) == []
+    [left] = machine.answered(LeaderPoll(True, lab.now), nothing, lab.now)
     assert isinstance(left, Leave) and "no log any more" in left.text
 
 
@@ -381,7 +390,7 @@ def test_a_log_that_went_on_from_a_backup_is_refused() -> None:
     lab.run(0.5)
     lab["b"].position = Position(lab["b"].position.log, lab["b"].position.number, b"another entry   ")
     left = restart(lab, "b")
-    assert left.error and "is not the one that this catalog has" in left.text
+    assert left.error and "differs from the entry in this catalog" in left.text
 
 
 def test_the_log_of_another_cluster_is_refused() -> None:

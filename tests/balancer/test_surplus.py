@@ -93,7 +93,7 @@ def test_one_copy_too_many_goes_after_the_others_were_verified(desk: Desk) -> No
     assert sorted(locate(desk)) == sorted((first.server, second.server)), "it is named to nobody from now on"
     desk.store_on(desk.figures[gone], drop=(("/a", version),))
     desk.wait(3.0)
-    assert not drops(desk) and not desk.balancer.orders.open_orders()
+    assert not drops(desk) and not desk.balancer.dispatcher.pending_jobs()
     told = desk.get(Status())
     assert (told.repair.surplus, told.repair.surplus_dropped, told.page_copies) == (0, 1, [0, 0, 1, 0])
 
@@ -259,7 +259,7 @@ def test_a_copy_made_anew_by_a_late_job_counts_for_nothing_while_the_drop_stands
     desk.wait(2.0)
     assert gone in drops(desk), "what was made anew is dropped as well"
     desk.store_on(desk.figures[gone], drop=(("/a", version),))
-    assert not desk.balancer.orders.open_orders()
+    assert not desk.balancer.dispatcher.pending_jobs()
     assert len(locate(desk)) == 2
 
 
