@@ -114,8 +114,7 @@ class AppRegistry:
         self._refresh(now)
 
     def _refresh(self, now: float) -> None:
-        """Recompute which processes get requests. This is deferred, as thousands of hellos may come at once.
-        """
+        """Recompute which processes get requests. Deferred, since thousands of hellos may come at once."""
         if not self._has_changed:
             return
         self._has_changed = False

@@ -377,10 +377,8 @@ class Batches:
         self._effects += effects
 
     def _must_yield(self, batch: Batch, now: float) -> bool:
-        """Return True if another batch that changes one of the same pages has priority.
-
-        Removals skip this check, because their clients may not support waiting.
-        """
+        """Return True if another batch that changes one of the same pages has priority. Removals skip this
+        check, because their clients may not support waiting."""
         other = self._priority
         if other is None or other is batch or other.state != OPEN or now >= self._priority_until:
             return False

@@ -179,10 +179,8 @@ class Catalog:
             self._order.note(name, is_new)
 
     def _retire(self, name: str, now: float) -> str | None:
-        """Turn all replicas of the page's visible version into strays.
-
-        Return the catalog's own string object for the name, or None if the page does not exist.
-        """
+        """Turn all replicas of the page's visible version into strays. Return the catalog's own string object
+        for the name, or None if the page does not exist."""
         packed = self.packed.get(name)
         if packed is None:
             return None
@@ -210,17 +208,13 @@ class Catalog:
         return None if packed is None else self.groups.numbered[unpack_head(packed)[-1]].key
 
     def hold(self, server: int, record: Record, now: float) -> bool:
-        """Record that a server stores this record. Return False if that was already known.
-
-        A record of the visible version becomes a stray if its digest is wrong or it was disowned.
-        """
+        """Record that a server stores this record. Return False if that was already known. A record of the
+        visible version becomes a stray if its digest is wrong or it was disowned."""
         return self.hold_all(server, [record], now) == 1
 
     def hold_all(self, server: int, records: Iterable[Record], now: float) -> int:
-        """Record that a server stores these records, and return how many of them were new.
-
-        This is a bulk operation because a balancer loads millions of records when it starts.
-        """
+        """Record that a server stores these records, and return how many of them were new. This is a bulk
+        operation because a balancer loads millions of records when it starts."""
         inventory, pages = self.pictures[server], self.packed
         strays, disowned, sums = inventory.strays, inventory.disowned, inventory.sums
         known = inventory.count
@@ -306,10 +300,8 @@ class Catalog:
         return True
 
     def held_in(self, server: int, buckets: set[int]) -> dict[int, set[tuple[str, int]]]:
-        """Return the server's known records in each of the given buckets.
-
-        This scans the whole catalog, but is needed only in the rare case that an inventory is wrong.
-        """
+        """Return the server's known records in each of the given buckets. This scans the whole catalog, but
+        is needed only in the rare case that an inventory is wrong."""
         held: dict[int, set[tuple[str, int]]] = {bucket: set() for bucket in buckets}
         if buckets and self.pictures[server].count:
             for name, version in self._records_of(server):
@@ -341,10 +333,8 @@ class Catalog:
         return self._order.work()
 
     def names_from(self, prefix: str, after: str, limit: int, delimiter: str = "") -> tuple[list[str], bool]:
-        """Return sorted names that start with `prefix` and follow `after`, and whether there are more.
-
-        Any remaining sorting is done first. A delimiter groups names as in `NameIndex.folded_from`.
-        """
+        """Return sorted names that start with `prefix` and follow `after`, and whether there are more. Any
+        remaining sorting is done first. A delimiter groups names as in `NameIndex.folded_from`."""
         while not self.order_names():
             pass
         assert self._order is not None

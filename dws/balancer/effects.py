@@ -61,10 +61,8 @@ class Rebuilt(Effect):
 
 
 class Transact(Effect):
-    """Run a transaction on etcd. The response or the failure is reported back with `tag`.
-
-    `lane` selects the worker pool. A transaction never waits for transactions in another pool.
-    """
+    """Run a transaction on etcd. The response or the failure is reported back with `tag`. `lane` selects the
+    worker pool. A transaction never waits for transactions in another pool."""
 
     lane: int
     transaction: Transaction

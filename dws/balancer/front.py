@@ -136,9 +136,7 @@ class PassOn(Effect):
 
 class Front:
     """Routes a balancer's incoming requests, and owns the app registry so that it survives a takeover.
-
-    `repliers` serve the client port and the server port. `table` is passed to `AppRegistry`.
-    """
+    `repliers` serve the client port and the server port. `table` is passed to `AppRegistry`."""
 
     def __init__(self, machine: Machine, repliers: Sequence[Replier[Any]], table: int, now: float) -> None:
         self.apps = AppRegistry(now, table)
@@ -311,10 +309,8 @@ class Front:
             return Unanswered(tag)
 
     def poll(self, now: float) -> list[Reply | ClientAsked | ServerAsked]:
-        """Update the app registry, and return the results of delayed requests that may now be served.
-
-        Call this on every Tick, after processing the queued heartbeats.
-        """
+        """Update the app registry, and return the results of delayed requests that may now be served. Call
+        this on every Tick, after processing the queued heartbeats."""
         self.apps.poll(now)
         if now < self._old_leases_until:
             return []

@@ -48,10 +48,8 @@ def stored(groups: _Groups, counting: Collection[int]) -> Utilization:
 
 
 def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
-    """Return how much of `size_bytes` the fullest server should delete, given all servers' utilization.
-
-    The share is its lead over the second fullest server plus half of the remainder.
-    """
+    """Return how much of `size_bytes` the fullest server should delete, given all servers' utilization. The
+    share is its lead over the second fullest server plus half of the remainder."""
     first, second, *_ = [*sorted(levels, reverse=True), 0.0, 0.0]
     return min(size_bytes, max(_SHARED_BYTES, (size_bytes + first - second) / 2))
 
@@ -97,10 +95,8 @@ def plan(
     groups: _Groups,
     may_move: Callable[[GroupKey, int, int], bool],
 ) -> list[Transfer]:
-    """Return the transfers that bring each server to its target utilization.
-
-    `may_move(group, source, target)` says whether a move is allowed.
-    """
+    """Return the transfers that bring each server to its target utilization. `may_move(group, source,
+    target)` says whether a move is allowed."""
     excess = {number: full[number] - share for number, share in fair.items()}
     lack = {number: min(-over, free_bytes[number]) for number, over in excess.items() if over < 0}
     transfers: list[Transfer] = []

@@ -84,10 +84,8 @@ class Garbage:
                 self._dispatcher.done(number, ("drop", serial))
 
     def _is_visible(self, name: str, version: int) -> bool:
-        """Return True if this is the page's visible version.
-
-        Such a stray is kept even if its digest differs, because the collector cannot know which is corrupt.
-        """
+        """Return True if this is the page's visible version. A stray of the visible version is kept even if
+        its digest differs, since either copy may be the corrupt one."""
         visible = self._catalog.visible(name)
         return visible is not None and visible[0] == version
 

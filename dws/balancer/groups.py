@@ -20,10 +20,8 @@ class GroupKey(NamedTuple):
 
 
 class PlacementGroup(Struct, dict=True):
-    """A set of pages with the same requested replica count, stored on the same servers.
-
-    `number` is the group's unique slot. `pages` and `size_bytes` are totals over its pages.
-    """
+    """A set of pages with the same requested replica count, stored on the same servers. `number` is the
+    group's unique slot. `pages` and `size_bytes` are totals over its pages."""
 
     number: int
     copies: int

@@ -67,10 +67,8 @@ class Congestion:
         self._took_s = self._served = 0.0
 
     def heard(self, number: int, served: int, took_s: float, queue_s: float, now: float) -> None:
-        """Record that a server served `served` pages in `took_s` while its probes queued for `queue_s`.
-
-        The link counts as saturated if the queueing delay exceeds the time between two pages.
-        """
+        """Record that a server served `served` pages in `took_s` while its probes queued for `queue_s`. The
+        link counts as saturated if the queueing delay exceeds the time between two pages."""
         if served <= 0 or queue_s <= took_s / served:
             return
         last, last_at = self._last

@@ -92,9 +92,7 @@ def next_step(position: Position, entry: Entry, value: bytes) -> Step:
 
 class EntrySizes:
     """Tracks the sizes of recently applied log entries, so that the log can be trimmed to a byte limit.
-
-    Entries from before this run are not counted. They were kept within the same limit.
-    """
+    Entries from before this run are not counted. They were kept within the same limit."""
 
     def __init__(self) -> None:
         self._sizes: deque[tuple[int, int]] = deque()

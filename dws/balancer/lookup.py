@@ -81,10 +81,8 @@ class PageLocator:
         self._penalties: dict[str, dict[int, float]] = {}
 
     def locate(self, request: Locate, now: float) -> Located | Error:
-        """Return each page's version and holders, best first, and charge a read to the best holder.
-
-        Return an error if the catalog is or may be outdated.
-        """
+        """Return each page's version and holders, best first, and charge a read to the best holder. Return an
+        error if the catalog is or may be outdated."""
         if self._members.behind is not None:
             return self._members.behind
         pages, groups = self._catalog.packed, self._catalog.groups.numbered
@@ -152,10 +150,8 @@ class PageLocator:
         self._penalties.clear()
 
     def _penalties_for(self, place: str) -> dict[int, float]:
-        """Return each server's distance penalty for a client at `place`, or {} if all are equal.
-
-        The penalty is near_s for each level of the client's place that the server does not share.
-        """
+        """Return each server's distance penalty for a client at `place`, or {} if all are equal. The penalty
+        is near_s for each level of the client's place that the server does not share."""
         penalties = self._penalties.get(place)
         if penalties is None:
             if len(self._penalties) >= _PLACES_MAX:

@@ -65,9 +65,7 @@ class Members:
 
     def unverified_error(self) -> Error | None:
         """Return a retryable error until a known server has confirmed that the catalog is not outdated.
-
-        Return None if the catalog lists no servers, because then no server could confirm it.
-        """
+        Return None if the catalog lists no servers, because then no server could confirm it."""
         if not self._vouching:
             return None
         awaited = [self.by_id[peer] for peer in self._vouching if self.by_id[peer].liveness != DEAD]
@@ -128,10 +126,8 @@ class Members:
         return None
 
     def proves_outdated(self, hello: Hello, refusal: DwsError) -> bool:
-        """Return True if a rejected Hello proves that the catalog is outdated.
-
-        Unknown servers are not trusted, nor is a second process with the identity of a registered server.
-        """
+        """Return True if a rejected Hello proves that the catalog is outdated. Unknown servers are not
+        trusted, nor is a second process with the identity of a registered server."""
         known = self.by_id.get(hello.server)
         return isinstance(refusal, BehindCatalog) and known is not None and not known.incarnation
 
@@ -188,9 +184,7 @@ class Members:
 
     def follows(self, hello: Hello) -> bool:
         """Return True if the Hello cites this balancer start, which shows that the server got our Welcome.
-
-        Any other Hello must change nothing: it may have been delayed while its sender saw a newer catalog.
-        """
+        Any other Hello must change nothing: it may have been delayed while its sender saw a newer catalog."""
         return (hello.start_epoch, hello.start_nonce) == (self._head.epoch, self._head.nonce)
 
     def join(self, server: Server, hello: Hello, now: float) -> bool:

@@ -31,8 +31,7 @@ class News:
         return self._error if now - self._since >= LEASE_S else ""
 
     def answered(self, transaction: Transaction, now: float) -> list[Log]:
-        """Clear the error after a successful write. Reads can succeed without a quorum or when etcd is full.
-        """
+        """Clear the error after a successful write. Reads also succeed if etcd is full or lacks quorum."""
         if not any(isinstance(step, Put | Delete) for step in transaction.then):
             return []
         logged, self._error, self._logged_error = self._logged_error, "", ""

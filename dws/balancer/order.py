@@ -122,10 +122,8 @@ class NameIndex:
         self._needs_check[at] = False
 
     def names_from(self, prefix: str, after: str, limit: int) -> tuple[list[str], bool]:
-        """Return sorted names that start with `prefix` and follow `after`, and whether there are more.
-
-        Call this only after `work` has returned True.
-        """
+        """Return sorted names that start with `prefix` and follow `after`, and whether there are more. Call
+        this only after `work` has returned True."""
         find, start = (bisect_right, after) if after >= prefix else (bisect_left, prefix)
         found: list[str] = []
         for at in range(bisect_right(self._firsts, start) - 1, len(self._blocks)):
@@ -183,8 +181,6 @@ class NameIndex:
 
 
 def _buffer_limit(block: tuple[str, ...]) -> int:
-    """Return the buffer size at which a block is rebuilt.
-
-    A smaller size makes inserts slower. A larger one could make listings skip many blocks of deleted names.
-    """
+    """Return the buffer size at which a block is rebuilt. A smaller size makes inserts slower. A larger one
+    could make listings skip many blocks of deleted names."""
     return max(_FEW, len(block)) // 2

@@ -89,10 +89,8 @@ class Partitions:
         return bool(self.blocked) and any(self.is_blocked(*pair) for pair in combinations(numbers, 2))
 
     def choose(self, numbers: Iterable[int], count: int) -> list[int]:
-        """Return the first `count` servers that can all reach each other.
-
-        If there are too few, fill up with the others, because trying is better than refusing.
-        """
+        """Return the first `count` servers that can all reach each other. If there are too few, fill up with
+        the others, because trying is better than refusing."""
         if not self.blocked:
             return list(islice(numbers, count))
         numbers = list(numbers)
@@ -158,8 +156,7 @@ class Partitions:
         return self._unblock(state, now) if now >= state.until else []
 
     def _state_of(self, number: int, other: int, now: float) -> _PairState | None:
-        """Return or create the pair's state. Return None for an invalid or unhealthy pair, or at the limit.
-        """
+        """Get or create the pair's state. Return None for an invalid or unhealthy pair, or at PAIRS_MAX."""
         by_number = self._members.by_number
         if number == other or not all(n in by_number and by_number[n].preferred for n in (number, other)):
             return None

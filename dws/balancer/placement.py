@@ -26,8 +26,7 @@ _FAILED_RETRY_S: Final = 1.0
 #: After this many failed copies on one backup, its retries no longer count as progress of the batch.
 _FAILURES_MAX: Final = 3
 #: How long after Reserve a client has to upload a small batch to all targets itself. Targets that still lack
-#: it then copy it from another server. This must exceed a slow disk's write time, or the batch is stored
-#: twice.
+#: it then copy it from a peer. This must exceed a slow disk's write time, or the batch is stored twice.
 _DIRECT_S: Final = 1.0
 #: The maximum number of consecutive small batches sent to the same servers, and the maximum duration of such
 #: a run. Batches that arrive together are synced and reported together, which saves a quarter of the CPU
@@ -178,10 +177,8 @@ class Placement:
         return backups
 
     def copy_failed(self, batch: Batch, number: int, source: int, code: str, now: float) -> bool:
-        """Record a failed copy from `source` (0: unknown), and avoid that backup server for a while.
-
-        Return False if no such copy job is pending.
-        """
+        """Record a failed copy from `source` (0: unknown), and avoid that backup server for a while. Return
+        False if no such copy job is pending."""
         if number not in batch.ordered or source not in (0, batch.ordered[number]):
             return False
         self.cancel(batch, number)
@@ -265,10 +262,8 @@ class Placement:
         return [n for n in targets if by_number[n].keeps_uploads and by_number[n].preferred]
 
     def place(self, batch: Batch, avoid: set[int], now: float) -> list[int] | Error:
-        """Return the primary and backup servers for a new batch, or an error if there are too few.
-
-        A small batch reuses the servers of the previous small batch if that was very recent.
-        """
+        """Return the primary and backup servers for a new batch, or an error if there are too few. A small
+        batch reuses the servers of the previous small batch if that was very recent."""
         run, size_bytes = self._run, batch.size_bytes
         if not batch.may_be_direct:
             return self.targets(size_bytes, batch.copies, avoid | self._without_origin(batch, avoid))
@@ -282,8 +277,7 @@ class Placement:
         return targets
 
     def _without_origin(self, batch: Batch, avoid: set[int]) -> set[int]:
-        """Return the servers that lack the batch's source page, unless no candidate has it to link locally.
-        """
+        """Return the candidates that lack the page this batch is copied from, unless all of them lack it."""
         if not batch.origins:
             return set()
         candidates = set(self.candidates(batch.size_bytes)) - avoid
@@ -300,10 +294,8 @@ class Placement:
         )
 
     def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
-        """Return the primary and backup servers for an upload, or an error if there are too few.
-
-        A server in `avoid` is never the primary. It is a backup only if no other is equally well separated.
-        """
+        """Return the primary and backup servers for an upload, or an error if there are too few. A server in
+        `avoid` is never the primary. It is a backup only if no other is equally well separated."""
         candidates = self.candidates(size_bytes)
         targets = self._partitions.choose(self._in_order(candidates, copies, [], avoid), copies)
         if targets and targets[0] in avoid:
@@ -346,10 +338,8 @@ class Placement:
             self._loads.reserve(number, size_bytes)
 
     def place_again(self, batch: Batch, avoid: set[int]) -> Error | None:
-        """Choose new targets if the primary lacks the batch and is unusable. Return an error on failure.
-
-        A server that already has the batch becomes the primary, because it can acknowledge immediately.
-        """
+        """Choose new targets if the primary lacks the batch and is unusable. Return an error on failure. A
+        server that already has the batch becomes the primary, because it can acknowledge immediately."""
         primary, holders = batch.targets[0], self.holders(batch)
         if primary in holders or (primary not in avoid and self._members.by_number[primary].keeps_uploads):
             return None

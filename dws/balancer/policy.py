@@ -24,10 +24,8 @@ def least_load(holders: Sequence[int], loads: Sequence[float], rng: Random) -> l
 def gather(
     holders: list[int], chosen: Set[int], loads: Sequence[float], now: float, behind_s: float
 ) -> list[int]:
-    """Move a server that this request already uses (`chosen`) to the front, which saves one message.
-
-    A server qualifies only if its backlog is at most `behind_s` longer than that of the best holder.
-    """
+    """Move a server that this request already uses (`chosen`) to the front, which saves one message. A server
+    qualifies only if its backlog is at most `behind_s` longer than that of the best holder."""
     busy_until = loads[holders[0]]
     limit = (busy_until if busy_until > now else now) + behind_s
     if len(holders) == 2:

@@ -49,10 +49,8 @@ _STALLED_S: Final = 10.0
 
 
 class _Round(Struct):
-    """One round of rebalancing, valid while the target servers and the blocked pairs stay the same.
-
-    `copied` and `copied_at` record the latest progress. `names` holds each group's pages not yet examined.
-    """
+    """One round of rebalancing, valid while the target servers and the blocked pairs stay the same. `copied`
+    and `copied_at` record the latest progress. `names` holds each group's pages not yet examined."""
 
     takers: frozenset[int]
     blocked: frozenset[Pair]
@@ -229,10 +227,8 @@ class Rebalancer:
                 this.transfers.remove(transfer)
 
     def _slice(self, transfer: Transfer, names: list[str]) -> tuple[list[str], int]:
-        """Pop the next pages for a transfer from `names`. Return them and the number of pages examined.
-
-        Pages that are too large for the rest of this transfer stay in `names` for other transfers.
-        """
+        """Pop the next pages for a transfer from `names`. Return them and the number of pages examined. Pages
+        that are too large for the rest of this transfer stay in `names` for other transfers."""
         found: list[str] = []
         too_large: list[str] = []
         looked = 0

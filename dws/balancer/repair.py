@@ -64,10 +64,8 @@ class _Job(Struct):
 
 
 class SecondLook(Purpose, frozen=True):
-    """Tags a request that a server verify pages that arrived corrupt when they were copied from it.
-
-    The server handles and reports any corruption itself, so the reply is ignored.
-    """
+    """Tags a request that a server verify pages that arrived corrupt when they were copied from it. The
+    server handles and reports any corruption itself, so the reply is ignored."""
 
     server: int
 

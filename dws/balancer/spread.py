@@ -51,8 +51,7 @@ class FailureDomains:
         return [number for number in candidates if crowding[number] == least]
 
     def may_drop(self, holders: list[int]) -> list[int]:
-        """Return the holders that are closest to the other holders. Any one of them may delete its replica.
-        """
+        """Return the holders that are closest to the others. Any one of them may delete its replica."""
         if self.is_flat:
             return holders
         copies = self._copies(holders)

@@ -41,10 +41,8 @@ _FORGET_PAGES: Final = 10_000
 
 
 class Warm(Struct):
-    """The state that a standby hands over when it becomes the leader.
-
-    `shown` maps each server number to the (incarnation, change number) that its inventory reflects.
-    """
+    """The state that a standby hands over when it becomes the leader. `shown` maps each server number to the
+    (incarnation, change number) that its inventory reflects."""
 
     catalog: Catalog
     shown: dict[int, tuple[int, int]]

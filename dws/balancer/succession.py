@@ -374,9 +374,7 @@ class Succession:
 
     def resign(self, now: float) -> Effects:
         """Release the leader lease so that followers can take over at once. The caller must stop serving.
-
-        Nothing is released while a cache lease granted by this leader is still valid.
-        """
+        Nothing is released while a cache lease granted by this leader is still valid."""
         if self.state != LEADING or now < self._granted_until:
             return []
         transaction = Transaction((self._leads(),), (Put(ALIVE, GONE),))
@@ -446,8 +444,7 @@ class Succession:
         return self._claim(Transaction((Unchanged(CLUSTER, 0),), then), now)
 
     def _check_log(self, identity: LogIdentity, leader: Sequence[Item], oldest: Sequence[Item]) -> Effects:
-        """Return [] if the local catalog can follow the log in etcd, otherwise the effect that ends this run.
-        """
+        """Return [] if the local catalog can follow the log in etcd, otherwise an `EndRun` effect."""
         self._identity = identity
         if self._founded and identity.log != self._founded:
             # Another balancer created the log first.
@@ -547,8 +544,7 @@ class Succession:
         return [effect]
 
     def _propose(self, now: float) -> _Proposal:
-        """Return this balancer's bid for leadership, reusing the last bid if the log position is unchanged.
-        """
+        """Return this balancer's bid for leadership, which is reused until the log position changes."""
         if self._proposal is None or self._proposal.position != self._position:
             epoch = max(self._epoch, self.leader.epoch if self.leader else 0) + 1
             if epoch >= 1 << EPOCH_BITS:

@@ -158,9 +158,7 @@ class Sync:
 
     def page(self, number: int, asked: int, answer: ManifestPage, now: float) -> tuple[Effects, str]:
         """Process a manifest page. Return the next requests, and a description of any misplaced record.
-
-        Records that belong to another bucket are skipped. Other invalid replies cause a later retry.
-        """
+        Records that belong to another bucket are skipped. Other invalid replies cause a later retry."""
         session = self._sessions[number]
         if asked != session.asked or session.follower.state != LOADING:
             return [], ""
