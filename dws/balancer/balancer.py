@@ -32,11 +32,11 @@ from dws.balancer.expiry import Expiry
 from dws.balancer.garbage import Garbage
 from dws.balancer.health import PROBE_TIMEOUT_S, Health, Probe, is_from
 from dws.balancer.hot import Demand, HotPageTracker
-from dws.balancer.jobs import JobDispatcher
+from dws.balancer.jobs import Orders
 from dws.balancer.leases import Leases
 from dws.balancer.listing import Listings
 from dws.balancer.load import Loads
-from dws.balancer.lookup import PageLocator
+from dws.balancer.lookup import Lookup
 from dws.balancer.maintenance import Maintenance
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Partitions, Reaching
@@ -50,7 +50,7 @@ from dws.balancer.separation import MisplacedReplicas
 from dws.balancer.server import Server
 from dws.balancer.shortage import HotPages
 from dws.balancer.standby import Warm
-from dws.balancer.surplus import OverReplicated, Proof
+from dws.balancer.surplus import Proof, Surplus
 from dws.balancer.sync import Catching, Reading, Summing, Sync
 from dws.config import Config
 from dws.effects import Answer, Effects, Log
@@ -130,7 +130,7 @@ class Balancer:
         self.catalog = warm.catalog
         self.loads = Loads(config)
         self.members = Members(head, config, now)
-        self.dispatcher = JobDispatcher(head, config)
+        self.dispatcher = Orders(head, config)
         self.sync = Sync(self.catalog, config, warm.shown)
         self.decisions = Decisions(head)
         self.leases = Leases(head, config.lease_s, self.counters)
@@ -148,7 +148,7 @@ class Balancer:
         replicas = self.repair.replicas
         self.hot = HotPageTracker(self.catalog, self.members, self.loads, self.repair, config, now)
         self.separation = MisplacedReplicas(self.catalog, self.members, self.repair, now)
-        self.surplus = OverReplicated(
+        self.surplus = Surplus(
             self.catalog, self.members, self.dispatcher, self.partitions, replicas, self.hot, self.decisions,
             config, now,
         )  # fmt: skip
@@ -162,7 +162,7 @@ class Balancer:
         self.validator = ReportValidator(self.catalog, self.batches, self.loads, self.counters)
         self.health = Health(config, now)
         self.rejected = RejectedHellos()
-        self.lookup = PageLocator(
+        self.lookup = Lookup(
             self.catalog, self.members, self.loads, self.health, head.epoch, config, self.counters, self.rng,
             self.leases.shown,
         )  # fmt: skip

@@ -187,7 +187,7 @@ class Batches:
         refusal: Outcome | Error | None = self._ended(request.batch)
         if refusal is None and request.epoch != self._head.epoch:
             refusal = self._stale()
-        refusal = refusal or validate_removal(request) or self._members.unverified_error()
+        refusal = refusal or validate_removal(request) or self._members.doubt()
         if refusal is not None:
             return self._collect(Answer(token, refusal))
         names = list(dict.fromkeys(page.name for page in request.pages))

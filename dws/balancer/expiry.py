@@ -59,7 +59,7 @@ class Expiry:
     def _remove_due(self, wall: float, now: float) -> Effects:
         if now < self._held_until or self._last > self._decisions.durable:
             return []
-        if self._members.behind is not None or self._members.unverified_error() is not None:
+        if self._members.behind is not None or self._members.doubt() is not None:
             return []
         due = self._catalog.expiries.due(wall, BATCH_MAX_PAGES)
         names = [name for name in due if self._decisions.unwritten(name) is None]

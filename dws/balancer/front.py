@@ -323,16 +323,18 @@ class Front:
         peer, frame = self._repliers[route & 1].resolve(token, _encoded(route, answer.message))
         return Reply(route & 1, peer, frame, answer.message)
 
-    def _defer(self, route: int, peer: Any, frame: bytes, message: Any) -> Reply | ClientAsked | ServerAsked:
+    def _defer(
+        self, route: int, peer: Any, frame: bytes, message: Any
+    ) -> Reply | ClientAsked | ServerAsked:
         try:
             token = self._repliers[route & 1].defer(peer, frame) << _ROUTE_BITS | route
         except RemoteError as error:
             return self._reply(route, peer, frame, Error(TryAgain.code, error.text, 0.1))
         return ServerAsked(token, message) if route == SERVERS else ClientAsked(token, message)
 
-    def _reply(self, route: int, peer: Any, frame: bytes, answer: Any, data: bytes | None = None) -> Reply:
+    def _reply(self, route: int, peer: Any, frame: bytes, reply: Any, data: bytes | None = None) -> Reply:
         port = route & 1
-        return Reply(port, peer, self._repliers[port].reply(frame, _encoded(route, answer)), answer, data)
+        return Reply(port, peer, self._repliers[port].reply(frame, _encoded(route, reply)), reply, data)
 
 
 def _encoded(route: int, answer: Any) -> bytes:

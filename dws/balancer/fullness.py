@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.groups import GroupKey, PlacementGroup
+from dws.balancer.groups import Group, GroupKey
 from dws.balancer.spread import FailureDomains
 from dws.limits import KIB
 
@@ -22,7 +22,7 @@ _SHARED_BYTES: Final = 64 * KIB
 _TRANSFERS_MAX: Final = 1_000
 
 Utilization = dict[int, float]
-_Groups = Mapping[GroupKey, PlacementGroup]
+_Groups = Mapping[GroupKey, Group]
 
 
 class Transfer(Struct):

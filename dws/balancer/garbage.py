@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 
 from dws.balancer.catalog import Catalog
-from dws.balancer.jobs import JobDispatcher
+from dws.balancer.jobs import Orders
 from dws.config import Config
 from dws.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.messages import Dropped
@@ -28,7 +28,7 @@ class Garbage:
     def __init__(
         self,
         catalog: Catalog,
-        dispatcher: JobDispatcher,
+        dispatcher: Orders,
         head: CatalogHead,
         config: Config,
         is_open: Callable[[int], bool],

@@ -15,7 +15,9 @@ from patterns.jobs import Dispatcher
 Key = tuple[str, int]
 
 
-class JobDispatcher:
+class Orders:
+    """The pending copy and delete jobs of all web servers."""
+
     def __init__(self, head: CatalogHead, config: Config) -> None:
         self._head = head
         self._config = config

@@ -122,7 +122,7 @@ class Loads:
             self._restart_clock(number, now)
 
     def assign(self, number: int, pages: int, now: float) -> None:
-        """Add reads to a server's backlog. `PageLocator.locate` does the same inline."""
+        """Add reads to a server's backlog. `Lookup.locate` does the same inline."""
         idle = now + self.far_s[number]
         self.download[number] = max(self.download[number], idle) + pages * self.per_page_s[number]
 

@@ -50,7 +50,7 @@ def _take(pages: dict[str, bytes], names: list[str]) -> Sequence[bytes | None]:
     return [pages.get(name) for name in names]
 
 
-class PageLocator:
+class Lookup:
     def __init__(
         self,
         catalog: Catalog,
@@ -130,9 +130,9 @@ class PageLocator:
                 later.append(self._later(len(found), holders))
             list_digest = packed[HEAD_BYTES : HEAD_BYTES + list_bytes] if list_bytes else b""
             found.append((version, size, digest, list_digest, live))
-        if None in found and (unverified_error := self._members.unverified_error()) is not None:
+        if None in found and (doubt := self._members.doubt()) is not None:
             # A newer catalog might contain the missing page.
-            return unverified_error
+            return doubt
         if now >= self.choices.due and any(found):
             # Sample the last page that exists. Gateways also look up rule files, which most folders lack.
             last = max(index for index, each in enumerate(found) if each)

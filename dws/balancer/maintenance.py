@@ -16,7 +16,7 @@ from dws.balancer.decisions import Decisions
 from dws.balancer.membership import Members
 from dws.balancer.placement import Placement
 from dws.balancer.server import Server
-from dws.balancer.shortage import UnderReplicated
+from dws.balancer.shortage import Shortage
 from dws.effects import Answer, Effects, Log
 from dws.errors import DwsError, Refused, TooFewServers
 from dws.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
@@ -40,7 +40,7 @@ class Maintenance:
         self,
         catalog: Catalog,
         members: Members,
-        replicas: UnderReplicated,
+        replicas: Shortage,
         decisions: Decisions,
         default_copies: int,
         placement: Placement,

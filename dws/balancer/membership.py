@@ -63,7 +63,7 @@ class Members:
         """Return True if a known server is still joining and may therefore hold more replicas."""
         return any(server.state == JOINING for server in self.by_number.values())
 
-    def unverified_error(self) -> Error | None:
+    def doubt(self) -> Error | None:
         """Return a retryable error until a known server has confirmed that the catalog is not outdated.
         Return None if the catalog lists no servers, because then no server could confirm it."""
         if not self._vouching:

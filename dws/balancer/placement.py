@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dws.balancer.batch import Batch
 from dws.balancer.catalog import Catalog
-from dws.balancer.jobs import JobDispatcher
+from dws.balancer.jobs import Orders
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Partitions
@@ -51,7 +51,7 @@ class Placement:
         catalog: Catalog,
         members: Members,
         loads: Loads,
-        dispatcher: JobDispatcher,
+        dispatcher: Orders,
         partitions: Partitions,
         default_copies: int,
         rng: Random,

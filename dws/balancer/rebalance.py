@@ -31,7 +31,7 @@ from dws.balancer.load import Loads
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Pair, Partitions
 from dws.balancer.repair import Repair
-from dws.balancer.surplus import OverReplicated
+from dws.balancer.surplus import Surplus
 from dws.effects import Answer, Effects, Log
 from dws.messages import Rebalance, RebalanceStatus, Rebalancing
 
@@ -68,7 +68,7 @@ class Rebalancer:
         loads: Loads,
         partitions: Partitions,
         repair: Repair,
-        surplus: OverReplicated,
+        surplus: Surplus,
         now: float,
     ) -> None:
         self._catalog = catalog

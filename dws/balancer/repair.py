@@ -16,13 +16,13 @@ from dws.balancer.decisions import Decisions
 from dws.balancer.effects import Ask
 from dws.balancer.entries import PageEntry
 from dws.balancer.groups import GroupKey
-from dws.balancer.jobs import JobDispatcher
+from dws.balancer.jobs import Orders
 from dws.balancer.lanes import Budget, CopyQueue, QueueItem
 from dws.balancer.load import Loads
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Partitions
 from dws.balancer.placement import Placement
-from dws.balancer.shortage import UnderReplicated
+from dws.balancer.shortage import Shortage
 from dws.config import Config
 from dws.effects import Effects, Log, Purpose
 from dws.errors import IntegrityError
@@ -81,7 +81,7 @@ class Repair:
         catalog: Catalog,
         members: Members,
         loads: Loads,
-        dispatcher: JobDispatcher,
+        dispatcher: Orders,
         partitions: Partitions,
         placement: Placement,
         decisions: Decisions,
@@ -104,7 +104,7 @@ class Repair:
         self.hot = CopyQueue(background)
         self.too_near = CopyQueue(background)
         self.uneven = CopyQueue(urgent)
-        self.replicas = UnderReplicated(catalog, members, self._missing, config, now)
+        self.replicas = Shortage(catalog, members, self._missing, config, now)
         self._jobs: dict[int, _Job] = {}
         self._jobs_from: Counter[int] = Counter()
         self._jobs_to: Counter[int] = Counter()

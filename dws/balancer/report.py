@@ -10,9 +10,9 @@ from dws.balancer.decisions import Decisions
 from dws.balancer.garbage import Garbage
 from dws.balancer.health import Health
 from dws.balancer.hot import HotPageTracker
-from dws.balancer.jobs import JobDispatcher
+from dws.balancer.jobs import Orders
 from dws.balancer.load import Loads
-from dws.balancer.lookup import PageLocator
+from dws.balancer.lookup import Lookup
 from dws.balancer.maintenance import Maintenance
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Partitions
@@ -21,7 +21,7 @@ from dws.balancer.rejected_hellos import RejectedHellos
 from dws.balancer.repair import Repair
 from dws.balancer.separation import MisplacedReplicas
 from dws.balancer.server import Server
-from dws.balancer.surplus import OverReplicated
+from dws.balancer.surplus import Surplus
 from dws.config import Config
 from dws.messages import (
     AppStatus,
@@ -47,7 +47,7 @@ class BalancerComponents(Protocol):
     catalog: Catalog
     loads: Loads
     members: Members
-    dispatcher: JobDispatcher
+    dispatcher: Orders
     partitions: Partitions
     decisions: Decisions
     batches: Batches
@@ -57,10 +57,10 @@ class BalancerComponents(Protocol):
     repair: Repair
     hot: HotPageTracker
     separation: MisplacedReplicas
-    surplus: OverReplicated
+    surplus: Surplus
     rebalancer: Rebalancer
     maintenance: Maintenance
-    lookup: PageLocator
+    lookup: Lookup
     counters: Counter[str]
     counted_elsewhere: Mapping[str, Mapping[str, int]]
     standing: Callable[[], tuple[list[BalancerStatus], str]]

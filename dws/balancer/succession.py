@@ -619,7 +619,8 @@ class Succession:
         return [Leave(text, error, copy)]
 
     def _own_status(self) -> Standing:
-        return Standing(self._me.id, self._me.name, self._me.endpoint, self._position.number, self.hears)
+        me = self._me
+        return Standing(me.id, me.name, me.endpoint, self._position.number, self.hears)
 
     def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
         self._in_flight += 1

@@ -18,11 +18,11 @@ from dws.balancer.effects import Ask
 from dws.balancer.fullness import share_of_fullest, stored, weight
 from dws.balancer.groups import GroupKey
 from dws.balancer.hot import HotPageTracker
-from dws.balancer.jobs import JobDispatcher
+from dws.balancer.jobs import Orders
 from dws.balancer.membership import Members
 from dws.balancer.pairs import Partitions
 from dws.balancer.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
-from dws.balancer.shortage import UnderReplicated
+from dws.balancer.shortage import Shortage
 from dws.config import Config
 from dws.effects import Effects, Purpose
 from dws.limits import BATCH_MAX_PAGES, VERIFY_MAX_BYTES
@@ -66,14 +66,14 @@ class _Check(Struct):
     state: str = VERIFYING
 
 
-class OverReplicated:
+class Surplus:
     def __init__(
         self,
         catalog: Catalog,
         members: Members,
-        dispatcher: JobDispatcher,
+        dispatcher: Orders,
         partitions: Partitions,
-        replicas: UnderReplicated,
+        replicas: Shortage,
         hot: HotPageTracker,
         decisions: Decisions,
         config: Config,
@@ -263,7 +263,7 @@ class OverReplicated:
         if event in ("reported", "new life"):
             self._dispatcher.done(check.server, ("surplus", check.serial))
             for name, version in check.records.items():
-                self._catalog.clear_disowned(check.server, name, version)
+                self._catalog.drop_over(check.server, name, version)
 
     def check(self) -> None:
         """Assert that each server has at most one check, and that replicas being deleted do not count."""

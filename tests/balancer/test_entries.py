@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.balancer.entries import HEAD_BYTES, PageEntry, Pages, pack, regroup, unpack_head, unpack_page
-from dws.balancer.groups import PlacementGroup
+from dws.balancer.groups import Group
 from dws.limits import CONTENT_TYPE_MAX, PAGE_MAX_BYTES
 from dws.messages import Record, decode_record, encode
 
@@ -34,7 +34,7 @@ def test_what_is_packed_comes_back(
     assert decode_record(encode(record)) == record
     packed = regroup(pack(record, before, slot), number, known_hash)
     assert regroup(packed, before, 0) == pack(record, before, slot)
-    pages = Pages({record.name: packed}, {number: PlacementGroup(number, record.copies, (3, 7))})
+    pages = Pages({record.name: packed}, {number: Group(number, record.copies, (3, 7))})
     entry = pages[record.name]
     assert entry.record(record.name) == record
     assert entry.holders == (3, 7)
@@ -47,7 +47,7 @@ def test_what_is_packed_comes_back(
 def test_pages_are_a_mapping_of_entries() -> None:
     record = Record("/a", 5, bytes(16), 3, bytes(32), b"", "text/plain", 1.5, 1)
     packed = {"/a": pack(record, 0, 1)}
-    pages = Pages(packed, {0: PlacementGroup(0, 0, ())})
+    pages = Pages(packed, {0: Group(0, 0, ())})
     assert list(pages) == ["/a"] and len(pages) == 1 and "/a" in pages and "/b" not in pages
     assert pages.get("/b") is None
     assert (

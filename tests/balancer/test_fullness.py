@@ -15,7 +15,7 @@ from dws.balancer.fullness import (
     unevenness,
     weight,
 )
-from dws.balancer.groups import GroupKey, PlacementGroup
+from dws.balancer.groups import Group, GroupKey
 from dws.balancer.spread import FailureDomains
 from dws.limits import MIB
 
@@ -23,15 +23,15 @@ ROOM = dict.fromkeys(range(10), 1 << 50)
 FLAT = FailureDomains(dict.fromkeys(range(10), "host"))
 
 
-def planned(full: Utilization, room: dict[int, int], told: dict[GroupKey, PlacementGroup]) -> list[Transfer]:
+def planned(full: Utilization, room: dict[int, int], told: dict[GroupKey, Group]) -> list[Transfer]:
     """Where any page may go anywhere."""
     return plan(full, fair_shares(full, told, {}, FLAT), room, told, lambda key, giver, taker: True)
 
 
-def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, PlacementGroup]:
+def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, Group]:
     """(holders, MiB) of pages of 64 KiB."""
     return {
-        GroupKey(0, holders): PlacementGroup(number, 0, holders, size * 16, size * MIB)
+        GroupKey(0, holders): Group(number, 0, holders, size * 16, size * MIB)
         for number, (holders, size) in enumerate(kinds)
     }
 

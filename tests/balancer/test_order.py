@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from dws.balancer import order
 from dws.balancer.catalog import Catalog
 from dws.balancer.events import Tick
-from dws.balancer.groups import PlacementGroups
+from dws.balancer.groups import Groups
 from dws.balancer.listing import Listings
 from dws.balancer.order import STEP, NameIndex
 from dws.limits import LIST_MAX_ENTRIES
@@ -124,7 +124,7 @@ def longest_step(count: int) -> int:
     rng = Random(count)
     names = [Counted(f"/{rng.getrandbits(64):016x}") for _ in range(count)]
     in_order = sorted(names)
-    groups, pages = PlacementGroups(), dict.fromkeys(names, b"")
+    groups, pages = Groups(), dict.fromkeys(names, b"")
     group = groups.of(0, ())
     for name in names:
         groups.add(name, 0, group)

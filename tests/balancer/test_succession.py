@@ -52,7 +52,8 @@ class Peer:
         self.left: Leave | None = None
         self.led = False
         self.unread: list[Step] = []
-        me = Standing(self.lab.rng.randbytes(16), self.name, f"tcp://{self.name}:5600", self.position.number)
+        endpoint = f"tcp://{self.name}:5600"
+        me = Standing(self.lab.rng.randbytes(16), self.name, endpoint, self.position.number)
         self.machine = Succession(
             me, self.position, self.cluster, self.epoch, not self.epoch, self.lab.rng, self.lab.now, self.pace
         )
