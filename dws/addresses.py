@@ -15,13 +15,13 @@ _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 _ENDPOINT: Final = re.compile(r"([a-z]+)://(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,9})", re.ASCII)
 
 
-def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 1) -> str | None:
+def endpoint_error(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 1) -> str | None:
     """Return an error message if `text` is not a valid SCHEME://HOST:PORT endpoint, otherwise None. `ports`
     is the number of consecutive ports, starting at PORT, that must be in the valid range."""
     match = _ENDPOINT.fullmatch(text)
     if match is None or match[1] not in schemes:
         return f"{text!r} is not an endpoint; expected a value such as {EXAMPLE.replace('tcp', schemes[0])}"
-    if match[1] == "tcp" and (error := host_fault(match[2])):
+    if match[1] == "tcp" and (error := host_error(match[2])):
         return error
     max_port = PORT_MAX + 1 - ports
     if not 1 <= int(match[3]) <= max_port:
@@ -30,24 +30,24 @@ def endpoint_fault(text: str, schemes: tuple[str, ...] = ("tcp",), ports: int = 
     return None
 
 
-def listed(text: str) -> list[str]:
+def split_list(text: str) -> list[str]:
     """Split a comma-separated list into its unique items. Return `[text]` if it has no items."""
     return list(dict.fromkeys(filter(None, map(str.strip, text.split(","))))) or [text]
 
 
-def endpoints_fault(text: str) -> str | None:
+def endpoints_error(text: str) -> str | None:
     """Return an error message that names each invalid endpoint in a comma-separated list, or None."""
-    return "; ".join(filter(None, map(endpoint_fault, listed(text)))) or None
+    return "; ".join(filter(None, map(endpoint_error, split_list(text)))) or None
 
 
-def host_fault(host: str) -> str | None:
+def host_error(host: str) -> str | None:
     """Return an error message if `host` is an IPv6 address or includes a port, otherwise None."""
     if host.startswith("[") or host.count(":") > 1:
         return f"{host} is an IPv6 address, but nodes support only IPv4"
     return f"{host!r} must not include a port; specify the port separately" if ":" in host else None
 
 
-def parts_of(endpoint: str) -> tuple[str, int]:
+def host_port(endpoint: str) -> tuple[str, int]:
     """Return the host and port of a valid endpoint."""
     _, _, netloc = endpoint.partition("://")
     host, _, port = netloc.rpartition(":")

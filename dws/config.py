@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from dws.errors import ConfigError
 from dws.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES, GIB, KIB, LEASE_MAX_S, MIB, PRIVATE_MAX
-from dws.names import below
+from dws.names import normalize_prefix
 
 #: The policies that choose a replica for a read. The balancer's policy module implements them.
 POLICIES: Final = ("least-load", "round-robin", "random", "two-choices")
@@ -228,7 +228,7 @@ class Config(Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         for prefix in self.private:
             try:
-                below(prefix)
+                normalize_prefix(prefix)
             except ValueError as error:
                 raise ConfigError(f"private: {error}") from None
         for holds, relation in (

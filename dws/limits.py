@@ -52,7 +52,7 @@ FETCH_MAX_BYTES: Final = 4 * MIB
 LIST_MAX_ENTRIES: Final = 1000
 MANIFEST_MAX_RECORDS: Final = 2000
 # The most records that a server returns in one manifest reply. This many maximum-size records fit in a frame.
-MANIFEST_TOLD_RECORDS: Final = 1400
+MANIFEST_REPLY_RECORDS: Final = 1400
 MANIFEST_BUCKETS: Final = 256
 VERIFY_MAX_RECORDS: Final = 1000
 # The most data that a server reads for one Verify request. A single page may be larger.

@@ -44,12 +44,12 @@ def check_sendable(names: list[str]) -> None:
 
 def check_name(name: str) -> None:
     """Raise BadName, with the reason, if `name` is not a valid page name."""
-    reason = name_fault(name)
+    reason = name_error(name)
     if reason:
         raise BadName(f"page name {name[:80]!r}: {reason}")
 
 
-def name_fault(name: str) -> str | None:
+def name_error(name: str) -> str | None:
     """Return the reason why `name` is not a valid page name, or None if it is valid. A valid name has one or
     more non-empty segments, so "/docs/" is invalid (HTTP maps it to an index page)."""
     if not name.startswith("/"):
@@ -74,6 +74,10 @@ def name_fault(name: str) -> str | None:
     return None
 
 
+#: The name of `name_error` in release 0.1.
+name_fault = name_error
+
+
 def is_in_releases(name: str) -> bool:
     """Return True if `name` is a site's releases folder or is inside one."""
     return RELEASES_FOLDER in f"{name}/"
@@ -84,11 +88,11 @@ def site_of(name: str) -> str:
     return name.partition(RELEASES_FOLDER)[0]
 
 
-def site_name_fault(name: str) -> str | None:
+def site_name_error(name: str) -> str | None:
     """Return the reason why visitors may not use `name`, or None. Internal pages count as invalid here."""
     if is_in_releases(name):
         return f"is inside {RELEASES_FOLDER}, which is reserved"
-    return f"{RESERVED_PREFIX} is reserved" if name.startswith(_INTERNAL_PREFIXES) else name_fault(name)
+    return f"{RESERVED_PREFIX} is reserved" if name.startswith(_INTERNAL_PREFIXES) else name_error(name)
 
 
 def reservation_name(prefix: str) -> str:
@@ -101,14 +105,14 @@ def reserved_app_prefix(name: str) -> str:
     return f"/{name.removeprefix(RESERVATIONS_PREFIX)}/"
 
 
-def below(text: str) -> str:
+def normalize_prefix(text: str) -> str:
     """Normalize a prefix such as `site` or `//site/./` to `/site/`. Raise ValueError if it is invalid."""
     if not text.strip():
         raise ValueError("expected a page name prefix such as /site/, or / for all pages")
     segments = [segment for segment in text.strip().split("/") if segment not in ("", ".")]
     prefix = "".join(f"/{segment}" for segment in segments) + "/"
     # Validate the prefix inside a dummy name, so that reserved prefixes are accepted too.
-    if reason := name_fault(f"/-{prefix}-"):
+    if reason := name_error(f"/-{prefix}-"):
         raise ValueError(f"invalid prefix {text.strip()[:80]!r}: the name {reason}")
     return prefix
 
@@ -118,7 +122,7 @@ def checked_site(text: str) -> str:
     if "://" in text:
         raise BadName(f"{text[:80]!r} is a URL; expected a site prefix such as /blog")
     try:
-        site = below(text).removesuffix("/")
+        site = normalize_prefix(text).removesuffix("/")
     except ValueError as error:
         raise BadName(str(error)) from None
     if site.count("/") > SITE_DEPTH_MAX:
@@ -131,7 +135,7 @@ def checked_site(text: str) -> str:
 def check_path(site: str, path: str) -> None:
     """Raise BadName if `path` is not a valid path for a file in a release of `site`."""
     name = site + path if path.startswith("/") else path
-    if reason := site_name_fault(name):
+    if reason := site_name_error(name):
         raise BadName(f"page name {name[:80]!r}: {reason}")
 
 

@@ -27,13 +27,13 @@ def parse_place(text: str) -> str:
     return place
 
 
-def whole_place(configured: str, endpoint: str) -> str:
+def full_place(configured: str, endpoint: str) -> str:
     """Return a web server's full topology label: its configured label, if any, followed by its host."""
     host = host_name(endpoint.partition("://")[2])
     return configured if configured.rpartition("/")[2] == host else f"{configured}/{host}".removeprefix("/")
 
 
-def is_said(whole: str) -> bool:
+def is_configured(whole: str) -> bool:
     """Return True if a web server's full topology label has a configured part, and not just the host."""
     return "/" in whole
 

@@ -125,7 +125,7 @@ class Release(Struct, frozen=True, omit_defaults=True):
     """True if the release exceeds `keep` and is retained only for its grace period."""
 
 
-class State(Struct, frozen=True):
+class SiteState(Struct, frozen=True):
     """A site's releases, ordered by number. `shown` is the number of the active release.
 
     `shown` is 0 while there are only previews. Visitors then see the site as if it had no releases.
@@ -202,7 +202,7 @@ class State(Struct, frozen=True):
             raise Refused(f"cannot roll back to release {number}: it is a preview; use `dws release`")
         return self._switched(release, now)
 
-    def restored(self, saved: "State", now: float) -> Self:
+    def restored(self, saved: "SiteState", now: float) -> Self:
         """Return a copy with a backup's active release activated. No release is lost or number reused."""
         if (was := saved.current) is None:
             return self
@@ -251,16 +251,16 @@ class _Versioned(Struct):
     format: int
 
 
-def pack_state(state: State) -> bytes:
+def pack_state(state: SiteState) -> bytes:
     return msgspec.msgpack.encode(state)
 
 
-def read_state(data: bytes) -> State:
+def read_state(data: bytes) -> SiteState:
     """Decode a state page. Raises IntegrityError if it is corrupt, or Refused if its format is newer."""
     what = "the site's release list"
     if (found := _read(data, _Versioned, what).format) != FORMAT:
         raise Refused(f"{what} has format {found}, but this dws version reads format {FORMAT}; upgrade dws")
-    return _read(data, State, what)
+    return _read(data, SiteState, what)
 
 
 def _read(data: bytes, kind: type[_Stored], what: str) -> _Stored:

@@ -9,7 +9,7 @@ from dws.limits import RESPONSE_BOUNDS_S
 BUCKETS: Final = len(RESPONSE_BOUNDS_S) + 1
 
 
-def added(histograms: Iterable[Sequence[int]]) -> list[int]:
+def sum_histograms(histograms: Iterable[Sequence[int]]) -> list[int]:
     """Return the sum of the histograms. Those with another bucket count (from other versions) are skipped."""
     total = [0] * BUCKETS
     for counts in histograms:

@@ -3,13 +3,13 @@
 import sys
 from typing import NoReturn
 
-from dws.cli import has_told_version
+from dws.cli import handle_version_flag
 from patterns.zeromq import interrupts
 
 
 def program() -> NoReturn:
     interrupts.begin("dws-loadgen: error: interrupted")
-    if has_told_version("dws-loadgen", sys.argv[1:]):
+    if handle_version_flag("dws-loadgen", sys.argv[1:]):
         sys.exit(0)
     from loadgen.cli import main
 

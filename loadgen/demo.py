@@ -29,7 +29,7 @@ from dws.config import Config
 from dws.errors import DwsError
 from dws.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
 from dws.messages import ClusterStatus, PageStat
-from dws.names import name_fault
+from dws.names import name_error
 from dws.nodes.cluster_options import KEYS_FILE, ClusterOptions
 from dws.nodes.supervisor import Supervisor
 from loadgen import runner
@@ -362,7 +362,7 @@ def _pages_below(directory: Path, prefix: str) -> dict[str, Path]:
         if _SKIPPED_DIRECTORIES.intersection(parts[:-1]) or not _is_readable_file(path):
             continue
         name = f"{prefix}/{'/'.join(parts)}"
-        if name_fault(name) is None:
+        if name_error(name) is None:
             pages[name] = path
     return pages
 

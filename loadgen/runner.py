@@ -20,7 +20,7 @@ from msgspec.structs import replace
 import dws
 from dws.errors import ConfigError, DwsError
 from dws.limits import BATCH_MAX_BYTES, GET_MAX_BYTES, LOCATE_MAX_NAMES
-from dws.names import name_fault
+from dws.names import name_error
 from loadgen.clients import UNREACHABLE, Conversation, OnProgress, Process, RunError
 from loadgen.connecting import connect
 from loadgen.credentials import masked
@@ -130,7 +130,7 @@ def _checked(wanted: Sequence[str]) -> list[str]:
     """These names, each once; PlanError if one is no name."""
     if not wanted:
         raise PlanError("the list of names is empty")
-    faults = [(name, fault) for name in wanted if (fault := name_fault(name))]
+    faults = [(name, fault) for name in wanted if (fault := name_error(name))]
     if faults:
         raise PlanError(f"{faults[0][0]!r} in the list of names is none: it {faults[0][1]}")
     return list(dict.fromkeys(wanted))
@@ -159,7 +159,7 @@ def files_below(directory: Path, plan: Plan, prefix: str) -> list[tuple[str, str
         if path.is_symlink() or not (path.is_file() or path.is_dir()):
             raise PlanError(f"{path} is no regular file; symbolic links and devices are not uploaded")
         if path.is_file():
-            fault = name_fault(longest + leaf)
+            fault = name_error(longest + leaf)
             if fault:
                 raise PlanError(f"{leaf!r} in {directory} makes no page name: it {fault}")
             found.append((leaf, str(path)))

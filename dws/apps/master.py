@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dws.apps.node import AppNodeSettings
 from dws.errors import ConfigError
 from dws.nodes.child_command import child_command
-from dws.nodes.worker_slots import WorkerSlot, kept
+from dws.nodes.worker_slots import WorkerSlot, supervise_slots
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger("dws.app")
@@ -27,7 +27,7 @@ def run_master(node: AppNodeSettings, workers: int, reload: Path | None) -> int:
     # The app may be in the working directory.
     commands = [child_command("app-worker", replace(node, port=port), safe_path=False) for port in ports]
     slots = [WorkerSlot(command, "an app worker", _log) for command in commands]
-    with kept(slots) as poll:
+    with supervise_slots(slots) as poll:
         while not interrupts.is_noted():
             if has_changed():
                 _log.info("the app's source files changed: restarting its workers")

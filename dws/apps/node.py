@@ -52,7 +52,7 @@ from dws.messages import (
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoints import advertised, bind, endpoints_of
-from dws.nodes.guard import Guard
+from dws.nodes.guard import SocketSecurity
 from dws.nodes.keyring import NODES
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.heartbeat import Beater
@@ -154,7 +154,7 @@ class AppNode:
         host = advertised(settings.bind, settings.advertise)
         balancers = endpoints_of(settings.balancer)
         try:
-            self._guard = guard = Guard(self._context, settings.keys)
+            self._guard = guard = SocketSecurity(self._context, settings.keys)
             socket = make_socket(
                 self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=guard.listening(NODES)
             )

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from dws.addresses import parts_of
+from dws.addresses import host_port
 from dws.apps.asgi import Asgi
 from dws.apps.cluster import set_host_cluster
 from dws.apps.loading import LoadedApp, load
@@ -38,7 +38,7 @@ def run_worker(settings: AppNodeSettings) -> int:
 
 
 def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
-    host, port = parts_of(node.endpoint)
+    host, port = host_port(node.endpoint)
     server = host, int(port)
     if not loaded.is_asgi:
         return node.run(Threads(Wsgi(loaded.call, settings.name, server, settings.room), settings.room))

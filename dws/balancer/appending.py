@@ -12,12 +12,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.effects import TakeIn, Transact
+from dws.balancer.effects import ApplyEntries, Transact
 from dws.balancer.log import END, LEADER, end_at, key_of, next_step
 from dws.effects import Effects, Purpose
 from dws.messages import encode
-from dws.stores.interface import Decision, Entry, Position, Step
-from dws.stores.shared_log import Has, Put, Read, Transacted, Transaction
+from dws.stores.interface import Decision, LogEntry, LogStep, Position
+from dws.stores.shared_log import Has, Put, ReadRange, Transacted, Transaction
 
 #: The approximate size limit of a log entry. Further decisions go into the next entry. A single decision,
 #: which can have a thousand page names, may exceed the limit.
@@ -40,14 +40,14 @@ class Appended(Purpose, frozen=True):
 
 
 class _Group(Struct):
-    step: Step
+    step: LogStep
     value: bytes
 
 
 class LogWriter:
     """The leader's writer for the shared log. `leader` is this balancer's value of the `leader` key."""
 
-    def __init__(self, lane: int, leader: bytes, start: Entry, position: Position) -> None:
+    def __init__(self, lane: int, leader: bytes, start: LogEntry, position: Position) -> None:
         self._lane = lane
         self._leader = leader
         self._start = start
@@ -63,7 +63,7 @@ class LogWriter:
     def add(self, decision: Decision) -> None:
         self._waiting.append((decision, len(encode(decision))))
 
-    def taken_in(self, entries: int, now: float) -> None:
+    def entries_applied(self, entries: int, now: float) -> None:
         self._ahead -= entries
         self._behind_since = now
 
@@ -90,7 +90,7 @@ class LogWriter:
         transaction = Transaction(
             (Has(LEADER, self._leader), Has(END, end_at(number - 1))),
             (Put(key, group.value), Put(END, end_at(number))),
-            (Read(key),),
+            (ReadRange(key),),
         )
         return [Transact(self._lane, transaction, Appended(number), _TIMEOUT_S)]
 
@@ -102,7 +102,7 @@ class LogWriter:
             decisions.append(decision)
             size_bytes += decision_bytes
         start = self._start
-        entry = Entry(self._position.digest, start.cluster, start.epoch, start.nonce, decisions)
+        entry = LogEntry(self._position.digest, start.cluster, start.epoch, start.nonce, decisions)
         value = encode(entry)
         return _Group(next_step(self._position, entry, value), value)
 
@@ -123,7 +123,7 @@ class LogWriter:
         if not self._ahead:
             self._behind_since = now
         self._ahead += 1
-        return [TakeIn([group.step]), *self.poll(now)]
+        return [ApplyEntries([group.step]), *self.poll(now)]
 
     def unanswered(self, number: int, is_refused: bool, now: float) -> Effects:
         """Schedule a retry of a failed append. `is_refused` means etcd rejected it, e.g. when full."""

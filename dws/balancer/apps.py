@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from heapq import nsmallest
 from typing import Final
 
-from dws.addresses import endpoint_fault
+from dws.addresses import endpoint_error
 from dws.errors import BadRequest, NotFound, TryAgain
 from dws.limits import APPS_MAX
 from dws.messages import (
@@ -29,7 +29,7 @@ from dws.messages import (
     Maintained,
     Resume,
 )
-from dws.names import reserved_app_prefix, site_name_fault
+from dws.names import reserved_app_prefix, site_name_error
 from patterns.heartbeat import Watcher
 
 #: The heartbeat timeouts for suspect and dead. HTTP processes notice failures of their own requests sooner.
@@ -213,6 +213,6 @@ def _validate(hello: AppHello) -> str | None:
     if hello.prefix != "/":
         if not hello.prefix.endswith("/"):
             return f"its prefix {hello.prefix[:200]!r} must end with '/'"
-        if fault := site_name_fault(hello.prefix[:-1]):
+        if fault := site_name_error(hello.prefix[:-1]):
             return f"its prefix {hello.prefix[:200]!r} {fault}"
-    return endpoint_fault(hello.endpoint)
+    return endpoint_error(hello.endpoint)

@@ -49,7 +49,7 @@ from dws.balancer.report import StatusReporter
 from dws.balancer.separation import MisplacedReplicas
 from dws.balancer.server import Server
 from dws.balancer.shortage import HotPages
-from dws.balancer.standby import Warm
+from dws.balancer.standby import WarmState
 from dws.balancer.surplus import Proof, Surplus
 from dws.balancer.sync import Catching, Reading, Summing, Sync
 from dws.config import Config
@@ -107,7 +107,7 @@ class Balancer:
     def __init__(
         self,
         head: CatalogHead,
-        records: Iterable[Record] | Warm,
+        records: Iterable[Record] | WarmState,
         outcome_of: Callable[[bytes], RememberedBatch | None],
         knows_start: Callable[[int, int], bool],
         config: Config,
@@ -126,7 +126,7 @@ class Balancer:
         """Returns the status of each HA balancer and any problem with their log, for status reports."""
         self.apps: Callable[[float], list[AppStatus]] = lambda now: []
         """Returns the status of all app processes, for status reports."""
-        warm = records if isinstance(records, Warm) else Warm(Catalog(records), {})
+        warm = records if isinstance(records, WarmState) else WarmState(Catalog(records), {})
         self.catalog = warm.catalog
         self.loads = Loads(config)
         self.members = Members(head, config, now)

@@ -10,7 +10,7 @@ from dws.errors import BadName, BadRequest, OverBound
 from dws.extras import is_extra
 from dws.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
 from dws.messages import ANY, Error, PutPage, Record, Remove, Reserve
-from dws.names import format_version, is_content_type, name_fault
+from dws.names import format_version, is_content_type, name_error
 from patterns.errors import LocalError
 
 OPEN: Final = "open"
@@ -114,7 +114,7 @@ class Batch(Struct):
 def validate_names(names: list[str]) -> Error | None:
     """Return an error for the first invalid page name, or None if all names are valid."""
     for name in names:
-        error = name_fault(name)
+        error = name_error(name)
         if error:
             return Error(BadName.code, f"page name {name[:80]!r}: {error}")
     return None

@@ -129,7 +129,7 @@ class Catalog:
         """All pages, grouped by the servers that store them. Used to count replicas."""
         self.pages: Mapping[str, PageEntry] = Pages(self.packed, self.groups.numbered)
         """An unpacked view of `packed`, for all code except lookups."""
-        self.pictures: dict[int, Inventory] = {}
+        self.inventories: dict[int, Inventory] = {}
         self.expiries = ExpiryIndex()
         self.reservations: set[str] = set()
         """The pages that reserve app prefixes. Listing them instead would force all names to be sorted."""
@@ -143,7 +143,7 @@ class Catalog:
         name = self._retire(record.name, now) or record.name
         holding = []
         for server in holders:
-            inventory = self.pictures.get(server)
+            inventory = self.inventories.get(server)
             if inventory is not None and inventory.strays.pop((name, record.version), None) is not None:
                 holding.append(server)
         self._insert(name, record, tuple(sorted(holding)))
@@ -188,7 +188,7 @@ class Catalog:
         group = self.groups.numbered[number]
         name = self.groups.remove(slot, size, group)
         for server in group.holders:
-            self.pictures[server].strays[(name, version)] = now
+            self.inventories[server].strays[(name, version)] = now
         self.bytes_visible -= size
         if name in self.expiries.by_name:
             self.expiries.note(name, 0)
@@ -215,7 +215,7 @@ class Catalog:
     def hold_all(self, server: int, records: Iterable[Record], now: float) -> int:
         """Record that a server stores these records, and return how many of them were new. This is a bulk
         operation because a balancer loads millions of records when it starts."""
-        inventory, pages = self.pictures[server], self.packed
+        inventory, pages = self.inventories[server], self.packed
         strays, disowned, sums = inventory.strays, inventory.disowned, inventory.sums
         known = inventory.count
         moves = _BulkMove(self.groups, server)
@@ -249,7 +249,7 @@ class Catalog:
 
     def release_all(self, server: int, copies: Iterable[tuple[str, int]]) -> int:
         """Record that a server no longer stores these records, and return how many were removed."""
-        inventory = self.pictures[server]
+        inventory = self.inventories[server]
         strays, sums = inventory.strays, inventory.sums
         known = inventory.count
         for name, version in copies:
@@ -264,7 +264,7 @@ class Catalog:
         return known - inventory.count
 
     def holds(self, server: int, name: str, version: int) -> bool:
-        return self._is_copy(server, name, version) or (name, version) in self.pictures[server].strays
+        return self._is_copy(server, name, version) or (name, version) in self.inventories[server].strays
 
     def _is_copy(self, server: int, name: str, version: int) -> bool:
         """Return True if this version is the visible one and the server holds a replica of it."""
@@ -277,20 +277,20 @@ class Catalog:
     def disown(self, server: int, name: str, version: int, now: float) -> None:
         """Stop counting a replica of the visible version, because it is about to be deleted."""
         assert self._is_copy(server, name, version)
-        self.pictures[server].disowned.add((name, version))
-        self.pictures[server].strays[(name, version)] = now
+        self.inventories[server].disowned.add((name, version))
+        self.inventories[server].strays[(name, version)] = now
         self._take_from(server, name)
 
     def drop_over(self, server: int, name: str, version: int) -> None:
         """Let a disowned replica count again if it is reported. Call this once its delete job has ended."""
-        self.pictures[server].disowned.discard((name, version))
+        self.inventories[server].disowned.discard((name, version))
 
     def add_server(self, server: int) -> None:
-        self.pictures.setdefault(server, Inventory())
+        self.inventories.setdefault(server, Inventory())
 
     def forget(self, server: int, limit: int) -> bool:
         """Remove a forgotten server from up to `limit` pages. Return True when no pages are left."""
-        self.pictures[server] = Inventory()
+        self.inventories[server] = Inventory()
         for key in [key for key in self.groups if server in key.holders]:
             for name in list(islice(self.groups.names(key), limit)):
                 self._take_from(server, name)
@@ -303,7 +303,7 @@ class Catalog:
         """Return the server's known records in each of the given buckets. This scans the whole catalog, but
         is needed only in the rare case that an inventory is wrong."""
         held: dict[int, set[tuple[str, int]]] = {bucket: set() for bucket in buckets}
-        if buckets and self.pictures[server].count:
+        if buckets and self.inventories[server].count:
             for name, version in self._records_of(server):
                 bucket = bucket_of(version)
                 if bucket in held:
@@ -315,7 +315,7 @@ class Catalog:
             if server in key.holders:
                 for name in self.groups.names(key):
                     yield name, unpack_head(self.packed[name])[0]
-        yield from list(self.pictures[server].strays)
+        yield from list(self.inventories[server].strays)
 
     def _take_from(self, server: int, name: str) -> None:
         """Remove the server from the holders of a page."""
@@ -344,18 +344,18 @@ class Catalog:
 
     def check(self) -> None:
         """Assert that the catalog is consistent. This scans every page, so use it only in tests."""
-        pictures = {server: Inventory() for server in self.pictures}
+        inventories = {server: Inventory() for server in self.inventories}
         for name, entry in self.pages.items():
             assert list(entry.holders) == sorted(set(entry.holders))
             for server in entry.holders:
-                assert (name, entry.version) not in self.pictures[server].strays
-                assert (name, entry.version) not in self.pictures[server].disowned
-                pictures[server].account(name, entry.version)
-        for server, inventory in self.pictures.items():
+                assert (name, entry.version) not in self.inventories[server].strays
+                assert (name, entry.version) not in self.inventories[server].disowned
+                inventories[server].account(name, entry.version)
+        for server, inventory in self.inventories.items():
             for name, version in inventory.strays:
-                pictures[server].account(name, version)
-            assert pictures[server].sums == inventory.sums
-            assert pictures[server].count == inventory.count
+                inventories[server].account(name, version)
+            assert inventories[server].sums == inventory.sums
+            assert inventories[server].count == inventory.count
         self.groups.check()
         self.expiries.check()
         assert self.expiries.by_name == {name: e.expires for name, e in self.pages.items() if e.expires}

@@ -2,7 +2,7 @@
 
 from dws.effects import Effect, Purpose
 from dws.messages import Record
-from dws.stores.interface import Decision, KnownServer, Step
+from dws.stores.interface import Decision, KnownServer, LogStep
 from dws.stores.shared_log import Transaction
 
 
@@ -76,17 +76,17 @@ class Compact(Effect):
     revision: int
 
 
-class TakeIn(Effect):
+class ApplyEntries(Effect):
     """Write these log entries durably to the local catalog, then call `LeaderElection.entries_applied`."""
 
-    steps: list[Step]
+    steps: list[LogStep]
 
 
 class Lead(Effect):
     """Start acting as the leader. The local catalog holds the whole log, including the takeover entry."""
 
 
-class Leave(Effect):
+class EndRun(Effect):
     """End this run of the balancer and restart it from the catalog on disk.
 
     If `error` is set, an operator must intervene first. If `copy` is set, the catalog must first be replaced

@@ -54,7 +54,7 @@ class Tick(Struct):
     wall: float = 0.0
 
 
-class Decided(Struct):
+class DecisionsApplied(Struct):
     """Decisions made by the leading balancer have been written to this balancer's catalog."""
 
     decisions: list[Decision]

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.log import Standing, decode_follower_status
+from dws.balancer.log import FollowerStatus, decode_follower_status
 from dws.errors import Refused, TryAgain
 from dws.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
 from dws.stores.shared_log import Item
@@ -24,7 +24,7 @@ _ASK_AGAIN_S: Final = 0.3
 class _Follower(Struct):
     """A tracked follower. It is kept after being forgotten, to handle late reads and repeated requests."""
 
-    status: Standing
+    status: FollowerStatus
     revision: int
     heard_at: float
     is_given_up: bool = False
@@ -32,7 +32,7 @@ class _Follower(Struct):
 
 
 class Followers:
-    def __init__(self, leader: Standing) -> None:
+    def __init__(self, leader: FollowerStatus) -> None:
         self._leader = leader
         self._by_key: dict[str, _Follower] = {}
 
@@ -45,7 +45,7 @@ class Followers:
         for key in self._by_key.keys() - {item.key for item in records}:
             self._by_key[key].is_forgotten = self._by_key[key].is_given_up
 
-    def heard_within(self, age_s: float, now: float) -> list[Standing]:
+    def heard_within(self, age_s: float, now: float) -> list[FollowerStatus]:
         return [each.status for each in self._by_key.values() if now - each.heard_at < age_s]
 
     def status(self, last_entry: int, now: float) -> list[BalancerStatus]:
@@ -83,5 +83,5 @@ class Followers:
         return old + [key for key, each in self._by_key.items() if each.is_given_up and not each.is_forgotten]
 
 
-def _is_called(balancer: Standing, name: str) -> bool:
+def _is_called(balancer: FollowerStatus, name: str) -> bool:
     return name in (balancer.name, balancer.endpoint, balancer.endpoint.removeprefix("tcp://"))

@@ -115,7 +115,7 @@ class Relays:
         return encode(Error(TryAgain.code, text, 0.1, leader=""))
 
 
-class Reply(Effect):
+class SendReply(Effect):
     """Send a frame and optional data to a peer. `message` is the decoded reply, unless it was relayed."""
 
     port: int
@@ -125,7 +125,7 @@ class Reply(Effect):
     data: bytes | None = None
 
 
-class PassOn(Effect):
+class Forward(Effect):
     """Send `body` to the leader's server port, and call `relayed` with the reply or after the timeout."""
 
     body: bytes
@@ -134,7 +134,7 @@ class PassOn(Effect):
     header: bytes
 
 
-class Front:
+class RequestRouter:
     """Routes a balancer's incoming requests, and owns the app registry so that it survives a takeover.
     `repliers` serve the client port and the server port. `table` is passed to `AppRegistry`."""
 
@@ -153,7 +153,7 @@ class Front:
         self._repliers = repliers
         self._relays = Relays()
         self._old_leases_until = now + LEASE_MAX_S
-        self._held_back: list[Callable[[float], Reply | ClientAsked | ServerAsked | None]] = []
+        self._held_back: list[Callable[[float], SendReply | ClientAsked | ServerAsked | None]] = []
         self._held_back_bytes = 0
         self.take(machine)
 
@@ -168,19 +168,19 @@ class Front:
 
     def client_asked(
         self, peer: Any, frame: bytes, body: bytes | memoryview, user: str, now: float
-    ) -> Reply | PassOn | ClientAsked | ServerAsked | None:
+    ) -> SendReply | Forward | ClientAsked | ServerAsked | None:
         """Route a request from the client port. `user` owns the client's key, if keys are in use."""
         message = self._client_request(body)
         if type(message) is Relay:
             relay, message = message, self._unwrap(message, user)
             if type(message) is PendingRelay:
-                return PassOn(encode(Relayed(relay.request, user)), message, peer, frame[:HEADER_BYTES])
+                return Forward(encode(Relayed(relay.request, user)), message, peer, frame[:HEADER_BYTES])
         return self._serve(CLIENTS, peer, frame, message, user, now)
 
-    def relayed(self, asked: PassOn, body: bytes | memoryview | None) -> Reply:
+    def relayed(self, asked: Forward, body: bytes | memoryview | None) -> SendReply:
         """Return the client's reply to a forwarded request. `body` is None if the leader did not respond."""
         answer = self._relays.end(asked.passed, body)
-        return Reply(CLIENTS, asked.peer, self._repliers[CLIENTS].reply(asked.header, answer))
+        return SendReply(CLIENTS, asked.peer, self._repliers[CLIENTS].reply(asked.header, answer))
 
     def _client_request(self, body: bytes | memoryview) -> Any:
         """Decode a client request, or return an Error if it is malformed."""
@@ -201,7 +201,7 @@ class Front:
 
     def _serve(
         self, route: int, peer: Any, frame: bytes, message: Any, user: str, now: float
-    ) -> Reply | ClientAsked | ServerAsked | None:
+    ) -> SendReply | ClientAsked | ServerAsked | None:
         """Return a reply or an event for a request, or None if it is delayed until a later `poll`."""
         if now < self._old_leases_until and self._awaits_old_leases(message):
             self._held_back_bytes += len(frame) + _REQUEST_BYTES
@@ -255,7 +255,7 @@ class Front:
 
     def server_asked(
         self, peer: Any, frame: bytes, body: bytes | memoryview, now: float
-    ) -> Reply | ClientAsked | ServerAsked | None:
+    ) -> SendReply | ClientAsked | ServerAsked | None:
         try:
             message = messages.decode_server_request(body)
         except messages.MalformedMessage as error:
@@ -308,7 +308,7 @@ class Front:
             self.machine.counters["malformed answers"] += 1
             return Unanswered(tag)
 
-    def poll(self, now: float) -> list[Reply | ClientAsked | ServerAsked]:
+    def poll(self, now: float) -> list[SendReply | ClientAsked | ServerAsked]:
         """Update the app registry, and return the results of delayed requests that may now be served. Call
         this on every Tick, after processing the queued heartbeats."""
         self.apps.poll(now)
@@ -317,24 +317,24 @@ class Front:
         held_back, self._held_back = self._held_back, []
         return [step for serve in held_back if (step := serve(now))]
 
-    def resolve(self, answer: Answer) -> Reply:
+    def resolve(self, answer: Answer) -> SendReply:
         """Return the effect that sends the state machine's reply to a deferred request."""
         token, route = divmod(answer.token, 1 << _ROUTE_BITS)
         peer, frame = self._repliers[route & 1].resolve(token, _encoded(route, answer.message))
-        return Reply(route & 1, peer, frame, answer.message)
+        return SendReply(route & 1, peer, frame, answer.message)
 
     def _defer(
         self, route: int, peer: Any, frame: bytes, message: Any
-    ) -> Reply | ClientAsked | ServerAsked:
+    ) -> SendReply | ClientAsked | ServerAsked:
         try:
             token = self._repliers[route & 1].defer(peer, frame) << _ROUTE_BITS | route
         except RemoteError as error:
             return self._reply(route, peer, frame, Error(TryAgain.code, error.text, 0.1))
         return ServerAsked(token, message) if route == SERVERS else ClientAsked(token, message)
 
-    def _reply(self, route: int, peer: Any, frame: bytes, reply: Any, data: bytes | None = None) -> Reply:
+    def _reply(self, route: int, peer: Any, frame: bytes, reply: Any, data: bytes | None = None) -> SendReply:
         port = route & 1
-        return Reply(port, peer, self._repliers[port].reply(frame, _encoded(route, reply)), reply, data)
+        return SendReply(port, peer, self._repliers[port].reply(frame, _encoded(route, reply)), reply, data)
 
 
 def _encoded(route: int, answer: Any) -> bytes:

@@ -50,7 +50,7 @@ class Garbage:
             return
         due: list[tuple[str, int]] = []
         begin, spared = self._reached.get(number, (0, 0))
-        strays = islice(self._catalog.pictures[number].strays.items(), begin, begin + _SWEEP_MAX)
+        strays = islice(self._catalog.inventories[number].strays.items(), begin, begin + _SWEEP_MAX)
         looked_at = 0
         for copy, since in strays:
             if since + self._config.garbage_s > now or len(due) == BATCH_MAX_PAGES:
@@ -77,7 +77,7 @@ class Garbage:
         """Complete the delete jobs whose records have disappeared from the server's inventory."""
         drops = self._dropping.get(number, {})
         # A record that is neither visible nor in an open batch can never become a replica again.
-        strays = self._catalog.pictures[number].strays.keys()
+        strays = self._catalog.inventories[number].strays.keys()
         for serial, copies in list(drops.items()):
             if strays.isdisjoint(copies):
                 del drops[serial]
@@ -99,4 +99,4 @@ class Garbage:
         return older and not superseded
 
     def count(self) -> int:
-        return sum(len(inventory.strays) for inventory in self._catalog.pictures.values())
+        return sum(len(inventory.strays) for inventory in self._catalog.inventories.values())

@@ -21,7 +21,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.stores.interface import Entry, Position, Step
+from dws.stores.interface import LogEntry, LogStep, Position
 from dws.stores.shared_log import Item
 
 CLUSTER: Final = "cluster"
@@ -53,7 +53,7 @@ class Leader(Struct, array_like=True, frozen=True):
     endpoint: str
 
 
-class Standing(Struct, array_like=True, frozen=True):
+class FollowerStatus(Struct, array_like=True, frozen=True):
     """The progress that a follower balancer publishes in etcd. `id` identifies one run of that balancer."""
 
     id: bytes
@@ -63,10 +63,10 @@ class Standing(Struct, array_like=True, frozen=True):
     hears: int = 0  # the number of web servers whose heartbeats it receives
 
 
-decode_founding = msgspec.msgpack.Decoder(LogIdentity).decode
+decode_log_identity = msgspec.msgpack.Decoder(LogIdentity).decode
 decode_leader = msgspec.msgpack.Decoder(Leader).decode
-decode_follower_status = msgspec.msgpack.Decoder(Standing).decode
-decode_entry = msgspec.msgpack.Decoder(Entry).decode
+decode_follower_status = msgspec.msgpack.Decoder(FollowerStatus).decode
+decode_entry = msgspec.msgpack.Decoder(LogEntry).decode
 
 
 def end_at(number: int) -> bytes:
@@ -85,9 +85,9 @@ def digest_of(value: bytes) -> bytes:
     return blake3(value).digest(_DIGEST_BYTES)
 
 
-def next_step(position: Position, entry: Entry, value: bytes) -> Step:
+def next_step(position: Position, entry: LogEntry, value: bytes) -> LogStep:
     """Return the step that applies `entry` to a catalog at `position`."""
-    return Step(Position(position.log, position.number + 1, digest_of(value)), entry, len(value))
+    return LogStep(Position(position.log, position.number + 1, digest_of(value)), entry, len(value))
 
 
 class EntrySizes:
@@ -99,7 +99,7 @@ class EntrySizes:
         """(entry number, size in bytes), oldest first."""
         self._bytes = 0
 
-    def add(self, steps: Iterable[Step]) -> None:
+    def add(self, steps: Iterable[LogStep]) -> None:
         for step in steps:
             self._sizes.append((step.position.number, step.size_bytes))
             self._bytes += step.size_bytes

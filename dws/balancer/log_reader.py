@@ -8,12 +8,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.effects import Leave, Transact
+from dws.balancer.effects import EndRun, Transact
 from dws.balancer.log import CLUSTER, LOG, LogIdentity, decode_entry, digest_of, key_of, next_step, number_of
 from dws.effects import Purpose
 from dws.messages import encode
-from dws.stores.interface import Position, Step
-from dws.stores.shared_log import Has, Item, Read, Transacted, Transaction
+from dws.stores.interface import LogStep, Position
+from dws.stores.shared_log import Has, Item, ReadRange, Transacted, Transaction
 
 #: The maximum number of entries per request.
 ENTRIES_MAX: Final = 8
@@ -33,7 +33,7 @@ class LogRead(Purpose, frozen=True):
 class ReadResult(Struct, frozen=True):
     """The entries read from the log. `is_known` is False if etcd now holds a different log, or none."""
 
-    steps: list[Step]
+    steps: list[LogStep]
     is_known: bool = True
 
 
@@ -51,7 +51,7 @@ class LogReader:
         first = position.number if checks_own else position.number + 1
         count = self._count + 1 if checks_own else self._count
         transaction = Transaction(
-            (Has(CLUSTER, encode(identity)),), (Read(key_of(first), LOG[1], count),), may_lag=not checks
+            (Has(CLUSTER, encode(identity)),), (ReadRange(key_of(first), LOG[1], count),), may_lag=not checks
         )
         return Transact(self._lane, transaction, LogRead(position, checks_own, now), _TIMEOUT_S)
 
@@ -59,7 +59,7 @@ class LogReader:
         self.is_asking = False
         self._count = 1
 
-    def answered(self, tag: LogRead, answer: Transacted, now: float) -> ReadResult | Leave:
+    def answered(self, tag: LogRead, answer: Transacted, now: float) -> ReadResult | EndRun:
         """Return the entries in etcd's response, or `EndRun` if the local catalog cannot follow the log."""
         self.is_asking = False
         if not answer.done:
@@ -72,10 +72,10 @@ class LogReader:
         return _follow(tag.position, items)
 
 
-def _other_position(position: Position, items: list[Item]) -> Leave | None:
+def _other_position(position: Position, items: list[Item]) -> EndRun | None:
     """Return `EndRun` if the log contradicts the local position. Remove a matching entry from `items`."""
     if not items:
-        return Leave(
+        return EndRun(
             f"the log in etcd ends before entry {position.number}, which this catalog already has: etcd was "
             "restored from a backup. Nothing was dropped. Start the balancer with the newest "
             "catalog once with `--peers none`, then again with --peers and a new etcd prefix",
@@ -86,11 +86,11 @@ def _other_position(position: Position, items: list[Item]) -> Leave | None:
     return None
 
 
-def _follow(position: Position, items: list[Item]) -> ReadResult | Leave:
-    steps: list[Step] = []
+def _follow(position: Position, items: list[Item]) -> ReadResult | EndRun:
+    steps: list[LogStep] = []
     for item in items:
         if number_of(item) != position.number + 1:
-            return Leave("this catalog is older than the oldest log entry: copying a newer one", copy=True)
+            return EndRun("this catalog is older than the oldest log entry: copying a newer one", copy=True)
         entry = decode_entry(item.value)
         if entry.previous != position.digest:
             return _other_entry(position.number)
@@ -99,8 +99,8 @@ def _follow(position: Position, items: list[Item]) -> ReadResult | Leave:
     return ReadResult(steps)
 
 
-def _other_entry(number: int) -> Leave:
-    return Leave(
+def _other_entry(number: int) -> EndRun:
+    return EndRun(
         f"log entry {number} in etcd differs from the entry in this catalog: etcd was restored from a backup "
         "and written to since. Nothing was dropped. Move this catalog away so that it is copied from "
         "another balancer, or, to keep this catalog, start the balancer once with `--peers none`",

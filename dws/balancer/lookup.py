@@ -22,7 +22,7 @@ from dws.balancer.policy import POLICIES, REASONS, gather
 from dws.config import Config
 from dws.limits import CHOICES_MAX
 from dws.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
-from dws.names import below
+from dws.names import normalize_prefix
 from dws.places import nearness
 
 _RETRY_S: Final = 0.1
@@ -71,7 +71,7 @@ class Lookup:
         self._policy = POLICIES[config.policy]()
         # Only least-load may be overridden to save messages. Other policies are followed exactly.
         self._gathers = config.policy == "least-load"
-        self._private = [below(prefix) for prefix in config.private]
+        self._private = [normalize_prefix(prefix) for prefix in config.private]
         self._counters = counters
         self._rng = rng
         self._shown = shown

@@ -3,14 +3,14 @@
 from collections import Counter
 from typing import Final
 
-from dws.addresses import endpoint_fault
+from dws.addresses import endpoint_error
 from dws.balancer.server import Server
 from dws.balancer.spread import FailureDomains
 from dws.config import Config
 from dws.errors import BadRequest, BehindCatalog, DwsError, OverBound, Refused, Stale, TryAgain, WrongCluster
 from dws.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
 from dws.messages import ALIVE, DEAD, JOINING, Error, Hello, ServerRef
-from dws.places import parse_place, whole_place
+from dws.places import full_place, parse_place
 from dws.stores.interface import CatalogHead, KnownServer
 from patterns.heartbeat import Watcher
 
@@ -86,9 +86,9 @@ class Members:
         if self.behind is not None:
             return BehindCatalog(self.behind.text)
         for endpoint in (hello.pages_endpoint, hello.jobs_endpoint):
-            if fault := endpoint_fault(endpoint):
+            if fault := endpoint_error(endpoint):
                 return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
-        if hello.http_endpoint and (fault := endpoint_fault(hello.http_endpoint, ("http", "https"))):
+        if hello.http_endpoint and (fault := endpoint_error(hello.http_endpoint, ("http", "https"))):
             return BadRequest(f"{hello.name} announced an invalid endpoint: {fault}")
         try:
             parse_place(hello.place)
@@ -154,7 +154,7 @@ class Members:
         """Assign a number to a new server and return the record to persist, or None if it is known."""
         if hello.server in self.by_id:
             return None
-        place = whole_place(hello.place, hello.pages_endpoint)
+        place = full_place(hello.place, hello.pages_endpoint)
         known = KnownServer(self._last_number + 1, hello.server, hello.name, place=place)
         self._register(known)
         return known

@@ -15,7 +15,7 @@ from dws.stores.shared_log import Delete, Put, Transaction
 NO_MAJORITY: Final = "etcd has no reachable quorum, so no balancer can be the leader"
 
 
-class News:
+class OperatorNotices:
     def __init__(self) -> None:
         self._error = ""
         """The error of the last etcd request, or "" after a successful write."""

@@ -23,7 +23,7 @@ from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import TryAgain, WrongCluster
 from dws.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP
 from dws.messages import Error, Hello, Locate, Manifest, ManifestPage, Record
-from dws.places import whole_place
+from dws.places import full_place
 from dws.stores.interface import KnownServer
 
 _TICK_S: Final = 0.1
@@ -264,7 +264,7 @@ class Rebuild:
         for source in self._sources.values():
             id_ = source.hello.server
             draining = id_ in servers and servers[id_].draining
-            place = whole_place(source.hello.place, source.hello.pages_endpoint)
+            place = full_place(source.hello.place, source.hello.pages_endpoint)
             servers[id_] = KnownServer(source.number, id_, source.hello.name, draining, place)
         return Rebuilt(
             self._cluster or self._new_cluster,

@@ -227,7 +227,7 @@ class Repair:
         failure = self._failed.get(names[-1])
         source = sources[failure.tries % len(sources) if failure else 0]
         free_bytes = min(self._loads.bytes_free(target), self._config.repair_job_bytes)
-        strays = self._catalog.pictures[target].strays
+        strays = self._catalog.inventories[target].strays
         pages: dict[str, PageEntry] = {}
         while names and len(pages) < _JOB_PAGES:
             name = names[-1]
@@ -256,15 +256,15 @@ class Repair:
         no candidate can reach a holder, one is tried anyway, but only for an under-replicated page.
         """
         entry = self._catalog.pages[name]
-        pictures = self._catalog.pictures
+        inventories = self._catalog.inventories
         candidates = [
             number
             for number in self._placement.candidates(entry.size)
             # A stray or disowned replica on the server must be deleted first.
             if to in (0, number)
             and number not in entry.holders
-            and (name, entry.version) not in pictures[number].strays
-            and (name, entry.version) not in pictures[number].disowned
+            and (name, entry.version) not in inventories[number].strays
+            and (name, entry.version) not in inventories[number].disowned
             and self._backoff_until.get(number, 0.0) <= now
         ]
         domains, replicas = self._members.domains, self.replicas

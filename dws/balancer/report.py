@@ -179,7 +179,7 @@ class StatusReporter:
             state=server.state,
             endpoint=server.pages_endpoint,
             incarnation=server.incarnation,
-            pages=parts.catalog.pictures[server.number].count,
+            pages=parts.catalog.inventories[server.number].count,
             bytes_stored=beat.bytes_stored if beat else 0,
             bytes_free=max(0, parts.loads.bytes_free(server.number)),
             visits=beat.visits if beat else 0,

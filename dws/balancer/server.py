@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from dws.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello, ServerRef
-from dws.places import whole_place
+from dws.places import full_place
 from patterns.errors import LocalError
 
 #: Clients and other servers can read pages from the server.
@@ -107,7 +107,7 @@ class Server(Struct, eq=False):
         self.jobs_endpoint = hello.jobs_endpoint
         self.http_endpoint = hello.http_endpoint
         self.level = hello.level
-        self.place = whole_place(hello.place, hello.pages_endpoint)
+        self.place = full_place(hello.place, hello.pages_endpoint)
         self.joined_at = now
         self.liveness = ALIVE
         self._update_state("joined")

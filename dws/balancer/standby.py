@@ -17,7 +17,7 @@ from dws.balancer.events import (
     Answered,
     Beaten,
     ClientAsked,
-    Decided,
+    DecisionsApplied,
     Event,
     ServerAsked,
     Tick,
@@ -40,7 +40,7 @@ _HEARD_S: Final = 1.0
 _FORGET_PAGES: Final = 10_000
 
 
-class Warm(Struct):
+class WarmState(Struct):
     """The state that a standby hands over when it becomes the leader. `shown` maps each server number to the
     (incarnation, change number) that its inventory reflects."""
 
@@ -78,11 +78,11 @@ class Standby:
             Beaten: self._beaten,
             Answered: lambda event, now: self._asked(event.tag, event.message, now),
             Unanswered: lambda event, now: self._asked(event.tag, None, now),
-            Decided: self._decided,
+            DecisionsApplied: self._decided,
             Tick: self._tick,
         }
 
-    def handle(self, event: Event | Decided, now: float) -> Effects:
+    def handle(self, event: Event | DecisionsApplied, now: float) -> Effects:
         handler = self._handlers.get(type(event))
         return handler(event, now) if handler else []
 
@@ -92,10 +92,10 @@ class Standby:
     def locate(self, request: Locate, now: float) -> Error:
         return not_leading()
 
-    def warm(self) -> Warm:
+    def warm(self) -> WarmState:
         """Return the state with which this balancer starts as the leader."""
         numbers = {number: self._sync.applied(number) for number in self._by_number}
-        return Warm(
+        return WarmState(
             self.catalog,
             {
                 each: (self._by_number[each].incarnation, shown)
@@ -113,13 +113,13 @@ class Standby:
         """Return the number of web servers whose heartbeats are arriving."""
         return sum(now - at < _HEARD_S for at in self._heard_at.values())
 
-    def _decided(self, event: Decided, now: float) -> Effects:
+    def _decided(self, event: DecisionsApplied, now: float) -> Effects:
         for decision in event.decisions:
             self._follow(decision, now)
         return []
 
     def _follow(self, decision: Decision, now: float) -> None:
-        all_strays = [(n, each.strays) for n, each in self.catalog.pictures.items() if each.strays]
+        all_strays = [(n, each.strays) for n, each in self.catalog.inventories.items() if each.strays]
         for record in decision.puts:
             if self.catalog.visible(record.name) == (record.version, record.digest):
                 self.catalog.renew(record)
@@ -206,7 +206,7 @@ class Standby:
 
     def check(self) -> None:
         self._sync.check()
-        assert set(self._by_number) <= set(self.catalog.pictures)
+        assert set(self._by_number) <= set(self.catalog.inventories)
         assert len(self._by_id) == len(self._by_number)
 
 

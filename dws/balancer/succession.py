@@ -22,7 +22,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.appending import Appended, LogWriter
-from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
+from dws.balancer.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.followers import AWAY_S, Followers
 from dws.balancer.log import (
     ALIVE,
@@ -33,11 +33,11 @@ from dws.balancer.log import (
     LEADER,
     LOG,
     EntrySizes,
+    FollowerStatus,
     Leader,
     LogIdentity,
-    Standing,
-    decode_founding,
     decode_leader,
+    decode_log_identity,
     end_at,
     key_of,
     number_of,
@@ -47,8 +47,8 @@ from dws.effects import Effects, Log, Purpose
 from dws.errors import TryAgain
 from dws.limits import BALANCERS_MAX, EPOCH_BITS, MIB
 from dws.messages import BalancerStatus, Error, Maintained, encode
-from dws.stores.interface import Decision, Entry, Position, Step
-from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
+from dws.stores.interface import Decision, LogEntry, LogStep, Position
+from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 
 #: A follower takes over after LEASE_S without a renewal. The leader serves for ANSWERS_S after sending one.
 LEASE_S: Final = 1.5
@@ -149,7 +149,7 @@ class _Proposal(Struct, frozen=True):
     at: float
 
 
-class Succession:
+class LeaderElection:
     """The election state machine for one run of a balancer. The run ends with the `EndRun` effect.
 
     `me` identifies this run. `position`, `cluster` and `epoch` come from the local catalog, and `is_new` is
@@ -158,7 +158,7 @@ class Succession:
 
     def __init__(
         self,
-        me: Standing,
+        me: FollowerStatus,
         position: Position,
         cluster: bytes,
         epoch: int,
@@ -316,7 +316,7 @@ class Succession:
             self._check_at = now
         return effects
 
-    def taken_in(self, steps: Sequence[Step], now: float) -> Effects:
+    def entries_applied(self, steps: Sequence[LogStep], now: float) -> Effects:
         """Continue after these log entries have been written durably to the local catalog."""
         self._position = steps[-1].position
         self._sizes.add(steps)
@@ -324,7 +324,7 @@ class Succession:
         self._is_new = False
         if self.state == LEADING:
             assert self._writer is not None
-            self._writer.taken_in(len(steps), now)
+            self._writer.entries_applied(len(steps), now)
             return self._writer.poll(now)
         if self.state == LEFT:
             return []
@@ -396,7 +396,13 @@ class Succession:
         checks = now >= self._check_at
         if checks:
             self._check_at = now + CHECK_EVERY_S
-        reads = Read(CLUSTER), Read(LEADER), Read(ALIVE), Read(END), Read(*LOG, 1, keys_only=True)
+        reads = (
+            ReadRange(CLUSTER),
+            ReadRange(LEADER),
+            ReadRange(ALIVE),
+            ReadRange(END),
+            ReadRange(*LOG, 1, keys_only=True),
+        )
         transaction = Transaction(then=reads, may_lag=not checks)
         return [self._ask(transaction, LeaderPoll(checks, now), now)]
 
@@ -412,7 +418,7 @@ class Succession:
         self._log_seen_at = now
         self._error = ""
         self._observe_leader(leader, alive, now)
-        if fault := self._check_log(decode_founding(cluster[0].value), leader, oldest):
+        if fault := self._check_log(decode_log_identity(cluster[0].value), leader, oldest):
             return fault
         self._oldest = number_of(oldest[0]) if oldest else 0
         self._has_all = bool(end) and int(end[0].value, 16) <= self._position.number
@@ -496,7 +502,7 @@ class Succession:
             self._check_at = max(self._check_at, now + _CHECKED_SHARE * (now - tag.asked_at))
         if self.state != FOLLOWING:
             return []
-        if isinstance(found, Leave):
+        if isinstance(found, EndRun):
             self._step("leaves")
             return [found]
         if not found.is_known:
@@ -505,7 +511,7 @@ class Succession:
             return []
         self._has_all = False
         self._is_applying = True
-        return [TakeIn(found.steps)]
+        return [ApplyEntries(found.steps)]
 
     def _may_take_over(self, now: float) -> bool:
         if not self._has_all or self._is_applying:
@@ -551,7 +557,7 @@ class Succession:
                 raise OverflowError(f"epochs are used up: {epoch} would not fit in {EPOCH_BITS} bits")
             nonce = self._rng.getrandbits(63)
             leader_value = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
-            start = encode(Entry(self._position.digest, self._cluster, epoch, nonce, []))
+            start = encode(LogEntry(self._position.digest, self._cluster, epoch, nonce, []))
             # Keep the time of the first attempt: a request without a response may have succeeded then.
             self._proposal = _Proposal(self._position, epoch, nonce, leader_value, start, now)
         return self._proposal
@@ -584,7 +590,7 @@ class Succession:
 
     def _renew(self, now: float) -> Effects:
         self._renew_at = now + ALIVE_EVERY_S
-        transaction = Transaction((self._leads(),), (Put(ALIVE, b""), Read(*BALANCERS)))
+        transaction = Transaction((self._leads(),), (Put(ALIVE, b""), ReadRange(*BALANCERS)))
         self._in_flight += 1
         return [Transact(LEASE_LANE, transaction, LeaseRenewal(now, self.state == LEADING), _LEASE_TIMEOUT_S)]
 
@@ -611,16 +617,16 @@ class Succession:
         gone = self._followers.trim(now)
         old = (Delete(key_of(self._oldest), key_of(keep)),) if keep > self._oldest else ()
         self._oldest = keep
-        transaction = Transaction((self._leads(),), (*old, *map(Delete, gone), Read(LEADER)))
+        transaction = Transaction((self._leads(),), (*old, *map(Delete, gone), ReadRange(LEADER)))
         return [self._transact(transaction, Housekeeping())]
 
     def _leave(self, text: str, *, error: bool = False, copy: bool = False) -> Effects:
         self._step("leaves")
-        return [Leave(text, error, copy)]
+        return [EndRun(text, error, copy)]
 
-    def _own_status(self) -> Standing:
+    def _own_status(self) -> FollowerStatus:
         me = self._me
-        return Standing(me.id, me.name, me.endpoint, self._position.number, self.hears)
+        return FollowerStatus(me.id, me.name, me.endpoint, self._position.number, self.hears)
 
     def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
         self._in_flight += 1

@@ -148,7 +148,7 @@ class Sync:
             session.awaited = answer
             return [self._ask(number, session, Changes(session.incarnation, session.shown))]
         session.shown, session.awaited = -1, None
-        ours = self._catalog.pictures[number].sums
+        ours = self._catalog.inventories[number].sums
         differing = [bucket for bucket in range(len(ours)) if ours[bucket] != answer.sums[bucket]]
         session.mine = self._catalog.held_in(number, set(differing))
         session.follower.compare(answer.number, differing)
@@ -249,7 +249,7 @@ class Sync:
         agrees = True
         if number == session.follower.applied:
             if session.digest[0] != number:
-                session.digest = (number, sums_digest(self._catalog.pictures[server.number].sums))
+                session.digest = (number, sums_digest(self._catalog.inventories[server.number].sums))
             agrees = session.digest[1] == digest
         if session.follower.seen(number, agrees, now):
             return self.begin(server)

@@ -17,7 +17,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     """Run `dws` with `argv`, or with `sys.argv` if it is None, and exit with a code from exits.py."""
     if argv is None:
         interrupts.begin("dws: interrupted")
-    if has_told_version("dws", sys.argv[1:] if argv is None else argv):
+    if handle_version_flag("dws", sys.argv[1:] if argv is None else argv):
         sys.exit(0)
     from dws.cli.program import program
 
@@ -29,7 +29,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
         raise
 
 
-def has_told_version(program: str, argv: Sequence[str]) -> bool:
+def handle_version_flag(program: str, argv: Sequence[str]) -> bool:
     """Print the version and return True if `--version` is the only argument. This avoids importing click."""
     if list(argv) != ["--version"]:
         return False

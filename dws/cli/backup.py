@@ -23,7 +23,7 @@ from dws.errors import DwsError, IntegrityError, NotFound, Refused
 from dws.limits import BATCH_MAX_PAGES
 from dws.messages import Record
 from dws.names import format_version
-from dws.nodes.archive import End, Entry, WritableArchive, writable
+from dws.nodes.archive import BackupEntry, BackupFooter, WritableArchive, writable
 from dws.nodes.backup_baseline import baseline_for, describe_loss
 from dws.nodes.release_check import SiteBlobs, check_backup
 from dws.releases import LOCKS, blob_name, read_state
@@ -134,7 +134,7 @@ def _quarantine_damaged(archive: WritableArchive) -> list[str]:
     return damaged
 
 
-def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, End]:
+def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, BackupFooter]:
     rounds = 0
     while True:
         rounds += 1
@@ -148,7 +148,7 @@ def _create_backup(client: "Client", archive: WritableArchive) -> tuple[str, End
         manifest.unlink()
 
 
-def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[Entry]:
+def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar) -> Iterator[BackupEntry]:
     """Save the content of every page to the archive, and yield the page's manifest entry."""
     records = (record for record in client.list("/") if not record.name.endswith(LOCKS))
     blobs = SiteBlobs()
@@ -160,8 +160,8 @@ def _entries(client: "Client", archive: WritableArchive, bar: output.ProgressBar
 
 
 def _rest_of_site(
-    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: Entry, bar: output.ProgressBar
-) -> Iterator[Entry]:
+    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
+) -> Iterator[BackupEntry]:
     """Yield the blobs that a site's state needs and the listing missed, and then the state.
 
     If the cluster lacks some of them, a deploy may have removed them, so the newer state is tried.
@@ -180,8 +180,8 @@ def _rest_of_site(
 
 
 def _missed_blobs(
-    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: Entry, bar: output.ProgressBar
-) -> Generator[Entry, None, bool]:
+    client: "Client", archive: WritableArchive, blobs: SiteBlobs, state: BackupEntry, bar: output.ProgressBar
+) -> Generator[BackupEntry, None, bool]:
     """Save and yield the blobs that `state` needs and `blobs` lacks. Return True if none is left missing."""
     # Each pass goes one level down: manifests, their parts, the files.
     while True:
@@ -203,7 +203,7 @@ def _missed_blobs(
 
 def _save_pages(
     client: "Client", archive: WritableArchive, listed: Iterable[Record], bar: output.ProgressBar
-) -> Iterator[Entry]:
+) -> Iterator[BackupEntry]:
     """Add the bytes of these pages to the archive, and yield the entry of each page that still exists."""
     records = iter(listed)
     while batch := list(islice(records, BATCH_MAX_PAGES)):
@@ -239,8 +239,8 @@ def _download(
     return structs.replace(described, version=page.version, size=page.size, digest=page.digest)
 
 
-def _entry(record: Record) -> Entry:
-    return Entry(
+def _entry(record: Record) -> BackupEntry:
+    return BackupEntry(
         record.name, format_version(record.version), record.size, record.digest.hex(),
         record.content_type, record.modified, record.copies, record.expires, record.extra,
     )  # fmt: skip

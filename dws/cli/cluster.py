@@ -11,7 +11,7 @@ import click
 
 from dws.cli import exits, output, released
 from dws.cli.session import Session, client_options, json_option, pass_session
-from dws.client.apps import App, apps_of
+from dws.client.apps import AppSummary, summarize_apps
 from dws.client.balancer_findings import relay_text
 from dws.client.diagnosis import is_emptied
 from dws.errors import ConfigError, DwsError, NotFound
@@ -29,7 +29,7 @@ from dws.messages import (
     to_plain,
 )
 from dws.names import check_name, format_version
-from dws.places import is_said
+from dws.places import is_configured
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
@@ -90,7 +90,7 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
         if count
     )
     states = [server.state for server in status.servers]
-    apps = apps_of(status.apps)
+    apps = summarize_apps(status.apps)
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
     return "\n".join(
         (
@@ -231,7 +231,7 @@ def _note(server: ServerStatus) -> str:
 
 def _table_with_places(places: list[str], headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a table, adding a "place" column unless all rows are on one host with no configured place."""
-    if len(set(places)) <= 1 and not any(map(is_said, places)):
+    if len(set(places)) <= 1 and not any(map(is_configured, places)):
         return output.table(headings, rows)
     placed = ((*row, place or "-") for row, place in zip(rows, places, strict=True))
     return output.table((*headings, "place"), placed)
@@ -268,7 +268,7 @@ def _servers(servers: list[ServerStatus]) -> str:
     )  # fmt: skip
 
 
-def _apps(apps: list[App]) -> str:
+def _apps(apps: list[AppSummary]) -> str:
     """Format a table with one row per app, summed over its processes. `--json` lists each process."""
     return output.table(
         (
@@ -294,7 +294,7 @@ def _apps(apps: list[App]) -> str:
     )  # fmt: skip
 
 
-def _states(app: App) -> str:
+def _states(app: AppSummary) -> str:
     if len(app.states) == 1:
         return next(iter(app.states))
     return ", ".join(f"{count:,} {state}" for state, count in app.states.items())
@@ -304,7 +304,7 @@ def _time(seconds: float | None) -> str:
     return "-" if seconds is None else output.duration_text(seconds)
 
 
-def _app_note(app: App) -> str:
+def _app_note(app: AppSummary) -> str:
     if not app.draining:
         return output.printable(app.text)
     if app.is_emptied:

@@ -14,7 +14,7 @@ import click
 from dws.cli import exits, output
 from dws.cli.session import Session, client_options, json_option, pass_session
 from dws.cli.times import seconds_up_to
-from dws.client.apps import apps_of
+from dws.client.apps import summarize_apps
 from dws.client.diagnosis import is_emptied
 from dws.errors import Refused, TimedOut, Unreachable
 from dws.messages import DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
@@ -141,7 +141,7 @@ class _AppDrain(_Drain):
 
     def _is_complete(self, reply: ClusterStatus) -> bool:
         name = output.printable(self._target.name)
-        apps = [each for each in apps_of(reply.apps) if each.name == self._target.name and each.live]
+        apps = [each for each in summarize_apps(reply.apps) if each.name == self._target.name and each.live]
         if not apps and reply.uptime_s < _APPS_HEARD_S:
             return False
         if not apps:

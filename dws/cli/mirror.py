@@ -16,7 +16,7 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.messages import Record
 from dws.names import RESERVATIONS_PREFIX
-from dws.nodes.excluded import Excluded
+from dws.nodes.excluded import IgnorePatterns
 from dws.nodes.trees import PlannedFile
 
 
@@ -101,7 +101,7 @@ def compare(
     Raise DwsError instead of removing pages if the directory has no files: it may be an unmounted disk.
     """
     prefix = to.rstrip("/") + "/"
-    planned, excluded = {page.name for page in plan}, Excluded(exclude)
+    planned, excluded = {page.name for page in plan}, IgnorePatterns(exclude)
     kept, surplus = {}, []
     with session.client() as client:
         for record in released.without_releases(client.list(prefix)):

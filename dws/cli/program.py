@@ -39,7 +39,7 @@ COMMANDS: Final = {
     "token": ("token", "Create an HTTP access token or an S3 access key."),
     "serve": ("serve", "Run a single node."),
     "cluster": ("whole_cluster", "Run a whole cluster on this host."),
-    "sim": ("sim", "Run the cluster's own code in virtual time: what would happen, and what did."),
+    "sim": ("sim", "Simulate a cluster in virtual time, or replay a node's recording."),
     "completion": ("completion", "Print a shell's completion script."),
 }
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 from dws.cli import output
 from dws.errors import BadName, DwsError, NotFound
 from dws.http.visitors import Visitor, releases_for
-from dws.names import RELEASES_FOLDER, is_in_releases, name_fault, site_of
-from dws.releases import Release, State, blob_name, read_manifest, read_part, read_state, state_name
+from dws.names import RELEASES_FOLDER, is_in_releases, name_error, site_of
+from dws.releases import Release, SiteState, blob_name, read_manifest, read_part, read_state, state_name
 
 if TYPE_CHECKING:
     from dws.messages import Record
@@ -124,7 +124,7 @@ def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> s
     raise NotFound(f"{missing}; did you mean {other}?" if other else missing)
 
 
-def _stored_as(client: "Client", site: str, state: State, release: Release, name: str) -> str | None:
+def _stored_as(client: "Client", site: str, state: SiteState, release: Release, name: str) -> str | None:
     if not release.manifest:
         [page] = client.stat([name])
         return name if page and page.record.version <= state.replaced_version else None
@@ -141,10 +141,10 @@ def _states_above(client: "Client", names: Iterable[str]) -> list[str]:
         while name and (name := name.rpartition("/")[0]) not in folders:
             folders.add(name)
     states = map(state_name, reversed(sorted(folders, key=len)[:_FOLDERS_MAX]))
-    return [page.record.name for page in client.stat(list(filterfalse(name_fault, states))) if page]
+    return [page.record.name for page in client.stat(list(filterfalse(name_error, states))) if page]
 
 
-def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, State]]:
+def _deployed(client: "Client", states: Iterable[str]) -> Iterator[tuple[str, SiteState]]:
     """Yield the prefix and state of each site in `states` that currently serves a deployed release."""
     for name in states:
         if (state := read_state(client.get(name))).hides_pages:

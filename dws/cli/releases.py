@@ -20,7 +20,7 @@ from dws.names import checked_site
 from dws.nodes.deploying import ClientLink, Contents, Deploy, Link, take
 from dws.nodes.release_store import BY_MAX_CHARS, Look, Publish, Show
 from dws.nodes.trees import scan_tree
-from dws.releases import GRACE_MAX_S, KEEP_MAX, Release, State, preview_path
+from dws.releases import GRACE_MAX_S, KEEP_MAX, Release, SiteState, preview_path
 
 _GATEWAY_TIMEOUT_S: Final = 30.0
 _NUMBER: Final = click.IntRange(min=1)
@@ -98,7 +98,7 @@ def deploy(
     return exits.OK
 
 
-def _report(session: Session, site: str, state: State, new: Release | None, run: Deploy) -> None:
+def _report(session: Session, site: str, state: SiteState, new: Release | None, run: Deploy) -> None:
     """Print the result of a deploy. `new` is None if the active release already has the same files."""
     made = new or state.current
     assert made is not None
@@ -219,14 +219,14 @@ def _link(session: Session, site: str, known: Mapping[bytes, bytes] | None = Non
             yield ClientLink(client, site, known)
 
 
-def _load_state(link: Link, site: str) -> State:
+def _load_state(link: Link, site: str) -> SiteState:
     state = take(link, Look()).state
     if not state.releases:
         raise DwsError(f"{site}/ has no releases; create one with `dws deploy DIR --to {site}/`")
     return state
 
 
-def _release_json(session: Session, site: str, state: State, release: Release) -> dict[str, Any]:
+def _release_json(session: Session, site: str, state: SiteState, release: Release) -> dict[str, Any]:
     """Return a release in the form that `--json` prints."""
     label = "shown" if release.number == state.shown else "earlier" if release.shown_at else "preview"
     return {
@@ -240,7 +240,7 @@ def _change_json(site: str, shown: int, previous: int) -> dict[str, Any]:
     return {"site": site or "/", "shown": shown or None, "previous": previous or None}
 
 
-def _policy_text(state: State) -> str:
+def _policy_text(state: SiteState) -> str:
     grace = f"a grace period of {output.duration_text(state.grace_s)}" if state.grace_s else "no grace period"
     return f"the site keeps {output.counted(state.keep, 'release')}, with {grace}"
 

@@ -23,11 +23,11 @@ from dws.extras import pack_extra
 from dws.limits import BATCH_METADATA_MAX_BYTES, CHUNK_BYTES, REBUILD_EPOCH_STEP
 from dws.messages import ABSENT, Record, Span
 from dws.names import epoch_of, is_below, site_of
-from dws.nodes.archive import Archive, Entry
+from dws.nodes.archive import Archive, BackupEntry
 from dws.nodes.backup_baseline import describe_loss
 from dws.nodes.release_check import IncompleteSite, check_backup, check_site, missing_in_cluster
 from dws.nodes.write_order import storing_stages
-from dws.releases import State, pack_state, read_state
+from dws.releases import SiteState, pack_state, read_state
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
@@ -49,10 +49,10 @@ class PlannedRestore(Struct):
         has_other_settings: The cluster has the same content with another expiry, copy count or content type.
     """
 
-    entry: Entry
+    entry: BackupEntry
     action: str
     version: int = ABSENT
-    state: State | None = None
+    state: SiteState | None = None
     has_other_settings: bool = False
 
 
@@ -180,7 +180,9 @@ class _Restorer:
         """The number of pages left with an expiry, copy count or content type that differs from the backup.
         """
 
-    def run(self, entries: Iterator[Entry], pages: int, bar: output.ProgressBar) -> Iterator[PlannedRestore]:
+    def run(
+        self, entries: Iterator[BackupEntry], pages: int, bar: output.ProgressBar
+    ) -> Iterator[PlannedRestore]:
         """Restore the entries and yield the outcome for each. `pages` is the total for the progress bar."""
         # All pages of a put share one copy count. A site's state is checked against its blobs, so it goes in
         # a separate, later put.
@@ -194,7 +196,7 @@ class _Restorer:
                 bar.shift_bytes += sum(entry.size for entry in group)
                 bar.show(bar.shift_pages, bar.shift_bytes, pages=pages)
 
-    def _plan(self, group: Sequence[Entry]) -> list[PlannedRestore]:
+    def _plan(self, group: Sequence[BackupEntry]) -> list[PlannedRestore]:
         plan = []
         found = self._client.stat([entry.name for entry in group])
         for entry, page in zip(group, found, strict=True):
@@ -213,7 +215,7 @@ class _Restorer:
                 plan.append(PlannedRestore(entry, STORE, ABSENT if page is None else page.record.version))
         return plan
 
-    def _plan_settings(self, entry: Entry, record: Record) -> PlannedRestore:
+    def _plan_settings(self, entry: BackupEntry, record: Record) -> PlannedRestore:
         """Plan a page that has the backup's bytes, but perhaps another expiry, number of copies or type."""
         settings = (record.expires, record.copies, record.content_type)
         if settings == (entry.expires, entry.copies, entry.content_type):
@@ -230,7 +232,7 @@ class _Restorer:
         """The first epoch after the last catalog rebuild. Pages with a lower epoch predate the rebuild."""
         return self._client.status().epoch // REBUILD_EPOCH_STEP * REBUILD_EPOCH_STEP
 
-    def _plan_state(self, entry: Entry, version: int) -> PlannedRestore:
+    def _plan_state(self, entry: BackupEntry, version: int) -> PlannedRestore:
         """Plan the restore of a site's release state that has changed since the backup."""
         try:
             saved = read_state(self._archive.read(entry.digest))
@@ -245,7 +247,7 @@ class _Restorer:
             output.say(f"the active release of {site} is {saved.shown} in the backup, and {state.shown} now")
         return PlannedRestore(entry, action, version, restored)
 
-    def _store(self, group: Sequence[Entry], copies: int) -> list[PlannedRestore]:
+    def _store(self, group: Sequence[BackupEntry], copies: int) -> list[PlannedRestore]:
         tries = 0
         while True:
             plan = self._plan(group)
@@ -300,11 +302,11 @@ class _Restorer:
         return path if entry.size > CHUNK_BYTES else path.read_bytes()
 
 
-def _is_same(record: Record, entry: Entry) -> bool:
+def _is_same(record: Record, entry: BackupEntry) -> bool:
     return record.digest.hex() == entry.digest and record.extra == entry.extra
 
 
-def _batches(entries: Iterator[Entry]) -> Iterator[list[Entry]]:
+def _batches(entries: Iterator[BackupEntry]) -> Iterator[list[BackupEntry]]:
     """Split the entries into batches that each fit into one put."""
     for group in grouped_by_size(entries):
         start = total_bytes = 0

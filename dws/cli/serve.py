@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
-from dws.addresses import host_fault
+from dws.addresses import host_error
 from dws.cli.node_settings import Values, build, check_http_files, node_options, resolve
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
-from dws.names import below
+from dws.names import normalize_prefix
 from dws.nodes.child_command import decode_argument
 from dws.nodes.cluster_options import check_announced, check_private
 from dws.nodes.http_extra import has_s3, how_to_install
@@ -163,14 +163,14 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     """
     if not has_s3():
         raise ConfigError(how_to_install())
-    from dws.s3.process import DoorSettings
+    from dws.s3.process import S3GatewaySettings
     from dws.s3.process import serve as run
 
     values = resolve(session, "s3", pairs)
     check_http_files(values)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     port = _S3_PORT if values["port"] is None else values["port"]
-    return run(build(DoorSettings, values, name=values["name"] or "s3", port=port))
+    return run(build(S3GatewaySettings, values, name=values["name"] or "s3", port=port))
 
 
 @serve.command(
@@ -217,7 +217,7 @@ def app(
     values = resolve(session, "app", pairs)
     check_announced(values["advertise"] or values["bind"])
     try:
-        prefix = below(at)
+        prefix = normalize_prefix(at)
     except ValueError as error:
         raise click.UsageError(f"--at: {error}") from None
     _prepare_process(values["log_level"], lifeline, values["balancer"])
@@ -272,9 +272,9 @@ def http_worker(role: str, worker: str, settings: str, log_level: str, lifeline:
 
         gateway.serve_as_worker(decode_argument(settings, gateway.GatewaySettings), slot)
     elif role == "s3":
-        from dws.s3.process import DoorSettings, serve_on
+        from dws.s3.process import S3GatewaySettings, serve_on
 
-        serve_on(decode_argument(settings, DoorSettings), slot.listening_socket())
+        serve_on(decode_argument(settings, S3GatewaySettings), slot.listening_socket())
     else:
         from dws.http import endpoint
         from dws.nodes.endpoint_process import EndpointProcessSettings
@@ -312,7 +312,7 @@ def _check_storage_node(values: Values) -> None:
     if values["data"] is None:
         raise click.UsageError("this node needs a data directory: use --data DIR or DWS_DATA")
     for host in (values["bind"], values["advertise"]):
-        if fault := host_fault(host):
+        if fault := host_error(host):
             raise ConfigError(fault)
 
 

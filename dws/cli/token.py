@@ -10,7 +10,7 @@ from dws.cli import output
 from dws.cli.session import Session, json_option, keys_option, pass_session
 from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
-from dws.names import below
+from dws.names import normalize_prefix
 from dws.releases import DEPLOY
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ _Prefixes = tuple[str, ...]
 
 def _prefixes(_context: click.Context, parameter: click.Parameter, texts: _Prefixes) -> _Prefixes:
     try:
-        return tuple(dict.fromkeys(below(text.removeprefix("s3://")) for text in texts))
+        return tuple(dict.fromkeys(normalize_prefix(text.removeprefix("s3://")) for text in texts))
     except ValueError as error:
         raise click.BadParameter(str(error), param=parameter) from None
 

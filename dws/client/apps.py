@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from dws.messages import DEAD, DRAINED, AppStatus
-from dws.response_times import added, quantile
+from dws.response_times import quantile, sum_histograms
 
 
-class App(Struct):
+class AppSummary(Struct):
     """Totals for all processes of one app. Request counts include dead processes that are still listed."""
 
     name: str
@@ -47,7 +47,7 @@ class App(Struct):
         return quantile(self.response, share)
 
 
-def apps_of(processes: Iterable[AppStatus]) -> list[App]:
+def summarize_apps(processes: Iterable[AppStatus]) -> list[AppSummary]:
     """Group processes into apps and return the totals of each app, sorted by prefix."""
     named: dict[tuple[str, str, str], list[AppStatus]] = {}
     for each in processes:
@@ -55,10 +55,10 @@ def apps_of(processes: Iterable[AppStatus]) -> list[App]:
     return [_summed(named[key]) for key in sorted(named)]
 
 
-def _summed(processes: list[AppStatus]) -> App:
+def _summed(processes: list[AppStatus]) -> AppSummary:
     live = [each for each in processes if each.state != DEAD]
     first = processes[0]
-    return App(
+    return AppSummary(
         first.name,
         first.app,
         first.prefix,
@@ -69,7 +69,7 @@ def _summed(processes: list[AppStatus]) -> App:
         sum(each.served for each in processes),
         sum(each.failed for each in processes),
         sum(each.response_s for each in processes),
-        added(each.response for each in processes),
+        sum_histograms(each.response for each in processes),
         sum(each.cpu_share for each in live),
         next((each.text for each in live if each.text), ""),
     )

@@ -12,13 +12,13 @@ messages, so the client retries the direct route every DIRECT_RETRY_S.
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dws.addresses import endpoint_fault
+from dws.addresses import endpoint_error
 from dws.client.operation import Directory
 from dws.messages import Error, Ping, Pong, Relay, encode
 
 #: How long the current balancer may be silent before the other balancers are probed.
 SILENT_S: Final = 0.3
-AGAIN_S: Final = 0.2  # the interval between probes
+PROBE_S: Final = 0.2  # the interval between probes
 #: While a relay is in use, the interval between attempts to reach the leader directly.
 DIRECT_RETRY_S: Final = 1.0
 #: The timeout of a probe. A balancer replies to a Ping immediately, so a later reply is useless.
@@ -27,7 +27,7 @@ PING_S: Final = 1.0
 _RELAYED_PING: Final = Relay(encode(Ping()), PING_S)
 
 
-class Balancers:
+class LeaderTracker:
     """Tracks which of one or more balancer endpoints is the leader. Its epoch is kept in `directory`."""
 
     def __init__(self, endpoints: Sequence[str], directory: Directory) -> None:
@@ -69,7 +69,7 @@ class Balancers:
         known = dict.fromkeys([self._reported_leader, *self._endpoints])
         return [each for each in known if each and each != self.endpoint]
 
-    def looks(self) -> list[tuple[str, Ping | Relay]]:
+    def probes(self) -> list[tuple[str, Ping | Relay]]:
         """Return the (endpoint, message) probes that find the leader when the current balancer is silent."""
         others = self.others
         if not others:
@@ -82,7 +82,7 @@ class Balancers:
         self._has_pinged = True
         return looks
 
-    def looks_back(self, now: float) -> list[tuple[str, Ping | Relay]]:
+    def direct_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
         """Return periodic probes that check whether a relay is still needed. Call this on every send."""
         if not self.relay or now < self._direct_retry_at:
             return []
@@ -138,7 +138,7 @@ class Balancers:
         return True
 
     def _on_standby_reply(self, endpoint: str, leader: str) -> None:
-        self._reported_leader = "" if leader == endpoint or endpoint_fault(leader) else leader
+        self._reported_leader = "" if leader == endpoint or endpoint_error(leader) else leader
         is_as_known = bool(self.relay) and self._reported_leader == self.endpoint
         if endpoint == self.asked and not is_as_known:
             self._switch_to(self._reported_leader or self._next(endpoint))

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from dws.addresses import is_loopback, listed, parts_of
-from dws.client.apps import App, apps_of
+from dws.addresses import host_port, is_loopback, split_list
+from dws.client.apps import AppSummary, summarize_apps
 from dws.client.balancer_findings import FOREIGN_SERVERS, balancer_findings
 from dws.client.findings import Finding, Observations, ServerProbe, notice, problem
 from dws.client.key_findings import COPY_KEYS, key_findings, may_be_locked_out
@@ -24,7 +24,7 @@ from dws.messages import (
     ServerStatus,
     SilentPair,
 )
-from dws.places import is_said
+from dws.places import is_configured
 
 __all__ = ["Finding", "Observations", "ServerProbe", "examine", "is_emptied"]
 
@@ -226,12 +226,12 @@ def _absent(server: ServerStatus, forget: str, seen: Observations) -> Finding:
 
 def _is_loopback(endpoints: str) -> bool:
     """Return True if all the comma-separated endpoints are loopback addresses, or if there are none."""
-    return not endpoints or all(is_loopback(parts_of(each)[0]) for each in listed(endpoints))
+    return not endpoints or all(is_loopback(host_port(each)[0]) for each in split_list(endpoints))
 
 
 def _address_remedy(endpoint: str, who: str) -> str:
     """Return the remedy for a server whose advertised endpoint is unreachable for `who`."""
-    host, _ = parts_of(endpoint)
+    host, _ = host_port(endpoint)
     if _is_loopback(endpoint):
         return (
             f"it listens on {host} (the default), which only its own host can reach: set --bind, or bind in"
@@ -380,7 +380,7 @@ def _places(status: ClusterStatus) -> Iterator[Finding]:
             f"moving them is blocked: {apart.text}" if apart.text else f"wait: they are being moved{left}",
         )  # fmt: skip
     staying = [server for server in status.servers if server.state != DEAD and not server.draining]
-    without = [server.name for server in staying if not is_said(server.place)]
+    without = [server.name for server in staying if not is_configured(server.place)]
     if 0 < len(without) < len(staying):
         more = f" and {len(without) - _NAMES_MAX:,} more" if len(without) > _NAMES_MAX else ""
         yield notice(
@@ -392,8 +392,8 @@ def _places(status: ClusterStatus) -> Iterator[Finding]:
 
 
 def _apps(seen: Observations) -> Iterator[Finding]:
-    apps = apps_of(seen.later.apps)
-    before = {(app.prefix, app.name, app.app): app for app in apps_of(seen.status.apps)}
+    apps = summarize_apps(seen.later.apps)
+    before = {(app.prefix, app.name, app.app): app for app in summarize_apps(seen.status.apps)}
     # The app that receives the requests for each prefix.
     serving = {app.prefix: app for app in apps if app.live and not (app.text or app.draining)}
     for app in apps:
@@ -419,7 +419,7 @@ def _apps(seen: Observations) -> Iterator[Finding]:
             )  # fmt: skip
 
 
-def _drained_app(app: App) -> Finding:
+def _drained_app(app: AppSummary) -> Finding:
     back = f"dws node resume {shlex.quote(app.name)}"
     if app.is_emptied:
         step = f"stop it, or cancel the drain: {back}"
@@ -428,7 +428,7 @@ def _drained_app(app: App) -> Finding:
     return notice("draining", app.name, f"is draining: {app.busy:,} requests left", step)
 
 
-def _failures(app: App, before: App) -> Iterator[Finding]:
+def _failures(app: AppSummary, before: AppSummary) -> Iterator[Finding]:
     """Yield a problem if an app is returning many 5xx responses now, or a notice if it did so earlier."""
     failed, served = app.failed - before.failed, app.served - before.served
     if failed >= _FAILED_MIN and failed > FAILED_SHARE * served:

@@ -10,7 +10,7 @@ from typing import Any, Final
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.client.locations import HOLDERS, Found, LookupStart
+from dws.client.locations import HOLDERS, LookupStart, PageLocation
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable, from_code
 from dws.limits import CHUNK_BYTES
@@ -78,7 +78,7 @@ class LocatePages(Operation):
         request = Locate(self._names, self.directory.table, avoid, self.directory.place)
         return [self.to_balancer(request, ("located", self._round), names=len(self._names))]
 
-    def _cached_locations(self, now: float) -> list[Found] | None:
+    def _cached_locations(self, now: float) -> list[PageLocation] | None:
         locations = self.directory.locations
         return None if locations is None else locations.find(self._names, now)
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from dws.client.caller import Caller, Callers, OnDone, SharedOperation
 from dws.client.joining import SMALL_MAX_BYTES, PutBatcher
-from dws.client.locations import Found, Locations
+from dws.client.locations import Locations, PageLocation
 from dws.client.operation import Directory, Operation
 from dws.client.outbox import PutItem
 from dws.client.shared_put import PutCaller, SharedPut
@@ -99,7 +99,7 @@ class _LookupQueue:
         return lookups
 
 
-class Gathering:
+class Coalescer:
     """Combines the concurrent reads and small writes of one client into shared operations.
 
     A call's `on_done` callback runs once, from `fail` or from an operation, and must not call back into this
@@ -213,7 +213,7 @@ class Gathering:
     def _start_cached_reads(self, locations: Locations, now: float) -> None:
         """Start the reads whose locations are cached, and queue the others for a lookup."""
         readers: list[ReadCaller] = []
-        remembered: dict[str, Found] = {}
+        remembered: dict[str, PageLocation] = {}
         for reader in self._maybe_cached:
             # If the cached locations are stale, all these names must fit in one lookup.
             fits = len(remembered) + len(reader.names) <= LOCATE_MAX_NAMES

@@ -16,7 +16,7 @@ from collections.abc import Collection, Sequence
 from math import inf
 from typing import Final
 
-from dws.client.locations import Found, Locations
+from dws.client.locations import Locations, PageLocation
 from dws.errors import BadRequest, DwsError, NotAllowed
 from dws.limits import LEASE_MAX_S
 from dws.messages import Error, Held, Hold, Located, Mark
@@ -57,12 +57,12 @@ class Lease:
         self._is_wanted = False
         """True if the last Hold requested a lease, False if it released one."""
 
-    def find(self, names: Sequence[str], now: float) -> list[Found | None] | None:
+    def find(self, names: Sequence[str], now: float) -> list[PageLocation | None] | None:
         """Return the cached location of each page (None if missing), or None if a lookup is needed."""
         self._read_at = now
         if now >= self.until:
             return None
-        pages: list[Found | None] = []
+        pages: list[PageLocation | None] = []
         for name in names:
             if name in self._absent:
                 pages.append(None)

@@ -19,7 +19,7 @@ from msgspec import Struct
 from dws.errors import ConfigError
 
 #: A page's (version, size, digest, digest of the chunk digest list, servers), as in a Located reply.
-Found = tuple[int, int, bytes, bytes, list[int]]
+PageLocation = tuple[int, int, bytes, bytes, list[int]]
 #: Indexes into that tuple, which stays a plain tuple for speed.
 VERSION: Final = 0
 LIST_DIGEST: Final = 3
@@ -42,7 +42,7 @@ class LookupStart(NamedTuple):
 class _Location(Struct, gc=False):
     """A cache entry. `found` is None if a new lookup is needed. `heard` is the reply's logical time."""
 
-    found: Found | None
+    found: PageLocation | None
     asked: LookupStart
     heard: int
     reads: int = 0
@@ -67,7 +67,7 @@ class Locations:
         self.nearness: Mapping[int, int] = {}
         """How close each server is to the reader (higher is closer). Empty if the reader has no place."""
 
-    def find(self, names: Sequence[str], now: float) -> list[Found] | None:
+    def find(self, names: Sequence[str], now: float) -> list[PageLocation] | None:
         """Return the cached locations of all these pages, or None if they must all be looked up."""
         since_s, heard, known = now - self._max_stale_s, 0, self._known
         located = []
@@ -112,7 +112,7 @@ class Locations:
         """Record the start of a lookup. Pass the result to `learn` together with the reply."""
         return LookupStart(self._moment, now)
 
-    def learn(self, names: Iterable[str], pages: Iterable[Found | None], asked: LookupStart) -> None:
+    def learn(self, names: Iterable[str], pages: Iterable[PageLocation | None], asked: LookupStart) -> None:
         """Cache a lookup reply. `pages` has one element per name, which is None for a missing page."""
         self._moment += 1
         for name, page in zip(names, pages, strict=True):

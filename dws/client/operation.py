@@ -253,7 +253,7 @@ class Operation:
         return Send(0, message, tag, timeout_s + names * _PER_NAME_S)
 
 
-class Call(Operation):
+class SimpleRequest(Operation):
     """Sends one idempotent request to one node, with retries. The result is the reply."""
 
     def __init__(self, directory: Directory, deadline: float, message: Any, server: int = 0) -> None:

@@ -13,8 +13,8 @@ from typing import Any
 
 from dws.client.caller import Caller, SharedOperation
 from dws.client.download import NOT_IN_SYNC, Page, ReadPages, no_live_copy, not_found
-from dws.client.locations import Found
-from dws.client.operation import Call, Directory, Send
+from dws.client.locations import PageLocation
+from dws.client.operation import Directory, Send, SimpleRequest
 from dws.errors import BadRequest
 from dws.limits import CHUNK_BYTES
 from dws.messages import Located, Stat, Stated
@@ -49,7 +49,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         readers: list[ReadCaller],
         begin: Callable[["SharedRead"], None],
         served: OnServed,
-        remembered: dict[str, Found] | None = None,
+        remembered: dict[str, PageLocation] | None = None,
     ) -> None:
         super().__init__(directory, max([reader.deadline for reader in readers]), [])
         self.serve(readers)
@@ -68,7 +68,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         self._names = names_of(self.callers)
         return super().start(now)
 
-    def _cached_locations(self, now: float) -> list[Found] | None:
+    def _cached_locations(self, now: float) -> list[PageLocation] | None:
         return None if self._found is None else [self._found[name] for name in self._names]
 
     def _take_located(self, message: Located, now: float) -> list[Send]:
@@ -186,7 +186,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         return []
 
 
-class SharedStat(SharedOperation[ReadCaller], Call):
+class SharedStat(SharedOperation[ReadCaller], SimpleRequest):
     """One Stat request for several callers. Each caller gets a PageStat or None for each of its names."""
 
     is_looking = True

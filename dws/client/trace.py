@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import listed
+from dws.addresses import split_list
 from dws.errors import TryAgain
 from dws.messages import (
     NO_ROOM,
@@ -133,7 +133,7 @@ class Trace:
         self.peak_bytes = 0
         """The highest number of bytes in flight at any time."""
         self.began = began
-        self._peers = dict.fromkeys(listed(balancer), BALANCER)
+        self._peers = dict.fromkeys(split_list(balancer), BALANCER)
         self._known_endpoints: set[str] = set()
         self._outstanding_bytes = 0
         self._depth = 0

@@ -40,7 +40,7 @@ from dws.http.uploads import Uploads
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.holding import lease_clock
-from dws.nodes.key_mismatch import RefusalLog
+from dws.nodes.key_mismatch import KeyMismatchLog
 from dws.nodes.keyring import Keyring
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
@@ -81,7 +81,7 @@ class Application:
         self._max_stale_s = max_stale_s
         self.place = place
         """Where this process is, as parse_place gives it."""
-        self._refusals = RefusalLog(keyring.key if keyring else None)
+        self._refusals = KeyMismatchLog(keyring.key if keyring else None)
         self._expired = 0
 
     # -- for subclasses ------------------------------------------------------------------------

@@ -48,8 +48,8 @@ from dws.http.urls import SUFFIXES, candidates, fault_of, uncompressed
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Record, Stat, Stated
 from dws.nodes.content_types import bare_type, content_type
-from dws.nodes.fetching import Fetching
-from dws.nodes.lookups import Lookups
+from dws.nodes.fetching import PageFetcher
+from dws.nodes.lookups import LookupBatcher
 from dws.nodes.loop_runner import LoopRunner
 
 _log = logging.getLogger(__name__)
@@ -108,11 +108,11 @@ class Delivery:
         self,
         loop: asyncio.AbstractEventLoop,
         runner: LoopRunner,
-        lookups: Lookups,
+        lookups: LookupBatcher,
         local: LocalPages | None,
         broken_off: Callable[[], None],
     ) -> None:
-        self.fetching = Fetching(loop, runner)
+        self.fetching = PageFetcher(loop, runner)
         self.memory = Memory(has_store=local is not None)
         self._loop = loop
         self._lookups = lookups

@@ -19,7 +19,7 @@ from dws.limits import MIB
 from dws.names import checked_site
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.gateway_link import ERROR_FIELD
-from dws.nodes.release_store import STORE_MAX_BYTES, Answer, ReleaseStore, Step
+from dws.nodes.release_store import STORE_MAX_BYTES, ReleaseStore, Step, StepResult
 from dws.nodes.sources import SizedStream
 from dws.releases import DEPLOY
 
@@ -57,14 +57,14 @@ class Deploys:
             return
         proto.response_str(status, [*TEXT_HEADERS, (ERROR_FIELD, code)], f"{text}\n")
 
-    async def _answer(self, store: ReleaseStore, scope: Any, reader: BodyReader) -> Answer:
+    async def _answer(self, store: ReleaseStore, scope: Any, reader: BodyReader) -> StepResult:
         if scope.method == "PUT":
             if not re.fullmatch("[0-9a-f]{64}", scope.query_string):
                 raise BadRequest("the query is to be the file's BLAKE3 digest")
             await store.store_large(bytes.fromhex(scope.query_string), SizedStream(_chunks(reader), -1))
             while await reader.next():
                 pass  # it was there already, and its sender reads no answer before it has sent all
-            return Answer()
+            return StepResult()
         with Claim(self._collected_bytes) as collected:
             body = b"".join(await reader.up_to(_STEP_MAX_BYTES, collected.add))
             if len(body) > _STEP_MAX_BYTES:

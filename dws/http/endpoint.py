@@ -32,7 +32,7 @@ from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, End
 from dws.nodes.endpoints import advertised, announce, withdraw
 from dws.nodes.keyring import keyring_of
 from dws.stores.page_reader import PageReader, SharedPageReader
-from dws.stores.whole_files import write_whole
+from dws.stores.whole_files import write_atomic
 
 _log = logging.getLogger(__name__)
 
@@ -118,7 +118,7 @@ def serve_endpoint(settings: EndpointProcessSettings) -> int:
         url = url_of(host, port, certificate)
         _log.info("%s serves HTTP at %s", settings.name, url)
         announce(directory, ROLE, settings.name, url)
-        write_whole(directory / _PORT_FILE, f"{port}\n")
+        write_atomic(directory / _PORT_FILE, f"{port}\n")
 
     workers = settings.http.workers
     try:
@@ -148,7 +148,7 @@ def _run(
         if not is_first:
             return
         try:
-            write_whole(settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE, f"{ends.timestamp():.0f}\n")
+            write_atomic(settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE, f"{ends.timestamp():.0f}\n")
         except OSError as error:
             _log.warning("cannot tell the web server when the certificate ends: %s", error)
 

@@ -37,9 +37,9 @@ from dws.http.urls import (
 )
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Located
-from dws.nodes.holding import Holding
+from dws.nodes.holding import LeaseKeeper
 from dws.nodes.leader_calls import LeaderCalls
-from dws.nodes.lookups import Lookups
+from dws.nodes.lookups import LookupBatcher
 from dws.nodes.loop_runner import LoopRunner
 
 #: However old pages may be here, a rollback is seen within a second.
@@ -84,8 +84,8 @@ class FastPath(ABC):
         permission: Permission | None,
     ) -> None:
         self._replays = replays
-        self.holding = Holding(calls, balancer, self._changed)
-        self.lookups = Lookups(loop, calls, balancer, self.holding, self._located)
+        self.holding = LeaseKeeper(calls, balancer, self._changed)
+        self.lookups = LookupBatcher(loop, calls, balancer, self.holding, self._located)
         self._loop = loop
         self._books = books
         self._leads = leads

@@ -17,7 +17,7 @@ from dws.http.access import Refusal
 from dws.http.path_patterns import Index, Pattern
 from dws.http.urls import HEADERS, INDEXES, STATE, fault_of, uncompressed
 from dws.limits import NAME_MAX_BYTES
-from dws.names import SITE_DEPTH_MAX, name_fault
+from dws.names import SITE_DEPTH_MAX, name_error
 
 #: Folders below the cluster's root in which a `_headers` is looked for.
 DEPTH_MAX: Final = 16
@@ -114,7 +114,7 @@ def _files_from(folder: str) -> tuple[str, ...]:
 @lru_cache(2_048)
 def _states_from(folder: str) -> tuple[str, ...]:
     states = (file.rpartition("/")[0] + STATE for file in _files_from(folder)[-SITE_DEPTH_MAX - 1 :])
-    return tuple(state for state in states if not name_fault(state))
+    return tuple(state for state in states if not name_error(state))
 
 
 def _spellings(path: str) -> set[str]:

@@ -15,9 +15,9 @@ from dws.http.lookup import Lookup
 from dws.http.rules import NO_RULES, Rules
 from dws.http.site_rules import read_rules
 from dws.limits import KIB, MIB
-from dws.nodes.fetching import Fetching
-from dws.nodes.lookups import Lookups
-from dws.releases import File, Release, State, blob_name, read_manifest, read_part, read_state
+from dws.nodes.fetching import PageFetcher
+from dws.nodes.lookups import LookupBatcher
+from dws.releases import File, Release, SiteState, blob_name, read_manifest, read_part, read_state
 
 #: As they are stored; in memory they take several times as much. The least recently used goes first.
 KEPT_MAX_BYTES: Final = 24 * MIB
@@ -30,15 +30,15 @@ _Read = TypeVar("_Read")
 class ReleaseReader:
     """Belongs to the loop's thread."""
 
-    def __init__(self, lookups: Lookups, fetching: Fetching) -> None:
+    def __init__(self, lookups: LookupBatcher, fetching: PageFetcher) -> None:
         self._lookups = lookups
         self._fetching = fetching
         self._kept: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
         self._kept_bytes = 0
 
-    async def state(self, lookup: Lookup, name: str) -> State:
+    async def state(self, lookup: Lookup, name: str) -> SiteState:
         page = lookup.pages[name]
-        state: State | None = self._get(page.digest)
+        state: SiteState | None = self._get(page.digest)
         return state or self._keep(page.digest, read_state(await self._fetch(lookup, page)), page.size)
 
     async def blob_of(self, site: str, release: Release, name: str) -> str | None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from dws.client.locations import Found
+from dws.client.locations import PageLocation
 from dws.http.delivery import Request
 from dws.http.lookup import ReleasedFile
 from dws.http.passwords import Guard
@@ -35,7 +35,7 @@ class Shortcut(Struct, gc=False):
     versions: tuple[int, ...]
     checked_at: float
 
-    def holds(self, found: Iterable[Found | None]) -> bool:
+    def holds(self, found: Iterable[PageLocation | None]) -> bool:
         """found: the pages of its basis, as they are now."""
         return self.versions == tuple(each[0] if each else 0 for each in found)
 

@@ -15,8 +15,8 @@ from dws.http.lookup import Lookup
 from dws.http.passwords import NO_PASSWORDS, Guard, Passwords, files_above, lock_of, names_above, states_above
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.urls import HEADERS
-from dws.nodes.fetching import Fetching
-from dws.nodes.lookups import Lookups
+from dws.nodes.fetching import PageFetcher
+from dws.nodes.lookups import LookupBatcher
 
 #: Names that are remembered, most of them of files that there are not; and files that were read.
 _SEEN_MAX: Final = 32_768
@@ -29,7 +29,7 @@ _UNREAD: Final = Passwords.closed(f"{HEADERS} cannot be read now")
 class SitePasswords:
     """Belongs to the loop's thread."""
 
-    def __init__(self, lookups: Lookups, fetching: Fetching) -> None:
+    def __init__(self, lookups: LookupBatcher, fetching: PageFetcher) -> None:
         self._lookups = lookups
         self._fetching = fetching
         self._seen: dict[str, Passwords] = {}

@@ -22,7 +22,7 @@ from dws.http.site_passwords import SitePasswords
 from dws.http.site_rules import SiteRules
 from dws.http.urls import STATE, SUFFIXES
 from dws.http.visitors import cookie_for, releases_for, set_cookie, visitor_of
-from dws.names import name_fault
+from dws.names import name_error
 from dws.releases import PREVIEW, Release, state_name
 
 
@@ -111,7 +111,7 @@ class View:
         named = asked[len(root) :]
         is_served_here = f"{named}/".startswith(f"{root}/") or root.startswith(f"{named}/")
         for site in dict.fromkeys([asked, named if is_served_here else asked]):
-            if not is_address or name_fault(name := state_name(site)):
+            if not is_address or name_error(name := state_name(site)):
                 continue
             lookup = await self._passwords.locate([name])
             if name not in lookup.pages:

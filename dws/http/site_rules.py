@@ -20,7 +20,7 @@ from dws.errors import DwsError, Unavailable
 from dws.http.lookup import Lookup
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.site_passwords import SitePasswords
-from dws.nodes.fetching import Fetching
+from dws.nodes.fetching import PageFetcher
 
 _log = logging.getLogger("dws.http.site")
 
@@ -42,7 +42,7 @@ class SiteRules:
     def __init__(
         self,
         passwords: SitePasswords,
-        fetching: Fetching,
+        fetching: PageFetcher,
         begin_task: Callable[[Coroutine[Any, Any, None]], None],
         changed: Callable[[], None],
     ) -> None:
@@ -91,7 +91,7 @@ class SiteRules:
         return known.rules
 
 
-async def read_rules(fetching: Fetching, root: str, pages: list[Page | None]) -> Rules:
+async def read_rules(fetching: PageFetcher, root: str, pages: list[Page | None]) -> Rules:
     """pages: those of `SiteRules.names`; None for one that the site has not. Faults go to the log."""
     files = zip(SiteRules.names(root), pages, strict=True)
     rules = Rules.parse(*[await _text(fetching, name, page) for name, page in files])
@@ -100,7 +100,7 @@ async def read_rules(fetching: Fetching, root: str, pages: list[Page | None]) ->
     return rules
 
 
-async def _text(fetching: Fetching, name: str, page: Page | None) -> bytes:
+async def _text(fetching: PageFetcher, name: str, page: Page | None) -> bytes:
     if page is None:
         return b""
     if not page.holders:

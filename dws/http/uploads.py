@@ -48,7 +48,7 @@ from dws.http.room import Claim, Room
 from dws.http.serving import etags_of, lists_page, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
-from dws.names import is_content_type, site_name_fault
+from dws.names import is_content_type, site_name_error
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.content_types import content_type
 from dws.nodes.sources import SizedStream
@@ -272,7 +272,7 @@ def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
         raise HttpError(414, f"a page's name has at most {NAME_MAX_BYTES:,} bytes")
     if name.endswith("/"):
         raise HttpError(400, f"{name!r} ends with a slash: name a page below it, such as {name}index.html")
-    fault = site_name_fault(name)
+    fault = site_name_error(name)
     if fault is None and "\ufffd" in name:
         # What is no UTF-8 comes here as this character.
         fault = "is not valid UTF-8"

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from dws.http.heads import url_path
 from dws.limits import NAME_MAX_BYTES
-from dws.names import RESERVED_PREFIX, parse_version, site_name_fault
+from dws.names import RESERVED_PREFIX, parse_version, site_name_error
 from dws.releases import state_name
 
 INDEX: Final = "index.html"
@@ -121,7 +121,7 @@ def fault_of(name: str) -> str | None:
     if "\N{REPLACEMENT CHARACTER}" in name:
         # What the server makes of percent-encoded bytes that are no UTF-8.
         return "is not valid UTF-8"
-    return site_name_fault(name)
+    return site_name_error(name)
 
 
 def status_of(name: str) -> int:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from blake3 import blake3
 
-from dws.releases import Release, State
+from dws.releases import Release, SiteState
 
 #: The fields of a new visitor.
 NAVIGATION: Final = {"sec-fetch-dest": "document"}
@@ -61,7 +61,7 @@ def is_navigation(visitor: Visitor, path: str) -> bool:
     return path.endswith(_HTML) or "." not in path.rpartition("/")[2]
 
 
-def releases_for(visitor: Visitor, path: str, site: str, state: State, now: float) -> list[Release]:
+def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: float) -> list[Release]:
     """The visitor's release, then those that stand in if it lacks the file. Empty: the site shows none."""
     cookie = _cookie_of(visitor, site)
     opened = state.with_secret(cookie) if cookie else None

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Sequence
 from math import isfinite
 from typing import Any, Final
 
-from dws.client.apps import App, apps_of
+from dws.client.apps import AppSummary, summarize_apps
 from dws.messages import ALIVE, ClusterStatus, NodeStatsAre, RecentChoice, ServerStatus
 from dws.names import format_version
-from dws.response_times import BUCKETS, added, quantile
+from dws.response_times import BUCKETS, quantile, sum_histograms
 
 HISTORY: Final = 300
 """Points that are kept: at one a second, five minutes."""
@@ -116,7 +116,9 @@ class Watch:
         self._lookups = (status.epoch, status.lookups)
         self._count_redirects(redirects, failed_redirects, step)
         for each in stats:
-            step.response = added([step.response, rises(self._response.get(each.name), each.response)])
+            step.response = sum_histograms(
+                [step.response, rises(self._response.get(each.name), each.response)]
+            )
             self._response[each.name] = list(each.response)
             if each.hot or each.hot_last:
                 self._hot[each.name] = each
@@ -151,7 +153,7 @@ class Watch:
             answers = step.apps.setdefault((each.prefix, each.name), _Answers())
             answers.served += rise(served, each.served)
             answers.failed += rise(failed, each.failed)
-            answers.response = added([answers.response, rises(response, each.response)])
+            answers.response = sum_histograms([answers.response, rises(response, each.response)])
             counted[each.endpoint, each.name] = (each.served, each.failed, each.response)
         self._apps = counted
 
@@ -168,8 +170,8 @@ class Watch:
     def _point(self, now: float) -> list[Any]:
         steps = list(self._steps)[-_WINDOW:]
         rates = self._rates(steps)
-        response = added(step.response for step in steps)
-        redirect = added(step.redirect_times for step in steps)
+        response = sum_histograms(step.response for step in steps)
+        redirect = sum_histograms(step.redirect_times for step in steps)
         times = [quantile(response, share) for share in (0.5, 0.95, 0.99)]
         times += [quantile(redirect, share) for share in (0.5, 0.99)]
         return [round(now, 1), *rates, *map(_short, times)]
@@ -241,8 +243,8 @@ class Watch:
 
     def _now(self) -> dict[str, Any]:
         served, lookups, redirects, failed = self._rates(list(self._steps)[-_WINDOW:])
-        response = added(step.response for step in self._steps)
-        redirect = added(step.redirect_times for step in self._steps)
+        response = sum_histograms(step.response for step in self._steps)
+        redirect = sum_histograms(step.redirect_times for step in self._steps)
         return {
             "served": served, "lookups": lookups, "redirects": redirects, "failed": failed,
             "p50": _short(quantile(response, 0.5)), "p95": _short(quantile(response, 0.95)),
@@ -284,17 +286,17 @@ class Watch:
 
     def _shown_apps(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
         """All, or those that need a look first: with processes that are not alive, then the busiest."""
-        apps = apps_of(status.apps)
+        apps = summarize_apps(status.apps)
         shown = apps
         if len(apps) > apps_max:
             shown = sorted(apps, key=lambda app: (list(app.states) == [ALIVE], -app.busy))[:apps_max]
         return {"apps": [self._app(app) for app in shown], "apps_total": len(apps)}
 
-    def _app(self, app: App) -> dict[str, Any]:
+    def _app(self, app: AppSummary) -> dict[str, Any]:
         nothing = _Answers()
         steps = [step.apps.get((app.prefix, app.name), nothing) for step in self._steps]
         span_s = sum(step.span_s for step in list(self._steps)[-_WINDOW:]) or 1.0
-        response = added(each.response for each in steps)
+        response = sum_histograms(each.response for each in steps)
         return {
             "name": _cut(app.name),
             "app": _cut(app.app),

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from msgspec import Struct
 
 from dws.nodes.child_command import child_command
-from dws.nodes.worker_slots import WorkerSlot, kept
+from dws.nodes.worker_slots import WorkerSlot, supervise_slots
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ def run_workers(
         worker = Worker(number, listener.fileno(), shared)
         command = child_command("http-worker", role, worker, settings)
         slots.append(WorkerSlot(command, f"worker {number}", _log, [worker.listener, *shared]))
-    with kept(slots) as look:
+    with supervise_slots(slots) as look:
         try:
             on_listening(listeners[0].getsockname()[1])
             code = 0

@@ -48,7 +48,7 @@ class BackupHeader(Struct):
     cluster: str
 
 
-class Entry(Struct, omit_defaults=True):
+class BackupEntry(Struct, omit_defaults=True):
     """One page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the requested
     replica count (0: the cluster default). `expires` is a Unix time (0: never)."""
 
@@ -63,7 +63,7 @@ class Entry(Struct, omit_defaults=True):
     extra: dict[str, str] = {}
 
 
-class End(Struct):
+class BackupFooter(Struct):
     """The last line of a backup manifest. `one_moment` is True if the backup is a consistent snapshot."""
 
     pages: int
@@ -99,9 +99,9 @@ class Archive:
             raise ConfigError(f"{self.directory} has no backup from {at} or earlier; oldest: {backups[0]}")
         return by_then[-1]
 
-    def entries(self, backup: str) -> Iterator[Entry]:
+    def entries(self, backup: str) -> Iterator[BackupEntry]:
         """Yield the pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
-        decode = msgspec.json.Decoder(Entry).decode
+        decode = msgspec.json.Decoder(BackupEntry).decode
         with self._manifest(backup).open("rb") as file:
             _check_head(file)
             number, last = 1, b""
@@ -110,17 +110,17 @@ class Archive:
                     number += 1
                     yield _decoded(decode, last, f"{file.name}, line {number}")
                 last = line
-            end = _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, last line")
+            end = _decoded(msgspec.json.Decoder(BackupFooter).decode, last, f"{file.name}, last line")
             if end.pages != number - 1:
                 raise DwsError(f"{file.name} lists {number - 1:,} pages, but its footer says {end.pages:,}")
 
-    def end(self, backup: str) -> End:
+    def end(self, backup: str) -> BackupFooter:
         """Return the footer of a backup's manifest."""
         with self._manifest(backup).open("rb") as file:
             _check_head(file)
             file.seek(max(file.tell(), file.seek(0, os.SEEK_END) - _END_MAX_BYTES))
             last = file.read().rstrip(b"\n").rpartition(b"\n")[2]
-            return _decoded(msgspec.json.Decoder(End).decode, last, f"{file.name}, last line")
+            return _decoded(msgspec.json.Decoder(BackupFooter).decode, last, f"{file.name}, last line")
 
     def baseline(self) -> str:
         """Return the name that `set_baseline` stored, or an empty string."""
@@ -204,11 +204,11 @@ class WritableArchive(Archive):
         self._waiting.clear()
         self._waiting_bytes = 0
 
-    def write_manifest(self, cluster: str, entries: Iterator[Entry]) -> tuple[Path, End]:
+    def write_manifest(self, cluster: str, entries: Iterator[BackupEntry]) -> tuple[Path, BackupFooter]:
         """Write a manifest without its footer to a temporary file. Pass both results to `finish`."""
         encode = msgspec.json.Encoder().encode
         path = self.new_path()
-        end = End(0, 0, False)
+        end = BackupFooter(0, 0, False)
         with path.open("xb") as file:
             file.write(encode(BackupHeader(FORMAT, cluster)) + b"\n")
             for entry in entries:
@@ -217,7 +217,7 @@ class WritableArchive(Archive):
                 end.bytes += entry.size
         return path, end
 
-    def finish(self, manifest: Path, end: End) -> str:
+    def finish(self, manifest: Path, end: BackupFooter) -> str:
         """Make the pending objects durable, then publish the manifest. Return the new backup's name."""
         with manifest.open("ab") as file:
             file.write(msgspec.json.encode(end) + b"\n")

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable
 
 from dws.names import RELEASES_FOLDER, page_key
-from dws.nodes.archive import Archive, Entry
+from dws.nodes.archive import Archive, BackupEntry
 from dws.releases import state_name
 from dws.temporary_pages import is_temporary
 
@@ -33,7 +33,7 @@ def describe_loss(archive: Archive, baseline: str, backup: str) -> str:
     return f"backup {backup} lacks {lost:,} of the {total:,} pages of backup {baseline}"
 
 
-def count_lost(old: Iterable[Entry], new: Iterable[Entry], now: float) -> tuple[int, int]:
+def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: float) -> tuple[int, int]:
     """Return how many pages of `old` are missing from `new`, and how many were compared.
 
     Pages are compared by name. Expired and temporary pages are left out. Deploys replace a site's blobs,

@@ -9,7 +9,7 @@ import zmq
 
 from dws.nodes.endpoints import BEATS_OFFSET, SERVERS_OFFSET, with_offset
 from dws.nodes.host_names import Addresses
-from dws.nodes.key_mismatch import RefusalLog
+from dws.nodes.key_mismatch import KeyMismatchLog
 from dws.nodes.keys import ClientKey, RotatingKey
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.zeromq.calls import Calls
@@ -69,7 +69,7 @@ class BalancerLinks:
         if not self._addresses.named or now < self._look_up_at:
             return
         balancers = self._addresses.look_up(now)
-        self._look_up_at = now + (_DNS_POLL_INTERVAL_S if self._addresses.are_coming else _DNS_INTERVAL_S)
+        self._look_up_at = now + (_DNS_POLL_INTERVAL_S if self._addresses.is_pending else _DNS_INTERVAL_S)
         known = [link.balancer for link in self._links]
         gone = [number for number, balancer in enumerate(known) if balancer not in balancers]
         for balancer in balancers:
@@ -92,7 +92,7 @@ class BalancerLinks:
 
     def _connect(self, number: int, balancer: str) -> "_Link":
         return _Link(
-            balancer, self._calls, self._beats, self._reactor, self._secure, RefusalLog(self._key),
+            balancer, self._calls, self._beats, self._reactor, self._secure, KeyMismatchLog(self._key),
             lambda: self._on_event(BalancerUp(number)),
         )  # fmt: skip
 
@@ -140,7 +140,7 @@ class _Link:
         beats: _HeartbeatLinks,
         reactor: Reactor,
         secure: Secure | None,
-        refusals: RefusalLog,
+        refusals: KeyMismatchLog,
         came_up: Callable[[], None],
     ) -> None:
         self.balancer = balancer

@@ -25,8 +25,8 @@ from dws.balancer.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.front import CLIENTS, SERVERS, Front, Machine, PassOn, Reply
-from dws.balancer.standby import Standby, Warm
+from dws.balancer.front import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
+from dws.balancer.standby import Standby, WarmState
 from dws.config import Config
 from dws.effects import Answer, Log
 from dws.limits import FRAME_MAX_BYTES
@@ -41,7 +41,7 @@ from dws.nodes.endpoints import (
     bind_in_a_row,
     with_offset,
 )
-from dws.nodes.guard import Guard
+from dws.nodes.guard import SocketSecurity
 from dws.nodes.keyring import ALL, NODES
 from dws.nodes.own_process import ProcessStats
 from dws.stores.interface import CatalogStore
@@ -79,7 +79,7 @@ class BalancerSettings(Struct):
 
 
 def make_balancer(
-    settings: BalancerSettings, store: CatalogStore, now: float, warm: Warm | None = None
+    settings: BalancerSettings, store: CatalogStore, now: float, warm: WarmState | None = None
 ) -> "tuple[Balancer, Recorder | None]":
     """Create the balancer's state machine, and its recorder if recording is enabled. A recorded balancer
     ignores `warm` and starts from the catalog alone, as it will in `dws sim replay`."""
@@ -125,14 +125,14 @@ class BalancerNode:
     ) -> None:
         config = settings.config
         repliers: list[Replier[bytes]] = [Replier(cluster), Replier(cluster)]
-        self.front = Front(machine, repliers, random.getrandbits(62) + 1, time.monotonic())
+        self.front = RequestRouter(machine, repliers, random.getrandbits(62) + 1, time.monotonic())
         self._set_machine(machine, recorder)
         self.rebuilt: Rebuilt | None = None
         self._settings = settings
         self.cluster = cluster
         self._context = make_context()
         try:
-            self._security = guard = Guard(self._context, settings.keys)
+            self._security = guard = SocketSecurity(self._context, settings.keys)
             for_all, for_nodes = guard.listening(ALL), guard.listening(NODES)
             clients = make_socket(self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=for_all)
             servers = make_socket(
@@ -185,8 +185,8 @@ class BalancerNode:
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             ClientAsked: self.handle,
             ServerAsked: self.handle,
-            Reply: self._do_reply,
-            PassOn: self._do_pass_on,
+            SendReply: self._do_reply,
+            Forward: self._do_pass_on,
             Answer: lambda effect: self._do_reply(self.front.resolve(effect)),
             Push: self._do_push,
             Ask: self._do_ask,
@@ -328,10 +328,10 @@ class BalancerNode:
 
     # -- effects out ------------------------------------------------------------------------------
 
-    def _do_reply(self, effect: Reply) -> None:
+    def _do_reply(self, effect: SendReply) -> None:
         self._services[effect.port].send(effect.peer, effect.frame, effect.data)
 
-    def _do_pass_on(self, effect: PassOn) -> None:
+    def _do_pass_on(self, effect: Forward) -> None:
         leader = with_offset(effect.passed.leader, SERVERS_OFFSET)
         self._calls.call(leader, effect.body, (self.front, effect), time.monotonic() + effect.passed.within_s)
 

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, Final
 from dws import messages
 from dws.client.download import Page, ReadPages
 from dws.client.gathering import can_share
-from dws.client.operation import Call
+from dws.client.operation import SimpleRequest
 from dws.client.outbox import PutItem
 from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, NotFound, OverBound, Refused
@@ -559,7 +559,7 @@ class ClientCalls(ClientState):
         return epoch
 
     async def _call(self, message: Any, server: int = 0) -> Any:
-        return await self._runner.result(Call(self._directory, self._deadline(), message, server))
+        return await self._runner.result(SimpleRequest(self._directory, self._deadline(), message, server))
 
     def _deadline(self) -> float:
         return time.monotonic() + self.timeout_s

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.addresses import host_fault
+from dws.addresses import host_error
 from dws.config import REDIRECT, Config
 from dws.errors import ConfigError, DwsError
 from dws.nodes.http_extra import how_to_install, is_installed
@@ -95,7 +95,7 @@ def check(options: ClusterOptions) -> None:
     if options.http_port is not None:
         _check_http(options.http_port)
     for host in (options.host, options.advertise):
-        if fault := host_fault(host):
+        if fault := host_error(host):
             raise ConfigError(fault)
     announced = options.advertise or options.host
     check_announced(announced)

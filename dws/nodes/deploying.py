@@ -22,12 +22,12 @@ from dws.nodes.release_store import (
     STORE_MAX_BYTES,
     TURN_S,
     Adopt,
-    Answer,
     EndTurn,
     Look,
     Publish,
     ReleaseStore,
     Step,
+    StepResult,
     Store,
     Sweep,
     TakeTurn,
@@ -35,7 +35,7 @@ from dws.nodes.release_store import (
 from dws.nodes.results import Progress
 from dws.nodes.runner import complete
 from dws.nodes.trees import PlannedFile
-from dws.releases import File, State, check_count, pack_manifest
+from dws.releases import File, SiteState, check_count, pack_manifest
 
 _WAIT_MAX_S: Final = 1800.0
 _PAUSE_S: Final = 0.2
@@ -50,7 +50,7 @@ class Link(Protocol):
 
     timeout_s: float
 
-    def take(self, step: Step) -> Answer: ...
+    def take(self, step: Step) -> StepResult: ...
     def store_large(self, digest: bytes, path: Path) -> None: ...
 
 
@@ -61,14 +61,14 @@ class ClientLink:
         self.timeout_s = client.timeout_s
         self._store = ReleaseStore(calls_of(client), site, known)
 
-    def take(self, step: Step) -> Answer:
+    def take(self, step: Step) -> StepResult:
         return complete(self._store.take(step))
 
     def store_large(self, digest: bytes, path: Path) -> None:
         complete(self._store.store_large(digest, path))
 
 
-def take(link: Link, step: Step) -> Answer:
+def take(link: Link, step: Step) -> StepResult:
     """Run a deploy step, retrying transient errors for up to the link's timeout."""
     return _retried(partial(link.take, step), link.timeout_s)
 
@@ -110,7 +110,7 @@ class Deploy:
         self._report = tell
         self._on_progress = on_progress
 
-    def run(self, publish: Publish) -> tuple[State, State]:
+    def run(self, publish: Publish) -> tuple[SiteState, SiteState]:
         """Deploy, and return the site's state before and after. After a cluster error, the lock expires."""
         turn = TakeTurn(publish.secret, publish.by)
         self._acquire_lock(turn)
@@ -164,8 +164,8 @@ class Deploy:
         except DwsError as error:
             self._report(f"{consequence}: {error}")
 
-    def _publish(self, publish: Publish) -> State:
-        answer = Answer(lacking=[publish.manifest])
+    def _publish(self, publish: Publish) -> SiteState:
+        answer = StepResult(lacking=[publish.manifest])
         for _ in range(_ROUNDS_MAX):
             self._send(self._adopt(answer.lacking) if answer.may_adopt else answer.lacking)
             answer = take(self._link, publish)

@@ -18,9 +18,9 @@ from typing import Any, Final, TypeVar
 import zmq
 
 from dws import messages
-from dws.client.balancers import AGAIN_S, PING_S, SILENT_S
+from dws.client.balancers import PING_S, PROBE_S, SILENT_S
 from dws.client.caller import Caller
-from dws.client.gathering import Gathering
+from dws.client.gathering import Coalescer
 from dws.client.operation import Directory, Operation, Send
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch
@@ -91,7 +91,7 @@ class Dispatcher(ABC):
         # Avoid bound methods here: pending requests would keep this object alive.
         self.new_id = partial(rng.randbytes, 16)
         self._count = partial(_count, self.served, directory)
-        self.coalescer = Gathering(directory, self.new_id, self._count)
+        self.coalescer = Coalescer(directory, self.new_id, self._count)
         self._has_coalesced = False
         """False until the first coalesced call. Until then, the coalescer does not need polling."""
         self._on_silence = on_silence
@@ -263,7 +263,7 @@ class Dispatcher(ABC):
     def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
         balancers = self.balancers
         if balancers.relay:
-            self._send_probes(balancers.looks_back(time.monotonic()))
+            self._send_probes(balancers.direct_probes(time.monotonic()))
         for send in sends:
             message = send.message
             if send.server == 0:
@@ -413,8 +413,8 @@ class Dispatcher(ABC):
             self._check_key_rejection(partial(refusal, endpoints, key, _REFUSED_WITHIN_S))
             self._refused_at = time.monotonic() + _REFUSED_LATER_S
         self._silence_limit_s = SILENT_S if others else _REFUSED_LATER_S
-        is_more_to_come = others or balancers.addresses.are_coming
-        self._silence_check_at = time.monotonic() + (AGAIN_S if is_more_to_come else _REFUSED_LATER_S)
+        is_more_to_come = others or balancers.addresses.is_pending
+        self._silence_check_at = time.monotonic() + (PROBE_S if is_more_to_come else _REFUSED_LATER_S)
 
     def _send_probes(self, looks: Sequence[tuple[str, Any]]) -> None:
         for endpoint, look in looks:

@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from dws.nodes.child_command import child_command
-from dws.nodes.processes import AccessLogSettings, Backoff, again_text, node_environment
+from dws.nodes.processes import AccessLogSettings, Backoff, node_environment, restart_text
 
 _log = logging.getLogger("dws.http.endpoint")
 
@@ -124,7 +124,7 @@ class EndpointProcess:
         self._url = ""
         pause_s = self._backoff.after(now - self._started_at)
         self._start_at = now + pause_s
-        _log.error("the HTTP endpoint exited with status %d; %s", code, again_text(pause_s))
+        _log.error("the HTTP endpoint exited with status %d; %s", code, restart_text(pause_s))
         self._on_end()
         self._on_change("")
 

@@ -9,10 +9,10 @@ from typing import Final
 
 import zmq
 
-from dws.addresses import endpoint_fault, endpoints_fault, listed, parts_of
+from dws.addresses import endpoint_error, endpoints_error, host_port, split_list
 from dws.errors import ConfigError, Refused
 from dws.stores.store_directory import make_directory
-from dws.stores.whole_files import write_whole
+from dws.stores.whole_files import write_atomic
 
 #: A balancer uses three consecutive ports: for clients, for web servers and for heartbeats.
 SERVERS_OFFSET: Final = 1
@@ -22,16 +22,16 @@ _TRIES: Final = 50
 
 def endpoints_of(text: str) -> list[str]:
     """Split a comma-separated list into unique endpoints. Raise ConfigError naming all invalid ones."""
-    if error := endpoints_fault(text):
+    if error := endpoints_error(text):
         raise ConfigError(error)
-    return listed(text)
+    return split_list(text)
 
 
 def with_offset(endpoint: str, offset: int) -> str:
     """Return `endpoint` with `offset` added to its port. Raise ConfigError if the result is invalid."""
-    if error := endpoint_fault(endpoint, ports=1 + offset):
+    if error := endpoint_error(endpoint, ports=1 + offset):
         raise ConfigError(error)
-    host, port = parts_of(endpoint)
+    host, port = host_port(endpoint)
     return f"tcp://{host}:{port + offset}"
 
 
@@ -80,7 +80,7 @@ def announce(data: Path, role: str, name: str, endpoint: str) -> None:
     """Write node.json, which shows that this process is running and gives its endpoint."""
     info = {"schema": 1, "role": role, "name": name, "pid": os.getpid(), "endpoint": endpoint}
     make_directory(data)
-    write_whole(data / "node.json", json.dumps(info) + "\n")
+    write_atomic(data / "node.json", json.dumps(info) + "\n")
 
 
 def withdraw(data: Path) -> None:

@@ -19,7 +19,7 @@ from dws.errors import ConfigError, Refused
 from dws.nodes.cluster_options import fault_of_port
 from dws.nodes.endpoints import announce
 from dws.stores.etcd import how_to_install
-from dws.stores.whole_files import write_whole
+from dws.stores.whole_files import write_atomic
 
 HOST: Final = "127.0.0.1"
 _FILE: Final = "etcd.json"
@@ -72,7 +72,7 @@ def members_in(data: Path, balancers: int) -> tuple[EtcdMember, ...]:
     names = [f"etcd-{number}" for number in range(1, balancers + 1 + (balancers + 1) % 2)]
     ports = iter(_free_ports(2 * len(names)))
     members = tuple(EtcdMember(name, next(ports), next(ports)) for name in names)
-    write_whole(file, msgspec.json.encode(_MembersFile(1, members)).decode() + "\n")
+    write_atomic(file, msgspec.json.encode(_MembersFile(1, members)).decode() + "\n")
     return members
 
 

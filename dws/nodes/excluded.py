@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dws.errors import ConfigError
 
 
-class Excluded:
+class IgnorePatterns:
     """A list of exclude patterns, in which later ones win. Raises ConfigError for an invalid pattern."""
 
     def __init__(self, patterns: Sequence[str] = ()) -> None:

@@ -49,7 +49,7 @@ class _PendingChunk(Struct):
     wanted_until: int = 0
 
 
-class Fetching:
+class PageFetcher:
     def __init__(self, loop: asyncio.AbstractEventLoop, runner: LoopRunner) -> None:
         self._loop = loop
         self._runner = runner
@@ -151,7 +151,7 @@ class Fetching:
 class RangeReader:
     """Reads a byte range of a page. `next` returns the bytes in order, and b"" at the end."""
 
-    def __init__(self, fetching: Fetching, page: Page, start: int, end: int) -> None:
+    def __init__(self, fetching: PageFetcher, page: Page, start: int, end: int) -> None:
         self._fetching = fetching
         self._page = page
         self._position = start

@@ -16,7 +16,7 @@ import msgspec
 
 from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, from_code
 from dws.limits import MIB
-from dws.nodes.release_store import Answer, Step
+from dws.nodes.release_store import Step, StepResult
 from dws.releases import DEPLOY
 
 #: The response header that carries the code of a DwsError.
@@ -39,14 +39,14 @@ class GatewayLink:
         secure = partial(HTTPSConnection, context=ssl.create_default_context())
         self._connection = secure if url.startswith("https:") else partial(HTTPConnection)
 
-    def take(self, step: Step) -> Answer:
+    def take(self, step: Step) -> StepResult:
         return self._request("POST", "", msgspec.msgpack.encode(step))
 
     def store_large(self, digest: bytes, path: Path) -> None:
         with path.open("rb") as file:
             self._request("PUT", f"?{digest.hex()}", file)
 
-    def _request(self, method: str, query: str, body: bytes | BinaryIO) -> Answer:
+    def _request(self, method: str, query: str, body: bytes | BinaryIO) -> StepResult:
         host = urlsplit(self._url).netloc
         try:
             with closing(self._connection(host, timeout=self.timeout_s, blocksize=MIB)) as connection:
@@ -63,7 +63,7 @@ class GatewayLink:
         if response.status != 200:
             raise self._error(response.status, response.getheader(ERROR_FIELD, ""), data)
         try:
-            return msgspec.msgpack.decode(data, type=Answer)
+            return msgspec.msgpack.decode(data, type=StepResult)
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise GatewayUnreachable(f"{self._url} sent a truncated response or is not a gateway") from None
 

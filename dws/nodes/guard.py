@@ -22,7 +22,7 @@ _ROUND: Final = 16
 _FAILURES_PER_ROUND: Final = 1024
 
 
-class Guard:
+class SocketSecurity:
     """The security setup of one node's sockets. Create it before the sockets. `path` is the cluster key file,
     or None to run without keys. An invalid file raises ConfigError."""
 

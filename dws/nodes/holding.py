@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from dws.client.lease import HOLD_TIMEOUT_S, Lease
-from dws.client.locations import Found
+from dws.client.locations import PageLocation
 from dws.errors import Unreachable
 from dws.messages import Held, Located
 from dws.nodes.leader_calls import LeaderCalls
@@ -20,7 +20,7 @@ from dws.nodes.leader_calls import LeaderCalls
 lease_clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-class Holding:
+class LeaseKeeper:
     """Renews a read lease at the balancer. Use it only from the event loop's thread.
 
     `changed` is called with the names of invalidated pages, or with None if any page may have changed. A
@@ -41,7 +41,7 @@ class Holding:
     def until(self) -> float:
         return self._lease.until
 
-    def find(self, names: Sequence[str]) -> list[Found | None] | None:
+    def find(self, names: Sequence[str]) -> list[PageLocation | None] | None:
         """Return the current location of each page (None if missing), or None if a lookup is needed."""
         pages = self._lease.find(names, lease_clock())
         if pages is None:

@@ -15,7 +15,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from dws.addresses import listed, parts_of
+from dws.addresses import host_port, split_list
 from dws.errors import Unreachable
 
 _log = logging.getLogger("dws.hosts")
@@ -74,26 +74,26 @@ class Addresses:
 
     def __init__(self, endpoints: Sequence[str]) -> None:
         self._found = {endpoint: [endpoint] for endpoint in endpoints}
-        self.named = [each for each in endpoints if not _ADDRESS.fullmatch(parts_of(each)[0])]
+        self.named = [each for each in endpoints if not _ADDRESS.fullmatch(host_port(each)[0])]
         """The endpoints that use a host name and not an IP address."""
-        self.are_coming = False
+        self.is_pending = False
         """True while a lookup is in progress, so a later call may return more addresses."""
         self._is_resolving = False
         self._next_lookup_at = 0.0
 
     def look_up(self, now: float) -> list[str]:
         """Return the known endpoints, and start a background lookup unless one is running or recent."""
-        self.are_coming = self._is_resolving
+        self.is_pending = self._is_resolving
         found = list(dict.fromkeys(each for found in self._found.values() for each in found))
-        if self.named and not self.are_coming and now >= self._next_lookup_at:
+        if self.named and not self.is_pending and now >= self._next_lookup_at:
             self._next_lookup_at = now + _LOOKUP_INTERVAL_S
-            self._is_resolving = self.are_coming = True
+            self._is_resolving = self.is_pending = True
             _in_thread(self._resolve_all)
         return found
 
     def _resolve_all(self) -> None:
         for endpoint in self.named:
-            host, port = parts_of(endpoint)
+            host, port = host_port(endpoint)
             try:
                 addresses = dict.fromkeys(_addresses(host))
             except OSError:
@@ -105,7 +105,7 @@ class Addresses:
 
 
 def _hosts(endpoints: str) -> list[str]:
-    return list(dict.fromkeys(parts_of(endpoint)[0] for endpoint in listed(endpoints)))
+    return list(dict.fromkeys(host_port(endpoint)[0] for endpoint in split_list(endpoints)))
 
 
 def _in_thread(function: Callable[[], None]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from dws.addresses import listed, parts_of
+from dws.addresses import host_port, split_list
 from dws.errors import NotAllowed
 from dws.nodes.keys import ClientKey
 from patterns.zeromq.handshake import Handshake, look
@@ -23,7 +23,7 @@ def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllow
     first balancer that responds decides. Return None if it accepts the key, or if none responds in time."""
     found: SimpleQueue[tuple[str, Handshake]] = SimpleQueue()
     until = time.monotonic() + timeout_s
-    balancers = listed(endpoints)
+    balancers = split_list(endpoints)
     for endpoint in balancers:
         # Use threads, because the system resolver can block for longer than the timeout.
         threading.Thread(
@@ -44,7 +44,7 @@ def refusal(endpoints: str, key: ClientKey | None, timeout_s: float) -> NotAllow
 
 def _probe(endpoint: str, key: ClientKey | None, timeout_s: float) -> Handshake:
     server, secure = (key.server, key.secure) if key else (b"", None)
-    return look(*parts_of(endpoint), server, secure, timeout_s)
+    return look(*host_port(endpoint), server, secure, timeout_s)
 
 
 def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
@@ -60,7 +60,7 @@ def _text(found: Handshake, endpoint: str, key: ClientKey | None) -> str:
     }.get(found, "")
 
 
-class RefusalLog:
+class KeyMismatchLog:
     """A logger that reports, once, why another node rejects this node's key. It probes in one background
     thread, so the event loop never blocks. `key` returns the current key."""
 

@@ -24,7 +24,7 @@ from zmq.utils import z85
 
 from dws.errors import ConfigError
 from dws.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
-from dws.stores.whole_files import write_whole
+from dws.stores.whole_files import write_atomic
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.rotation import Rotating
 
@@ -191,7 +191,7 @@ class ClusterKeys:
                 "", "[[secrets]]", f'secret = "{_encoded(secret.value)}"',
                 f"used_from = {secret.used_from.isoformat()}", f"until = {secret.until.isoformat()}",
             ]  # fmt: skip
-        write_whole(path, "\n".join([*lines, ""]), mode=0o600, keep_owner=True)
+        write_atomic(path, "\n".join([*lines, ""]), mode=0o600, keep_owner=True)
 
 
 def _secret_text(path: Path) -> str:

@@ -152,7 +152,7 @@ class LeaderCalls(LoopCalls):
             pending(None, None)
 
     def _send_to_leader(self, pending: _BalancerRequest, now: float) -> None:
-        for endpoint, look in self.balancers.looks_back(now):
+        for endpoint, look in self.balancers.direct_probes(now):
             self._send_probe(endpoint, look)
         left_s = pending.ends_at - now
         message = self.balancers.wrapped(pending.message, left_s)

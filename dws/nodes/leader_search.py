@@ -3,7 +3,7 @@
 from math import inf
 from typing import Any, Final
 
-from dws.client.balancers import AGAIN_S, Balancers
+from dws.client.balancers import PROBE_S, LeaderTracker
 from dws.client.operation import Directory
 from dws.messages import Error, Ping, Relay
 from dws.nodes.endpoints import endpoints_of
@@ -13,7 +13,7 @@ from dws.nodes.host_names import Addresses
 _RESOLVE_AFTER_S: Final = 1.0
 
 
-class LeaderDiscovery(Balancers):
+class LeaderDiscovery(LeaderTracker):
     """Finds the leader among the comma-separated endpoints in `given`. Raises ConfigError if invalid."""
 
     def __init__(self, given: str, directory: Directory) -> None:
@@ -27,10 +27,10 @@ class LeaderDiscovery(Balancers):
         """Return the probes to send if no reply came since `heard_at`, or none if probes were just sent."""
         if now < self._search_at:
             return []
-        self._search_at = now + AGAIN_S
+        self._search_at = now + PROBE_S
         if now >= heard_at + _RESOLVE_AFTER_S:
             self.set_endpoints(self.addresses.look_up(now))
-        return self.looks()
+        return self.probes()
 
     def told(self, endpoint: str, answer: Any, look: Ping | Relay | None, now: float) -> str:
         """Process a reply. After a switch, return the old endpoint, whose requests need resending, or ""."""

@@ -9,11 +9,11 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from dws.client.locations import VERSION, Found, LookupStart
+from dws.client.locations import VERSION, LookupStart, PageLocation
 from dws.errors import DwsError, Unreachable
 from dws.limits import LOCATE_MAX_NAMES
 from dws.messages import ClusterStatus, Locate, Located, Status
-from dws.nodes.holding import Holding
+from dws.nodes.holding import LeaseKeeper
 from dws.nodes.leader_calls import LeaderCalls
 
 #: The maximum number of Locate requests in flight. Further lookups queue up, so batches grow with the load.
@@ -42,7 +42,7 @@ class _Batch:
         self.beside: set[str] = set()
 
 
-class Lookups:
+class LookupBatcher:
     """Combines concurrent page lookups into few balancer requests. Use it only from the loop's thread."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Lookups:
         loop: asyncio.AbstractEventLoop,
         calls: LeaderCalls,
         balancer: str,
-        holding: Holding,
+        holding: LeaseKeeper,
         answered: Answered,
     ) -> None:
         self.directory = calls.directory
@@ -90,7 +90,7 @@ class Lookups:
             self._full.append(batch)
             self._batch = None
 
-    def remembered(self, name: str) -> Found | None:
+    def remembered(self, name: str) -> PageLocation | None:
         """Return a page's cached, possibly stale location, or None if a lookup is needed."""
         locations = self.directory.locations
         found = locations.find((name,), time.monotonic()) if locations is not None else None

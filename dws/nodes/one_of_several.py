@@ -14,12 +14,12 @@ from typing import Any, Final
 
 import zmq
 
-from dws.addresses import parts_of
+from dws.addresses import host_port
 from dws.balancer.balancer import Balancer
-from dws.balancer.effects import Leave
-from dws.balancer.log import Standing
+from dws.balancer.effects import EndRun
+from dws.balancer.log import FollowerStatus
 from dws.balancer.standby import Standby
-from dws.balancer.succession import Succession
+from dws.balancer.succession import LeaderElection
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
 from dws.nodes.catalog_copies import CatalogSnapshots, fetch_catalog
@@ -27,7 +27,7 @@ from dws.nodes.decision_log import Handle, Used
 from dws.nodes.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.nodes.keyring import keyring_of
 from dws.nodes.shared_log import SharedLog, lease_clock
-from dws.stores.etcd import Etcd, address_of
+from dws.stores.etcd import Etcd, parse_etcd_address
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
@@ -45,7 +45,7 @@ def serve_ha(settings: BalancerSettings) -> int:
             "with `--rebuild --peers none`, and then start it with --peers on a new etcd prefix"
         )
     host = advertised(settings.bind, settings.advertise)
-    address_of(settings.peers)
+    parse_etcd_address(settings.peers)
     while True:
         incarnation = _Incarnation(settings, host)
         left = incarnation.run()
@@ -85,7 +85,7 @@ class _Incarnation:
 
     def __init__(self, settings: BalancerSettings, host: str) -> None:
         self._settings = settings
-        self._left: Leave | None = None
+        self._left: EndRun | None = None
         self._store = store = SharedLmdbCatalogStore(settings.data)
         try:
             self._standby = Standby(store.head, store.load(), settings.config, time.monotonic())
@@ -96,7 +96,7 @@ class _Incarnation:
         self._snapshots = CatalogSnapshots(store)
         self._node.front.read_catalog = self._snapshots.answer
         self._standby.counted_elsewhere = self._node.counters
-        self.port = parts_of(self._node.endpoint)[1]
+        self.port = host_port(self._node.endpoint)[1]
 
     @property
     def leader(self) -> str:
@@ -104,7 +104,7 @@ class _Incarnation:
         leader = self._succession.leader
         return leader.endpoint if leader is not None else ""
 
-    def run(self) -> Leave | None:
+    def run(self) -> EndRun | None:
         """Run the node. Return the Leave effect that ended the run, or None if a signal stopped it."""
         pages = len(self._standby.catalog.pages)
         try:
@@ -122,9 +122,9 @@ class _Incarnation:
     ) -> SharedLog:
         store, head = self._store, self._store.head
         name = self._settings.name or socket.gethostname()
-        me = Standing(os.urandom(16), name, endpoint, store.position.number)
+        me = FollowerStatus(os.urandom(16), name, endpoint, store.position.number)
         is_new = not head.epoch
-        self._succession = Succession(
+        self._succession = LeaderElection(
             me, store.position, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
         )
         self._log = SharedLog(
@@ -157,6 +157,6 @@ class _Incarnation:
         for event in held:
             self._node.handle(event)
 
-    def _leave(self, effect: Leave) -> None:
+    def _leave(self, effect: EndRun) -> None:
         self._left = effect
         self._node.stop()

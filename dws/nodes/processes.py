@@ -66,7 +66,7 @@ def tls_flags(cert: Path | None, key: Path | None) -> list[str]:
     return [*(["--tls-cert", str(cert)] if cert else []), *(["--tls-key", str(key)] if key else [])]
 
 
-def again_text(delay_s: float) -> str:
+def restart_text(delay_s: float) -> str:
     """Return the log phrase that says when a process will be restarted."""
     return f"restarting it in {delay_s:g} s" if delay_s else "restarting it"
 

@@ -35,7 +35,7 @@ from dws.webserver.webserver import WebServer
 _log = logging.getLogger("dws.recording")
 
 BYTES_MAX: Final = GIB
-BYTES_LEAST: Final = MIB
+BYTES_MIN: Final = MIB
 #: The maximum number of recordings per node in a directory, so that a crash loop does not record forever.
 _FILES_MAX: Final = 64
 _LAST_FRAME_BYTES: Final = 1024
@@ -53,8 +53,8 @@ class RecordingFile:
     """A recording sink that writes to a new file. Creating it may raise ConfigError or OSError."""
 
     def __init__(self, path: Path, max_bytes: int) -> None:
-        if max_bytes < BYTES_LEAST:
-            raise ConfigError(f"--record-max must be at least {BYTES_LEAST:,} bytes, got {max_bytes:,}")
+        if max_bytes < BYTES_MIN:
+            raise ConfigError(f"--record-max must be at least {BYTES_MIN:,} bytes, got {max_bytes:,}")
         try:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except FileExistsError:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.names import RELEASES_FOLDER
-from dws.nodes.archive import Archive, Entry
-from dws.releases import State, blob_name, read_manifest, read_part, read_state, state_name
+from dws.nodes.archive import Archive, BackupEntry
+from dws.releases import SiteState, blob_name, read_manifest, read_part, read_state, state_name
 
 if TYPE_CHECKING:
     from dws.nodes.client import Client
@@ -31,7 +31,7 @@ class IncompleteSite(NamedTuple):
     reason: str
 
 
-def missing_blobs(state: State, present: Container[bytes], read: ReadBlobs) -> dict[int, set[bytes]]:
+def missing_blobs(state: SiteState, present: Container[bytes], read: ReadBlobs) -> dict[int, set[bytes]]:
     """Return the digests of the missing blobs of each incomplete release, by release number.
 
     If a manifest or one of its parts is missing, the blobs that it lists are unknown and are not included.
@@ -56,7 +56,7 @@ def missing_blobs(state: State, present: Container[bytes], read: ReadBlobs) -> d
     }
 
 
-def _incomplete(site: str, state: State, missing: dict[int, set[bytes]]) -> IncompleteSite | None:
+def _incomplete(site: str, state: SiteState, missing: dict[int, set[bytes]]) -> IncompleteSite | None:
     if not missing:
         return None
     numbers = ", ".join(f"{number} (shown)" if number == state.shown else str(number) for number in missing)
@@ -76,7 +76,7 @@ class SiteBlobs:
         self.site = ""
         self.digests: set[bytes] = set()
 
-    def add(self, entry: Entry) -> bool:
+    def add(self, entry: BackupEntry) -> bool:
         """Record the next entry. Return True if it is a site's state."""
         site, folder, _ = entry.name.partition(RELEASES_FOLDER)
         if not folder:
@@ -87,7 +87,7 @@ class SiteBlobs:
             self.digests.add(digest)
         return entry.name == state_name(site)
 
-    def missing(self, archive: Archive, state: State) -> dict[int, set[bytes]]:
+    def missing(self, archive: Archive, state: SiteState) -> dict[int, set[bytes]]:
         """Return `missing_blobs` for the entries so far. Raises IntegrityError if a manifest is damaged."""
         present = {digest for digest in self.digests if archive.has(digest.hex())}
         return missing_blobs(state, present, lambda some: ((each, archive.read(each.hex())) for each in some))
@@ -107,7 +107,7 @@ def check_backup(archive: Archive, backup: str, is_wanted: Callable[[str], bool]
             yield IncompleteSite(blobs.site, str(error))
 
 
-def missing_in_cluster(client: "Client", site: str, state: State) -> dict[int, set[bytes]]:
+def missing_in_cluster(client: "Client", site: str, state: SiteState) -> dict[int, set[bytes]]:
     """Return `missing_blobs` for the blobs that the cluster has now."""
     records = client.list(blob_name(site, b""))
     present = {record.digest for record in records if record.name == blob_name(site, record.digest)}
@@ -126,11 +126,11 @@ def check_site(client: "Client", site: str) -> IncompleteSite | None:
     return _incomplete(site, after, {number: missing[number] for number in missing if after.release(number)})
 
 
-def _current_state(client: "Client", site: str) -> State:
+def _current_state(client: "Client", site: str) -> SiteState:
     try:
         return read_state(client.get(state_name(site)))
     except NotFound:
-        return State()
+        return SiteState()
 
 
 def _read_from_cluster(

@@ -21,11 +21,11 @@ from dws import releases
 from dws.errors import Conflict, Refused, TryAgain
 from dws.limits import BATCH_MAX_PAGES, MIB
 from dws.messages import ABSENT, Record
-from dws.names import RELEASES_FOLDER, site_name_fault
+from dws.names import RELEASES_FOLDER, site_name_error
 from dws.nodes.client_calls import ClientCalls, IsWanted
 from dws.nodes.release_blobs import ReleaseBlobs, records
 from dws.nodes.sources import SizedStream
-from dws.releases import Digest, Release, State, state_name
+from dws.releases import Digest, Release, SiteState, state_name
 
 #: The deploy lock expires after this long unless it is renewed.
 TURN_S: Final = 10.0
@@ -92,14 +92,14 @@ class EndTurn(_Step, frozen=True):
 Step = Look | TakeTurn | Store | Adopt | Publish | Show | Sweep | EndTurn
 
 
-class Answer(Struct, frozen=True):
+class StepResult(Struct, frozen=True):
     """The result of a deploy step.
 
     `other` names the holder of the deploy lock or, after EndTurn, a deploy that waits for it. `may_adopt` is
     True if the site serves ordinary pages, from which the missing blobs (`lacking`) might be copied.
     """
 
-    state: State = State()
+    state: SiteState = SiteState()
     lacking: list[bytes] = []
     other: str = ""
     may_adopt: bool = False
@@ -118,29 +118,29 @@ class ReleaseStore:
         self._blobs = ReleaseBlobs(client, site, known)
         self._turn, self._next, self._fence = (site + each for each in releases.LOCKS)
 
-    async def take(self, step: Step) -> Answer:
+    async def take(self, step: Step) -> StepResult:
         """Run one deploy step. Raises TryAgain if a concurrent deploy interfered."""
         try:
             match step:
                 case Look():
-                    return Answer((await self._state())[0])
+                    return StepResult((await self._state())[0])
                 case TakeTurn():
-                    return Answer(other=await self._take_turn(step))
+                    return StepResult(other=await self._take_turn(step))
                 case Publish():
                     return await self._publish(step)
                 case Show():
-                    return Answer(await self._show(step))
+                    return StepResult(await self._show(step))
                 case EndTurn():
-                    return Answer(other=await self._end_turn(step))
+                    return StepResult(other=await self._end_turn(step))
                 case Store():
                     await self._blobs.store(step.blobs)
                 case Adopt():
-                    return Answer(lacking=await self._blobs.adopt(step.digests))
+                    return StepResult(lacking=await self._blobs.adopt(step.digests))
                 case Sweep():
-                    return Answer(lacking=await self._sweep())
+                    return StepResult(lacking=await self._sweep())
         except Conflict:
             raise self._busy() from None
-        return Answer()
+        return StepResult()
 
     async def store_large(self, digest: bytes, source: Path | SizedStream) -> None:
         try:
@@ -165,18 +165,18 @@ class ReleaseStore:
             await self._client.remove([self._turn, self._next], conditions={self._turn: held.version})
         return _other_deployer(waiting, step.secret)
 
-    async def _publish(self, step: Publish) -> Answer:
+    async def _publish(self, step: Publish) -> StepResult:
         fence = await self._new_fence()
         before, _ = await self._state()
         lacking, files, size_bytes = await self._blobs.check(step.manifest, before.current)
         if lacking:
             may_adopt = not before.hides_pages and await self._has_pages()
-            return Answer(lacking=list(lacking), may_adopt=may_adopt)
+            return StepResult(lacking=list(lacking), may_adopt=may_adopt)
         now = time.time()
         new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
         earlier = None if before.shown else await self._ordinary_pages(now)
 
-        def published(state: State) -> State:
+        def published(state: SiteState) -> SiteState:
             state = replace(state, keep=step.keep or state.keep)
             if step.grace_s is not None:
                 state = replace(state.graces_cut(step.grace_s, now), grace_s=step.grace_s)
@@ -184,16 +184,16 @@ class ReleaseStore:
                 state = state.deployed(earlier, now)
             return state.deployed(new, now, is_preview=step.is_preview)
 
-        return Answer(await self._change(published, fence))
+        return StepResult(await self._change(published, fence))
 
-    async def _show(self, step: Show) -> State:
+    async def _show(self, step: Show) -> SiteState:
         release = (await self._state())[0].kept_release(step.number)
         if not release.manifest and await self._ordinary_pages(release.made_at) is None:
             raise Refused(f"release {release.number} consisted of pages under {self._site}/ that are deleted")
-        show = State.rolled_back if step.is_rollback else State.showing
+        show = SiteState.rolled_back if step.is_rollback else SiteState.showing
         now = time.time()
 
-        def shown(state: State) -> State:
+        def shown(state: SiteState) -> SiteState:
             state = show(state, step.number, now)
             return state if step.grace_s is None else state.graces_cut(step.grace_s, now)
 
@@ -207,7 +207,7 @@ class ReleaseStore:
         """Return a release that stands for the site's ordinary pages, or None if it has none."""
         files = size_bytes = 0
         async for record in records(self._client, f"{self._site}/", delimiter=RELEASES_FOLDER[1:]):
-            if not site_name_fault(record.name):
+            if not site_name_error(record.name):
                 files, size_bytes = files + 1, size_bytes + record.size
         return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
 
@@ -226,19 +226,19 @@ class ReleaseStore:
         """Rewrite the fence page, and return a write condition that holds while it is unchanged."""
         return {self._fence: (await self._client.put({self._fence: secrets.token_bytes(16)})).version}
 
-    async def _state(self) -> tuple[State, int]:
+    async def _state(self) -> tuple[SiteState, int]:
         """Return the site's state, and a page version that is not newer than that state.
 
         The stat evicts an outdated cached location, so the state is current even if stale reads are allowed.
         """
         record = await self._record(state_name(self._site))
         if record is None:
-            return State(), ABSENT
+            return SiteState(), ABSENT
         return releases.read_state(await self._client.get(record.name)), record.version
 
     async def _change(
-        self, change: Callable[[State], State], fence: dict[str, int] | None = None
-    ) -> State:
+        self, change: Callable[[SiteState], SiteState], fence: dict[str, int] | None = None
+    ) -> SiteState:
         before, version = await self._state()
         state, name, fence = change(before), state_name(self._site), fence or {}
         if state.hides_pages and not before.hides_pages:

@@ -16,15 +16,15 @@ from typing import Any, Final
 
 import zmq
 
-from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
-from dws.balancer.events import Decided, Persisted
-from dws.balancer.news import NO_MAJORITY, News
-from dws.balancer.succession import FOLLOWING, LANES, LEADING, LOG_LANE, Succession
+from dws.balancer.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.events import DecisionsApplied, Persisted
+from dws.balancer.news import NO_MAJORITY, OperatorNotices
+from dws.balancer.succession import FOLLOWING, LANES, LEADING, LOG_LANE, LeaderElection
 from dws.effects import Effects, Log
 from dws.errors import DwsError, Unreachable
 from dws.messages import BalancerStatus, Error
 from dws.nodes.decision_log import QUEUE_DECISIONS, Handle, Used
-from dws.stores.interface import Decision, Step
+from dws.stores.interface import Decision, LogStep
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.shared_log import SharedStore, Transacted
 from patterns.zeromq.reactor import Reactor
@@ -109,33 +109,33 @@ class SharedLog:
         self,
         context: "zmq.Context[zmq.Socket[bytes]]",
         store: SharedLmdbCatalogStore,
-        succession: Succession,
+        succession: LeaderElection,
         shared: SharedStore,
         used: Used,
         *,
         handle: Handle,
         count_servers: Callable[[], int],
         lead: Callable[[], None],
-        leave: Callable[[Leave], None],
+        leave: Callable[[EndRun], None],
     ) -> None:
         self._store = store
         self._succession = succession
-        self._news = News()
+        self._news = OperatorNotices()
         self._handle = handle
         self._count_servers = count_servers
         self._lead = lead
         self._leave = leave
         self._shared = shared
         self._pools = {lane: _EtcdPool(shared, threads) for lane, threads in LANES.items()}
-        self._writer: Writer[list[Step], None] = Writer(
+        self._writer: Writer[list[LogStep], None] = Writer(
             context, "dws-writer", self._take_in, {"steps": (1, QUEUE_DECISIONS)}, _APPLY_BATCH, used
         )
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             Transact: lambda effect: self._pools[effect.lane].submit(effect),
             Compact: self._pools[LOG_LANE].submit,
-            TakeIn: self._do_take_in,
+            ApplyEntries: self._do_take_in,
             Lead: lambda effect: self._lead(),
-            Leave: self._do_leave,
+            EndRun: self._do_leave,
             # Debug level only, because the operator notices already report each of these changes once.
             Log: lambda effect: _log.debug("%s", effect.text),
         }
@@ -179,7 +179,7 @@ class SharedLog:
                 lane.close()
             self._shared.close()
 
-    def _take_in(self, jobs: Sequence[list[Step]]) -> list[None]:
+    def _take_in(self, jobs: Sequence[list[LogStep]]) -> list[None]:
         self._store.take_in([step for steps in jobs for step in steps])
         return [None] * len(jobs)
 
@@ -203,8 +203,10 @@ class SharedLog:
     def _drain_writer(self, limit: int) -> None:
         for steps, _ in self._writer.results():
             if self._succession.state == FOLLOWING:
-                self._handle(Decided([decision for step in steps for decision in step.entry.decisions]))
-            self._perform(self._succession.taken_in(steps, lease_clock()))
+                self._handle(
+                    DecisionsApplied([decision for step in steps for decision in step.entry.decisions])
+                )
+            self._perform(self._succession.entries_applied(steps, lease_clock()))
 
     def _log_leader(self, now: float) -> None:
         if self._succession.state == FOLLOWING:
@@ -220,7 +222,7 @@ class SharedLog:
         for effect in effects:
             self._perform_by[type(effect)](effect)
 
-    def _do_take_in(self, effect: TakeIn) -> None:
+    def _do_take_in(self, effect: ApplyEntries) -> None:
         if not self._writer.submit("steps", effect.steps, 1):
             raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} log entries wait for the disk")
         if self._succession.state == LEADING:
@@ -230,7 +232,7 @@ class SharedLog:
                 for decision in step.entry.decisions:
                     self._handle(Persisted(decision.number))
 
-    def _do_leave(self, effect: Leave) -> None:
+    def _do_leave(self, effect: EndRun) -> None:
         if effect.error:
             _log.error("%s", effect.text)
         else:

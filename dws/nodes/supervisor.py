@@ -47,10 +47,10 @@ from dws.nodes.cluster_options import (
     webservers_in,
 )
 from dws.nodes.keys import ClusterKeys, admin_key
-from dws.nodes.processes import STANDARD_OUTPUT, Backoff, NodeProcess, again_text
+from dws.nodes.processes import STANDARD_OUTPUT, Backoff, NodeProcess, restart_text
 from dws.nodes.trees import PlannedFile, scan_tree
 from dws.stores.etcd import NO_PEERS
-from dws.stores.whole_files import write_whole
+from dws.stores.whole_files import write_atomic
 from patterns.zeromq import interrupts
 
 if TYPE_CHECKING:
@@ -403,7 +403,7 @@ class Supervisor:
         self.review_site(files)
         with self.client() as client:
             result = client.upload_files(files, on_progress=lambda _: interrupts.check())
-        write_whole(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
+        write_atomic(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
         self._say(
             f"uploaded {site}: {result.pages:,} pages, {result.bytes:,} bytes, copies {result.copies}, "
             f"{result.skipped:,} unchanged"
@@ -475,7 +475,7 @@ class Supervisor:
     def _node_ended(self, node: NodeProcess) -> None:
         pid, code, was_up = node.pid, node.exit_code(), bool(node.endpoint)
         delay = node.ended()
-        again = again_text(delay) if self.options.restart else "not restarting it"
+        again = restart_text(delay) if self.options.restart else "not restarting it"
         self._say(f"{node.name} (pid {pid}) {_exit_text(code)}; {again}")
         if not was_up or (code or 0) > 0:
             self._say("\n".join(f"  {line}" for line in node.tail()) or f"  {node.log} is empty")
@@ -536,7 +536,7 @@ class Supervisor:
             "keys": str(self.keys) if self.keys else None,
             "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
         }
-        write_whole(self.options.data / "cluster.json", json.dumps(info, indent=2) + "\n")
+        write_atomic(self.options.data / "cluster.json", json.dumps(info, indent=2) + "\n")
 
 
 def _exit_text(code: int | None) -> str:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from dws.errors import BadName, DwsError
 from dws.limits import GIB, PAGE_MAX_BYTES
-from dws.names import check_name, name_fault
-from dws.nodes.excluded import Excluded
+from dws.names import check_name, name_error
+from dws.nodes.excluded import IgnorePatterns
 
 
 class PlannedFile(NamedTuple):
@@ -47,7 +47,7 @@ def scan(
     prefix = to.rstrip("/")
     if prefix or not to:
         check_name(prefix)
-    scanner = _Scanner(follow_links, Excluded(exclude))
+    scanner = _Scanner(follow_links, IgnorePatterns(exclude))
     for path in paths:
         scanner.add(path, prefix)
     errors = scanner.errors + list(_duplicate_errors(scanner.files))
@@ -59,7 +59,7 @@ def scan(
 class _Scanner:
     """Collects the files and the errors of a scan."""
 
-    def __init__(self, follow_links: bool, excluded: Excluded) -> None:
+    def __init__(self, follow_links: bool, excluded: IgnorePatterns) -> None:
         self.files: list[PlannedFile] = []
         self.errors: list[str] = []
         self._follow_links = follow_links
@@ -132,7 +132,7 @@ def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
         return f"is too large: {info.st_size:,} bytes (page size limit: {PAGE_MAX_BYTES // GIB} GiB)"
     if not os.access(file, os.R_OK):
         return "is not readable: permission denied"
-    fault = name_fault(name)
+    fault = name_error(name)
     return f"invalid page name: {fault}" if fault else None
 
 

@@ -37,7 +37,7 @@ from dws.nodes.endpoints import (
     with_offset,
     withdraw,
 )
-from dws.nodes.guard import Guard
+from dws.nodes.guard import SocketSecurity
 from dws.nodes.http_extra import how_to_install, is_installed
 from dws.nodes.keyring import ALL, NODES
 from dws.nodes.own_process import ProcessStats
@@ -59,11 +59,11 @@ from dws.webserver.effects import (
 from dws.webserver.events import (
     Doubted,
     Event,
-    Figures,
     HttpUp,
     Inspected,
     JobCame,
     PeerAsked,
+    ProcessMetrics,
     Tick,
     Written,
     answered,
@@ -151,7 +151,7 @@ def serve(settings: WebServerSettings) -> int:
     host = advertised(settings.bind, settings.advertise)
     life = StoreLife(settings.data, lambda path: walk(path, settings.config.walk_s))
     try:
-        life.note_faults()
+        life.enable_fault_log()
         _serve(settings, host, life)
         life.end()
     finally:
@@ -255,9 +255,9 @@ class _DiskThreads:
                 self._pending_reads.failing(now, verdicts == [UNREADABLE])
                 yield Inspected(inspect.tag, [])
 
-    def figures(self, cpu_share: float, now: float) -> Figures:
+    def figures(self, cpu_share: float, now: float) -> ProcessMetrics:
         written, read = self._pending_writes, self._pending_reads
-        return Figures(
+        return ProcessMetrics(
             cpu_share, written.age(now), read.age(now), written.wait(now), read.wait(now),
             self._write_error or self._read_error, self._store.is_disk_full,
         )  # fmt: skip
@@ -311,7 +311,11 @@ class _Sockets:
     """The web server's listening sockets for pages and jobs, and its heartbeat socket."""
 
     def __init__(
-        self, context: "zmq.Context[zmq.Socket[bytes]]", settings: WebServerSettings, host: str, guard: Guard
+        self,
+        context: "zmq.Context[zmq.Socket[bytes]]",
+        settings: WebServerSettings,
+        host: str,
+        guard: SocketSecurity,
     ) -> None:
         self.pages = make_socket(
             context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=guard.listening(ALL)
@@ -382,7 +386,7 @@ class WebServerNode:
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
         self._context = make_context()
         try:
-            self._security = guard = Guard(self._context, settings.keys)
+            self._security = guard = SocketSecurity(self._context, settings.keys)
             self._sockets = _Sockets(self._context, settings, host, guard)
             self._machine = _StateMachine(settings, store, self._sockets.endpoints, len(balancers))
         except BaseException:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from dws.nodes.processes import Backoff, again_text, node_environment
+from dws.nodes.processes import Backoff, node_environment, restart_text
 from patterns.zeromq import interrupts
 
 _POLL_INTERVAL_S: Final = 0.1
@@ -76,7 +76,7 @@ class WorkerSlot:
             return code
         pause_s = self._backoff.after(now - self._started_at)
         self._start_at = now + pause_s
-        self._log.error("%s exited with status %d; %s", self._name, code, again_text(pause_s))
+        self._log.error("%s exited with status %d; %s", self._name, code, restart_text(pause_s))
         return None
 
     def replace(self) -> None:
@@ -106,7 +106,7 @@ class WorkerSlot:
 
 
 @contextmanager
-def kept(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
+def supervise_slots(slots: Sequence[WorkerSlot]) -> Iterator[Callable[[], int]]:
     """Run the workers and catch termination signals for the duration of the `with` block.
 
     Yield a function to call in a loop. It waits briefly, restarts dead workers, and returns the exit code of

@@ -13,9 +13,9 @@ from msgspec import Struct
 from dws.http.serving import http_date, page_type
 from dws.limits import KIB, MIB
 from dws.messages import Record
-from dws.nodes.holding import Holding, lease_clock
+from dws.nodes.holding import LeaseKeeper, lease_clock
 from dws.nodes.leader_calls import LeaderCalls
-from dws.nodes.lookups import Lookups
+from dws.nodes.lookups import LookupBatcher
 from dws.s3.metadata import etag_of, stored_metadata
 from dws.s3.storage import Storage
 
@@ -46,8 +46,8 @@ class ObjectCache:
         self._entries: OrderedDict[tuple[str, str], CachedObject] = OrderedDict()
         self._cached_bytes = 0
         # No callbacks are needed: lookups update the lease keeper, which is consulted on every use.
-        self._leases = Holding(calls, balancer, lambda names: None)
-        self._lookups = Lookups(calls.loop, calls, balancer, self._leases, lambda *respond: None)
+        self._leases = LeaseKeeper(calls, balancer, lambda names: None)
+        self._lookups = LookupBatcher(calls.loop, calls, balancer, self._leases, lambda *respond: None)
 
     async def find(self, bucket: str, key: str) -> CachedObject:
         """Return the current metadata of an object. Raises S3Error if it does not exist."""

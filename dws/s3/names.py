@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from dws.limits import NAME_MAX_BYTES
-from dws.names import HIDDEN_PREFIX, site_name_fault
+from dws.names import HIDDEN_PREFIX, site_name_error
 from dws.s3.errors import S3Error
 from dws.temporary_pages import MULTIPART_PARTS, MULTIPART_UPLOADS
 
@@ -23,7 +23,7 @@ _NEW_BUCKET: Final = re.compile(r"(?!.*\.\.)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
 def is_bucket(bucket: str) -> bool:
     """Return True for any valid top-level folder name, even `js` or `My_Site`, which S3 would reject."""
-    is_folder = "/" not in bucket and not site_name_fault(f"/{bucket}")
+    is_folder = "/" not in bucket and not site_name_error(f"/{bucket}")
     return is_folder and len(bucket.encode()) <= _BUCKET_MAX_BYTES
 
 
@@ -51,7 +51,7 @@ def _unchecked_name(bucket: str, key: str) -> str:
 def name_of(bucket: str, key: str) -> str:
     """Return the page name for a key. Raises S3Error if the key has no valid page name."""
     name = _unchecked_name(bucket, key)
-    if fault := site_name_fault(name) if key else "is empty":
+    if fault := site_name_error(name) if key else "is empty":
         is_long = len(name.encode(errors="replace")) > NAME_MAX_BYTES
         code = "KeyTooLongError" if is_long else "InvalidArgument"
         raise S3Error(code, f"the key {key[:80]!r}{', with its bucket,' if is_long else ''} {fault}")

@@ -39,7 +39,7 @@ _LIVE: Final = "/_dws/livez"
 _READY: Final = "/_dws/readyz"
 
 
-class DoorSettings(Struct, frozen=True, kw_only=True):
+class S3GatewaySettings(Struct, frozen=True, kw_only=True):
     """Settings of an S3 gateway. Most fields mean the same as in the HTTP gateway (dws/http/gateway.py)."""
 
     name: str
@@ -61,7 +61,7 @@ class DoorSettings(Struct, frozen=True, kw_only=True):
 class _Application:
     """The S3 gateway as an application for the HTTP server (dws/httpd/service.py)."""
 
-    def __init__(self, settings: DoorSettings, access_log: AccessLog | None) -> None:
+    def __init__(self, settings: S3GatewaySettings, access_log: AccessLog | None) -> None:
         self.access_log = access_log
         self._settings = settings
         self._keyring = keyring_of(settings.keys)
@@ -98,7 +98,7 @@ class _Application:
         self._runner.close()
 
 
-def serve(settings: DoorSettings) -> int:
+def serve(settings: S3GatewaySettings) -> int:
     """Run an S3 gateway until SIGINT or SIGTERM."""
     # The S3 gateway never redirects, so unlike the HTTP gateway it does not need its public address.
     host = settings.advertise or settings.bind
@@ -123,7 +123,7 @@ def serve(settings: DoorSettings) -> int:
 
 
 def serve_on(
-    settings: DoorSettings, listener: socket.socket, listening: Callable[[int], None] = lambda port: None
+    settings: S3GatewaySettings, listener: socket.socket, listening: Callable[[int], None] = lambda port: None
 ) -> None:
     """Serve S3 requests on `listener`, as the only process or as one of several workers."""
     with listener, access_log_of(settings.access_log) as access_log:

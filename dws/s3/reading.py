@@ -17,7 +17,7 @@ from dws.http.serving import Headers, Verdict, http_date
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record
 from dws.nodes.async_client import AsyncClient
-from dws.nodes.fetching import Fetching
+from dws.nodes.fetching import PageFetcher
 from dws.nodes.loop_runner import LoopRunner
 from dws.s3.conditions import evaluate_read
 from dws.s3.errors import S3Error
@@ -39,7 +39,7 @@ class ObjectReader:
         self._client = client
         self._cache = cached
         self._runner = runner
-        self._fetching = Fetching(runner.loop, runner)
+        self._fetching = PageFetcher(runner.loop, runner)
         self._streams = 0
         self._bodies: OrderedDict[bytes, bytes] = OrderedDict()
         self._bodies_bytes = 0

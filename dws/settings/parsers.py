@@ -6,7 +6,7 @@ from ipaddress import ip_network
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-from dws.addresses import endpoints_fault, host_name, listed, origin_of
+from dws.addresses import endpoints_error, host_name, origin_of, split_list
 from dws.errors import ConfigError
 from dws.limits import GIB
 from dws.units import parse_duration
@@ -26,9 +26,9 @@ _AUTO_WORKERS_MAX: Final = 8
 
 
 def parse_endpoints(text: str) -> str:
-    if fault := endpoints_fault(text):
+    if fault := endpoints_error(text):
         raise ValueError(fault)
-    return ",".join(listed(text))
+    return ",".join(split_list(text))
 
 
 def parse_port(text: str) -> int:
@@ -65,11 +65,11 @@ def parse_key(text: str) -> "ClientKey":
 
 def parse_peers(text: str) -> str:
     """Validate an etcd address, or the word `none`, which takes a balancer out of its HA group."""
-    from dws.stores.etcd import NO_PEERS, address_of
+    from dws.stores.etcd import NO_PEERS, parse_etcd_address
 
     if text != NO_PEERS:
         try:
-            address_of(text)
+            parse_etcd_address(text)
         except ConfigError as error:
             raise ValueError(str(error)) from None
     return text
@@ -178,10 +178,10 @@ def _host(text: str) -> str:
 
 
 def _prefix(text: str) -> str:
-    from dws.names import site_name_fault
+    from dws.names import site_name_error
 
     segments = text.strip().removeprefix("./").strip("/")
     prefix = f"/{segments}" if segments else ""
-    if fault := site_name_fault(f"{prefix}/index.html"):
+    if fault := site_name_error(f"{prefix}/index.html"):
         raise ValueError(f"invalid site prefix {text.strip()!r}: it {fault}")
     return prefix

@@ -57,6 +57,6 @@ def is_up_to_date(registry: AppRegistry, apps: list[SimAppNode], now: float) -> 
     oldest app that is not draining."""
     hellos = sorted((app.hello for app in apps if app.up), key=lambda each: (each.since, each.peer))
     owner = next((each.app for each in hellos if not each.draining), None)
-    registered = registry.told(Apps(), now).apps or []
+    registered = registry.routing_table(Apps(), now).apps or []
     is_draining = {each.endpoint: each.draining for each in registered}
     return is_draining == {each.endpoint: each.app != owner for each in hellos}

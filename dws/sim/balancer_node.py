@@ -17,7 +17,7 @@ from dws.balancer.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.front import Front, Machine, PassOn, Reply
+from dws.balancer.front import Forward, Machine, RequestRouter, SendReply
 from dws.balancer.rebuild import Rebuild
 from dws.effects import Answer, Log
 from dws.errors import Full
@@ -66,8 +66,8 @@ class SimBalancerNode(Node):
         self._perform_by: dict[type[Any], Callable[[Any], None]] = {
             ClientAsked: self.handle,
             ServerAsked: self._heard,
-            Reply: self._do_reply,
-            PassOn: self._do_pass_on,
+            SendReply: self._do_reply,
+            Forward: self._do_pass_on,
             Answer: lambda effect: self._do_reply(self.front.resolve(effect)),
             Push: self._do_push,
             Ask: self._do_ask,
@@ -118,7 +118,9 @@ class SimBalancerNode(Node):
             SimService(self, self.servers_endpoint, self._server_asked, cluster),
         )
         table = Random(f"{self.name} {self.host.life}").getrandbits(62) + 1
-        self.front = Front(self.machine, [service.replier for service in self.services], table, self.now)
+        self.front = RequestRouter(
+            self.machine, [service.replier for service in self.services], table, self.now
+        )
         self.calls = Calls(self, self._answered, cluster)
         self._beats = Socket(self.host, SUB, _BEATS_HWM)
         self._beats.on_message = self._beaten
@@ -199,13 +201,13 @@ class SimBalancerNode(Node):
         self.handle(LinkUp(server) if came_up else LinkDown(server))
         self.arm()
 
-    def _do_reply(self, effect: Reply) -> None:
+    def _do_reply(self, effect: SendReply) -> None:
         if isinstance(effect.message, Located | Outcome):
             self.world.reveals()
         self.world.observer.told(f"peer {effect.peer}", effect.message)
         self.services[effect.port].send(effect.peer, effect.frame, effect.data)
 
-    def _do_pass_on(self, effect: PassOn) -> None:
+    def _do_pass_on(self, effect: Forward) -> None:
         leader = effect.passed.leader.replace(f":{CLIENTS_PORT}", f":{SERVERS_PORT}")
         self.calls.call(leader, effect.body, (self.front, effect), self.now + effect.passed.within_s)
 

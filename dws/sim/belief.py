@@ -65,7 +65,7 @@ class Belief:
             text = f"the balancer applied change {change} of {known.name} after change {applied}"
             require(now != previous or change >= applied or change < 0, "picture", text)
             if change == server.disk.number:
-                sums = machine.catalog.pictures[known.number].sums
+                sums = machine.catalog.inventories[known.number].sums
                 text = f"the balancer's replica map of {known.name} differs from its disk at change {change}"
                 require(sums == server.disk.summary()[1], "picture", text)
             self._last_seen[known.number] = (now, change)

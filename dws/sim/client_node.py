@@ -5,7 +5,7 @@ from math import inf
 from typing import Any
 
 from dws import messages
-from dws.client.balancers import AGAIN_S, PING_S, SILENT_S, Balancers
+from dws.client.balancers import PING_S, PROBE_S, SILENT_S, LeaderTracker
 from dws.client.operation import Directory, Operation, Send
 from dws.messages import Error, Ping, Relay, encode
 from dws.sim.nodes import CLIENTS_PORT, Calls, Node, NodeEnvironment
@@ -26,7 +26,7 @@ class ClientNode(Node):
         self.running: dict[Operation, Finished] = {}
         self.calls = Calls(self, self._answered, learn_realm=True)
         endpoints = [f"tcp://{each.name}:{CLIENTS_PORT}" for each in self.world.balancers]
-        self._balancers = Balancers(endpoints, self.directory)
+        self._balancers = LeaderTracker(endpoints, self.directory)
         self._search_at = inf
 
     def run(self, operation: Operation, finished: Finished) -> None:
@@ -70,8 +70,8 @@ class ClientNode(Node):
         self._search_at = self.now + SILENT_S if self._balancers.others else inf
 
     def _look_for_leader(self) -> None:
-        self._search_at = self.now + AGAIN_S
-        self._send_probes(self._balancers.looks())
+        self._search_at = self.now + PROBE_S
+        self._send_probes(self._balancers.probes())
 
     def _send_probes(self, looks: list[tuple[str, Ping | Relay]]) -> None:
         for endpoint, look in looks:
@@ -92,7 +92,7 @@ class ClientNode(Node):
 
     def _send(self, operation: Operation, sends: Sequence[Send]) -> None:
         self.world.acted()
-        self._send_probes(self._balancers.looks_back(self.now))
+        self._send_probes(self._balancers.direct_probes(self.now))
         for send in sends:
             message = send.message
             if send.server == 0:

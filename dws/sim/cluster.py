@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, Final
 
 from dws.balancer.effects import Rebuilt
-from dws.balancer.log import CLUSTER, LOG, decode_entry, decode_founding, next_step
+from dws.balancer.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
 from dws.balancer.rebuild import Rebuild
 from dws.names import format_version
 from dws.sim.app_node import SimAppNode
@@ -256,7 +256,7 @@ class Cluster:
         catalog = self.catalog
         assert isinstance(catalog, SharedCatalogDisk)
         if key == CLUSTER:
-            catalog.position = Position(decode_founding(value).log)
+            catalog.position = Position(decode_log_identity(value).log)
         elif key.startswith(LOG[0]):
             entry = decode_entry(value)
             catalog.write_steps([next_step(catalog.position, entry, value)])

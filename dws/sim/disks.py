@@ -38,6 +38,7 @@ from dws.stores.interface import (
     RememberedBatch,
     SetAside,
     StoreBatch,
+    StoreUsage,
     WriteStaged,
 )
 
@@ -129,9 +130,9 @@ class PageDisk:
         begin = len(self.log) - (self._number - since)
         return self.log[begin : begin + limit]
 
-    def usage(self) -> tuple[int, int, int]:
+    def usage(self) -> StoreUsage:
         staged = sum(len(data) for data in self.staged.values())
-        return len(self.held), self._bytes, max(0, self.quota_bytes - self._bytes - staged)
+        return StoreUsage(len(self.held), self._bytes, max(0, self.quota_bytes - self._bytes - staged))
 
     def place(self) -> bytes:
         return self._cursor
@@ -207,7 +208,7 @@ class PageDisk:
             return OpResult(code="bad-request", text="a link takes no writes")
         if op.offset > len(staged):
             return OpResult(code="bad-request", text="a gap in a staged file")
-        if len(op.data) > self.usage()[2]:
+        if len(op.data) > self.usage().bytes_free:
             return OpResult(code="full", text="over the quota")
         if op.offset == len(staged):
             staged += op.data
@@ -220,7 +221,7 @@ class PageDisk:
         # Also refuse a page that was corrupted after its check: a simulated fault must damage only one page.
         if self._check(op.part) != GOOD or (op.is_last and key in self.rotten):
             return OpResult(code="not-held", text="there is no good copy to link")
-        if self.held[key].record.size > self.usage()[2]:
+        if self.held[key].record.size > self.usage().bytes_free:
             return OpResult(code="full", text="over the quota")
         if op.is_last:
             self.staged[op.handle] = self.held[key].data
@@ -228,7 +229,7 @@ class PageDisk:
 
     def _store(self, op: StoreBatch) -> OpResult:
         missing = [blob for blob in op.blobs if (blob.record.name, blob.record.version) not in self.held]
-        if sum(len(blob.data) for blob in missing if blob.data is not None) > self.usage()[2]:
+        if sum(len(blob.data) for blob in missing if blob.data is not None) > self.usage().bytes_free:
             return OpResult(code="full", text="over the quota")
         found = []
         for blob in missing:

@@ -238,7 +238,7 @@ class Faults:
 
     def _full(self) -> bool:
         server = self._rng.choice(self._world.servers)
-        server.disk.quota_bytes = server.disk.usage()[1] + self._rng.choice([0, 1000, 1 << 20])
+        server.disk.quota_bytes = server.disk.usage().bytes_stored + self._rng.choice([0, 1000, 1 << 20])
         duration_s = self._rng.choice(_DISK_FAULT_S)
         self._note(f"the disk of {server.name} is full for {duration_s:g} s")
         self._later(duration_s, self._enough_room, server)

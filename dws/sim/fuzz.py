@@ -162,7 +162,7 @@ def unrest(world: World) -> str:
             return f"{server.name} is not live"
         if not known.counts:
             return f"the replicas on {server.name} are not counted: {known.unhealthy or 'it is drained'}"
-        picture = balancer.catalog.pictures[known.number]
+        picture = balancer.catalog.inventories[known.number]
         if picture.sums != server.disk.summary()[1]:
             return f"the balancer's replica map of {server.name} differs from that server's disk"
         if picture.strays or server.disk.staged or len(server.writer):
@@ -173,8 +173,8 @@ def unrest(world: World) -> str:
         return f"{len(few)} pages have too few copies; for example, {few[0]} has {copies[few[0]]}"
     if why := _pending_replication(world):
         return why
-    if balancer.orders.open_orders() and not world.faults.lost_disks:
-        return f"{balancer.orders.open_orders()} copy or delete jobs are still pending"
+    if balancer.dispatcher.pending_jobs() and not world.faults.lost_disks:
+        return f"{balancer.dispatcher.pending_jobs()} copy or delete jobs are still pending"
     return ""
 
 

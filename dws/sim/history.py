@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.sim.linearization import Search, TooManyStatesError, WriteIndex, latest_times
-from dws.sim.operations import FAILED, OK, Operation, validate
+from dws.sim.operations import FAILED, OK, HistoryOp, validate
 
 #: Rules that a history can break.
 LINEARIZABLE: Final = "linearizable"
@@ -39,7 +39,7 @@ class Violation(Struct):
     rule: str
     names: list[str]
     text: str
-    operations: list[Operation]
+    operations: list[HistoryOp]
 
     def __str__(self) -> str:
         shown = [f"  {operation}" for operation in self.operations[:_SHOWN_MAX]]
@@ -58,7 +58,7 @@ class HistoryResult(Struct):
 
 
 def check(
-    operations: Iterable[Operation], initial: Mapping[str, int] | None = None, states_max: int = 5_000
+    operations: Iterable[HistoryOp], initial: Mapping[str, int] | None = None, states_max: int = 5_000
 ) -> HistoryResult:
     """Check a history of operations for linearizability and return the violations.
 
@@ -90,7 +90,7 @@ def check(
 
 
 def _search(
-    names: list[str], group: list[Operation], start: dict[str, int], states_max: int
+    names: list[str], group: list[HistoryOp], start: dict[str, int], states_max: int
 ) -> list[Violation]:
     found = Search(names, group, start, states_max).run()
     if found is None:
@@ -109,12 +109,12 @@ def _as_atomicity_violation(broken: Violation) -> Violation:
 
 
 def _by_page(
-    names: list[str], group: list[Operation], start: dict[str, int], states_max: int
+    names: list[str], group: list[HistoryOp], start: dict[str, int], states_max: int
 ) -> tuple[list[Violation], list[list[str]]]:
     """Check each page separately. Return the violations, and the pages that exceeded the search limit."""
     violations = []
     unsure = []
-    touching: dict[str, list[Operation]] = {name: [] for name in names}
+    touching: dict[str, list[HistoryOp]] = {name: [] for name in names}
     for operation in group:
         for name in {**operation.reads, **operation.writes, **operation.unlike}:
             touching[name].append(_restrict_to_page(operation, name))
@@ -126,7 +126,7 @@ def _by_page(
     return violations, unsure
 
 
-def _restrict_to_page(operation: Operation, name: str) -> Operation:
+def _restrict_to_page(operation: HistoryOp, name: str) -> HistoryOp:
     def only(pages: dict[str, int]) -> dict[str, int]:
         return {name: pages[name]} if name in pages else {}
 
@@ -136,13 +136,13 @@ def _restrict_to_page(operation: Operation, name: str) -> Operation:
 
 
 def _check_origins(
-    operations: list[Operation], start: dict[str, int]
-) -> tuple[list[Violation], list[Operation]]:
+    operations: list[HistoryOp], start: dict[str, int]
+) -> tuple[list[Violation], list[HistoryOp]]:
     """Find duplicate versions, and reads of versions that were never successfully written.
 
     Return these violations, and the operations that had an effect or observed state, without the bad reads.
     """
-    writers: dict[tuple[str, int], Operation] = {}
+    writers: dict[tuple[str, int], HistoryOp] = {}
     violations = []
     kept = []
     for operation in operations:
@@ -180,7 +180,7 @@ def _check_origins(
     return violations, kept
 
 
-def _check_abandoned(operations: list[Operation]) -> list[Violation]:
+def _check_abandoned(operations: list[HistoryOp]) -> list[Violation]:
     """Find puts by dead clients that were read after a later client had replaced or removed the page."""
     died = {
         (name, version): each
@@ -205,7 +205,7 @@ def _check_abandoned(operations: list[Operation]) -> list[Violation]:
     return violations
 
 
-def _groups(operations: list[Operation]) -> Iterator[tuple[list[str], list[Operation]]]:
+def _groups(operations: list[HistoryOp]) -> Iterator[tuple[list[str], list[HistoryOp]]]:
     """Yield each group of pages that operations connect, together with the group's operations."""
     parent: dict[str, str] = {}
 
@@ -219,7 +219,7 @@ def _groups(operations: list[Operation]) -> Iterator[tuple[list[str], list[Opera
     for names in touched:
         for name in names[1:]:
             parent[find(name)] = find(names[0])
-    groups: dict[str, list[Operation]] = defaultdict(list)
+    groups: dict[str, list[HistoryOp]] = defaultdict(list)
     members: dict[str, set[str]] = defaultdict(set)
     for operation, names in zip(operations, touched, strict=True):
         if names:

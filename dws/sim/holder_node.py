@@ -4,7 +4,7 @@ from random import Random
 from typing import Any
 
 from dws.client.lease import HOLD_TIMEOUT_S, Lease
-from dws.client.operation import Call, Directory, Operation, Send
+from dws.client.operation import Directory, Operation, Send, SimpleRequest
 from dws.messages import Hold, Locate, Located
 from dws.sim.client_node import ClientNode
 
@@ -23,7 +23,7 @@ class LeaseHolderNode(ClientNode):
         self.renew()
 
 
-class _Renewal(Call):
+class _Renewal(SimpleRequest):
     """A lease renewal request. Any reply, including an error, becomes its result."""
 
     def __init__(self, directory: Directory, now: float, hold: Hold) -> None:
@@ -38,7 +38,7 @@ class _Renewal(Call):
         return []
 
 
-class Visit(Call):
+class Visit(SimpleRequest):
     """A page lookup that is served from memory if the lease allows. Its result has the form of Located.pages.
     """
 

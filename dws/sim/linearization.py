@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.sim.operations import FAILED, OK, UNKNOWN, Operation
+from dws.sim.operations import FAILED, OK, UNKNOWN, HistoryOp
 
 
 class Counterexample(Struct):
@@ -27,11 +27,11 @@ class Counterexample(Struct):
     the concurrent operations on the same pages.
     """
 
-    operation: Operation
+    operation: HistoryOp
     returned_s: float
     names: list[str]
     possible: list[tuple[int, ...]]
-    near: list[Operation]
+    near: list[HistoryOp]
 
 
 #: A placeholder for all versions that no operation observes, because they are interchangeable.
@@ -45,7 +45,7 @@ class TooManyStatesError(Exception):
 class _Step(Struct):
     """An operation whose page names are replaced by indexes (slots) into the state tuple."""
 
-    operation: Operation
+    operation: HistoryOp
     reads: tuple[tuple[int, int], ...]
     writes: tuple[tuple[int, int], ...]
     unlike: tuple[tuple[int, int], ...]
@@ -66,7 +66,7 @@ class WriteIndex:
     `due_s` holds the latest possible linearization time of each operation.
     """
 
-    def __init__(self, operations: list[Operation], due_s: list[float]) -> None:
+    def __init__(self, operations: list[HistoryOp], due_s: list[float]) -> None:
         writes: dict[str, list[tuple[float, float]]] = defaultdict(list)
         for operation, returns_s in zip(operations, due_s, strict=True):
             if operation.outcome != FAILED and returns_s < inf:
@@ -148,7 +148,7 @@ class Search:
     """A linearizability search that treats one group of pages as a single object."""
 
     def __init__(
-        self, names: list[str], operations: list[Operation], start: Mapping[str, int], states_max: int
+        self, names: list[str], operations: list[HistoryOp], start: Mapping[str, int], states_max: int
     ) -> None:
         self._names = names
         self._states_max = states_max
@@ -168,7 +168,7 @@ class Search:
 
     def _build_steps(
         self,
-        operations: list[Operation],
+        operations: list[HistoryOp],
         due_s: list[float],
         all_writes: WriteIndex,
         slots: dict[str, int],
@@ -177,12 +177,12 @@ class Search:
         possible = {(name, 0) for name in slots} | {(name, start.get(name, 0)) for name in slots}
         possible |= {item for operation in operations for item in operation.writes.items()}
         refused = [each.unlike if each.unlike.items() <= possible else {} for each in operations]
-        conflicts: dict[str, list[Operation]] = defaultdict(list)
+        conflicts: dict[str, list[HistoryOp]] = defaultdict(list)
         for operation, conditions in zip(operations, refused, strict=True):
             for name in conditions:
                 conflicts[name].append(operation)
 
-        def may_have_conflicted(operation: Operation, name: str, returns_s: float) -> bool:
+        def may_have_conflicted(operation: HistoryOp, name: str, returns_s: float) -> bool:
             """Return True if this operation's write to `name` may have caused another client's conflict."""
             until_s = inf if returns_s == inf else all_writes.again_by_s(name, returns_s)
             return any(
@@ -344,7 +344,7 @@ class Search:
         return Counterexample(step.operation, step.returns_s, names, possible, near)
 
 
-def latest_times(operations: list[Operation]) -> list[float]:
+def latest_times(operations: list[HistoryOp]) -> list[float]:
     """Return the latest possible linearization time of each operation.
 
     That is its response time or, without a response, the earliest response that depends on the operation. The

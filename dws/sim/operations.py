@@ -20,7 +20,7 @@ class BadHistory(DwsError):
     code = "bad-history"
 
 
-class Operation(Struct, array_like=True, frozen=True):
+class HistoryOp(Struct, array_like=True, frozen=True):
     """One operation by one client. Times are in seconds, on a clock shared by all clients of the history.
 
     Attributes:
@@ -55,7 +55,7 @@ class Operation(Struct, array_like=True, frozen=True):
         return "; ".join(parts)
 
 
-def validate(operation: Operation, where: str) -> None:
+def validate(operation: HistoryOp, where: str) -> None:
     """Raise BadHistory if the operation's fields are inconsistent."""
     if operation.outcome != UNKNOWN and operation.returned_s is None:
         raise BadHistory(f"{where}: an operation with a known outcome needs a return time: {operation}")

@@ -46,7 +46,7 @@ from dws.sim.observer import (
     ClientCall,
     Observer,
 )
-from dws.sim.operations import Operation
+from dws.sim.operations import HistoryOp
 from dws.sim.rules import require
 from dws.sim.server_node import ServerNode
 from dws.sim.witness import to_operation
@@ -460,7 +460,7 @@ class Oracle(Observer):
             if verdict.undecided:
                 self._world.note("run", "", f"history: {len(verdict.undecided)} page groups are undecided")
 
-    def _history(self) -> list[Operation]:
+    def _history(self) -> list[HistoryOp]:
         operations = []
         for call, until in self._until.items():
             states = self._world.truths[call.since : until]

@@ -5,17 +5,17 @@ from random import Random
 from typing import Any, Final
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
-from dws.balancer.events import Decided, Persisted
-from dws.balancer.log import Standing
+from dws.balancer.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.events import DecisionsApplied, Persisted
+from dws.balancer.log import FollowerStatus
 from dws.balancer.standby import Standby
-from dws.balancer.succession import FOLLOWING, LEADING, Pace, Succession
+from dws.balancer.succession import FOLLOWING, LEADING, LeaderElection, Pace
 from dws.effects import Effects, Log
 from dws.errors import Full
 from dws.sim.balancer_node import SimBalancerNode
 from dws.sim.nodes import DiskWriter, NodeEnvironment
 from dws.sim.shared_catalog_disk import SharedCatalogDisk
-from dws.stores.interface import Decision, Step
+from dws.stores.interface import Decision, LogStep
 from dws.stores.shared_log import Transacted
 from patterns.request_reply import NO_REALM
 
@@ -31,9 +31,9 @@ class PeerNode(SimBalancerNode):
         self._perform_log: dict[type[Any], Callable[[Any], None]] = {
             Transact: self._do_transact,
             Compact: lambda effect: None,
-            TakeIn: self._do_take_in,
+            ApplyEntries: self._do_take_in,
             Lead: lambda effect: self._lead(),
-            Leave: self._do_leave,
+            EndRun: self._do_leave,
             Log: lambda effect: world.note(self.name, effect.level, effect.text),
         }
 
@@ -49,13 +49,13 @@ class PeerNode(SimBalancerNode):
         self.machine = Standby(head, disk.load(), world.config, self.now)
         self.open_sockets(head.cluster or NO_REALM)
         rng = Random(world.rng_nodes.getrandbits(63))
-        me = Standing(rng.randbytes(16), self.name, self.clients_endpoint, disk.position.number)
-        self.succession = Succession(
+        me = FollowerStatus(rng.randbytes(16), self.name, self.clients_endpoint, disk.position.number)
+        self.succession = LeaderElection(
             me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
         )
         self.front.log_refusal = lambda: self.succession.refusal(self.now)
         self.front.grant = lambda lease_s: self.succession.grant(lease_s, self.now)
-        self.entries: DiskWriter[list[Step], None] = DiskWriter(
+        self.entries: DiskWriter[list[LogStep], None] = DiskWriter(
             self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._taken_in
         )
 
@@ -94,7 +94,7 @@ class PeerNode(SimBalancerNode):
     def persist(self, decision: Decision) -> None:
         self.perform_log(self.succession.append(decision, self.now))
 
-    def _do_take_in(self, effect: TakeIn) -> None:
+    def _do_take_in(self, effect: ApplyEntries) -> None:
         assert self.entries.submit("steps", effect.steps, 1), "the log entry queue must never be full"
         if self.succession.state == LEADING:
             self.disk.coming(effect.steps)
@@ -102,22 +102,22 @@ class PeerNode(SimBalancerNode):
                 for decision in step.entry.decisions:
                     self.handle(Persisted(decision.number))
 
-    def _write_steps(self, jobs: list[list[Step]]) -> None:
+    def _write_steps(self, jobs: list[list[LogStep]]) -> None:
         try:
             self.disk.write_steps([step for steps in jobs for step in steps])
         except Full as error:
             self.host.after(0.0, self.world.process_ended, self, str(error))
 
-    def _sync_steps(self, jobs: list[list[Step]]) -> list[None]:
+    def _sync_steps(self, jobs: list[list[LogStep]]) -> list[None]:
         self.disk.sync()
         return [None] * len(jobs)
 
-    def _taken_in(self, steps: list[Step], result: None) -> None:
+    def _taken_in(self, steps: list[LogStep], result: None) -> None:
         if self._cluster != self.disk.head.cluster:
             self.join(self.disk.head.cluster)
         if self.succession.state == FOLLOWING:
-            self.handle(Decided([decision for step in steps for decision in step.entry.decisions]))
-        self.perform_log(self.succession.taken_in(steps, self.now))
+            self.handle(DecisionsApplied([decision for step in steps for decision in step.entry.decisions]))
+        self.perform_log(self.succession.entries_applied(steps, self.now))
 
     def _lead(self) -> None:
         standby, world, disk = self.machine, self.world, self.disk
@@ -137,7 +137,7 @@ class PeerNode(SimBalancerNode):
         for event in held:
             self.handle(event)
 
-    def _do_leave(self, effect: Leave) -> None:
+    def _do_leave(self, effect: EndRun) -> None:
         world = self.world
         assert not effect.error, effect.text
         world.note(self.name, "", f"restarts: {effect.text}")

@@ -5,7 +5,7 @@ from functools import partial
 from random import Random
 
 from dws.client.caller import Caller
-from dws.client.gathering import Gathering
+from dws.client.gathering import Coalescer
 from dws.client.operation import Operation, Send
 from dws.client.shared_put import SharedPut
 from dws.errors import DwsError
@@ -30,7 +30,7 @@ class ProgramNode(ClientNode):
         self._gather()
 
     def _gather(self) -> None:
-        self.gathering = Gathering(self.directory, self._new_id, lambda sources: None)
+        self.gathering = Coalescer(self.directory, self._new_id, lambda sources: None)
 
     def leave(self, caller: Caller) -> None:
         if operation := self.gathering.leave(caller):

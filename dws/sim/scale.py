@@ -168,6 +168,6 @@ def _has_copies(world: World) -> bool:
         return False
     for server in world.servers:
         known = balancer.members.by_id[server.disk.identity.server]
-        if known.live and balancer.catalog.pictures[known.number].sums != server.disk.summary()[1]:
+        if known.live and balancer.catalog.inventories[known.number].sums != server.disk.summary()[1]:
             raise BrokenInvariant("picture", f"the replica map of {server.name} differs from its disk")
     return True

@@ -24,10 +24,10 @@ from dws.webserver.effects import (
 )
 from dws.webserver.events import (
     BalancerUp,
-    Figures,
     Inspected,
     JobCame,
     PeerAsked,
+    ProcessMetrics,
     Tick,
     Written,
     answered,
@@ -43,7 +43,7 @@ from patterns.sim.network import PUB, PULL, Frames, Socket
 
 _BEATS_HWM = 16
 _JOBS_PORT, _PAGES_PORT = 30_000, 10_000
-_FIGURES = Figures()
+_FIGURES = ProcessMetrics()
 
 
 def _transfer_key(tag: object) -> object:

@@ -6,7 +6,7 @@ from random import Random
 
 from dws.errors import Full
 from dws.sim.disks import CatalogDisk
-from dws.stores.interface import CatalogHead, Decision, Position, RememberedBatch, Step
+from dws.stores.interface import CatalogHead, Decision, LogStep, Position, RememberedBatch
 
 
 class SharedCatalogDisk(CatalogDisk):
@@ -15,7 +15,7 @@ class SharedCatalogDisk(CatalogDisk):
         self.cluster = b""
         self.position = Position()
         self.nonce = 0
-        self._steps: list[Step] = []
+        self._steps: list[LogStep] = []
         self._coming: dict[bytes, RememberedBatch] = {}
         self._renew()
 
@@ -28,12 +28,12 @@ class SharedCatalogDisk(CatalogDisk):
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         return self._coming.get(batch) or super().outcome(batch)
 
-    def coming(self, steps: Sequence[Step]) -> None:
+    def coming(self, steps: Sequence[LogStep]) -> None:
         for step in steps:
             for each in step.entry.decisions:
                 self._coming[each.batch] = RememberedBatch(each.version, self.clock() + each.keep_s)
 
-    def write_steps(self, steps: Sequence[Step]) -> None:
+    def write_steps(self, steps: Sequence[LogStep]) -> None:
         """Begin applying log entries. Raise Full, without changing anything, if the disk is full."""
         if self.full:
             raise Full("cannot write to the catalog: the disk is full")

@@ -22,7 +22,7 @@ from dws.stores.shared_log import (
     Has,
     Item,
     Put,
-    Read,
+    ReadRange,
     Transacted,
     Transaction,
     Unchanged,
@@ -59,7 +59,7 @@ class Items:
         """Run a transaction immediately, reading at `revision` if given. Return None if the store is full."""
         done = all(self._holds(condition) for condition in transaction.conditions)
         steps = transaction.then if done else transaction.otherwise
-        writes = [step for step in steps if not isinstance(step, Read)]
+        writes = [step for step in steps if not isinstance(step, ReadRange)]
         if self.is_full and any(isinstance(step, Put) for step in writes):
             return None
         if writes:
@@ -69,7 +69,7 @@ class Items:
         found = tuple(
             self._read(step, self.revision if revision is None else revision)
             for step in steps
-            if isinstance(step, Read)
+            if isinstance(step, ReadRange)
         )
         return Transacted(done, self.revision, found)
 
@@ -88,7 +88,7 @@ class Items:
             if self._items[key][-1][1] is not None:
                 self._items[key].append((self.revision, None))
 
-    def _read(self, step: Read, revision: int) -> tuple[Item, ...]:
+    def _read(self, step: ReadRange, revision: int) -> tuple[Item, ...]:
         found: list[Item] = []
         for key in self._keys(step.key, step.end):
             item = self._at(key, revision)
@@ -194,7 +194,9 @@ class SharedStoreInMemory:
         self._clock.after(delay_s, self._arrive, node, transaction, node.life, answered)
 
     def _arrive(self, node: Host, transaction: Transaction, life: int, answered: OnReply) -> None:
-        may_lag = transaction.may_lag and not any(not isinstance(each, Read) for each in transaction.then)
+        may_lag = transaction.may_lag and not any(
+            not isinstance(each, ReadRange) for each in transaction.then
+        )
         if self.is_away and not may_lag:
             return
         answer = self.items.transact(transaction, self._lagging_revision() if may_lag else None)

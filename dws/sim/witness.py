@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 from dws.sim.observer import ASK, CONFLICT, CRASHED, DONE, GET, MISSING, PUT, STREAM, ClientCall
-from dws.sim.operations import Operation
+from dws.sim.operations import HistoryOp
 from dws.stores.interface import Decision
 
 Truth = Mapping[str, int]
@@ -16,7 +16,7 @@ def to_operation(
     before: Truth,
     moments: list[dict[str, int]],
     contents: Mapping[tuple[str, int], bytes],
-) -> Operation | None:
+) -> HistoryOp | None:
     """Return a call as a history operation, or None if it neither observed nor changed anything.
 
     Args:
@@ -32,19 +32,19 @@ def to_operation(
         reads = _versions_read(call, moments, contents)
         # A read that allows staleness may be linearized before its request was sent.
         since_s = call.began - call.max_stale_s
-        return Operation("get", call.client, since_s, call.ended, "ok", reads) if reads else None
+        return HistoryOp("get", call.client, since_s, call.ended, "ok", reads) if reads else None
     kind: Literal["put", "remove"] = "put" if call.kind == PUT else "remove"
     if call.outcome == CONFLICT:
-        return Operation(kind, call.client, call.began, call.ended, "failed", unlike=call.conditions)
+        return HistoryOp(kind, call.client, call.began, call.ended, "failed", unlike=call.conditions)
     if decision is None:
         return None
     writes = {record.name: decision.version for record in decision.puts}
     reads = {name: before.get(name, 0) for name in call.pages.keys() - writes.keys()} | call.conditions
     writes |= dict.fromkeys(decision.removes, 0)
     if call.outcome == DONE:
-        return Operation(kind, call.client, call.began, call.ended, "ok", reads, writes)
+        return HistoryOp(kind, call.client, call.began, call.ended, "ok", reads, writes)
     died_s = call.ended if call.outcome == CRASHED else None
-    return Operation(kind, call.client, call.began, None, "unknown", reads, writes, died_s=died_s)
+    return HistoryOp(kind, call.client, call.began, None, "unknown", reads, writes, died_s=died_s)
 
 
 def _versions_read(

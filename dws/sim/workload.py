@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from dws.client.caller import Caller
 from dws.client.download import ReadPages
-from dws.client.operation import Call as Request
 from dws.client.operation import Operation
+from dws.client.operation import SimpleRequest as Request
 from dws.client.outbox import PutItem
 from dws.client.page_stream import StreamPage
 from dws.client.spans import SpanSource

@@ -34,7 +34,7 @@ from msgspec import Struct
 
 from dws.addresses import PORT_MAX
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
-from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
+from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 
 if TYPE_CHECKING:
     from requests import Session
@@ -78,7 +78,7 @@ def how_to_install() -> str:
     return f"{shlex.quote(sys.executable)} -m pip install etcd3gw"
 
 
-def address_of(text: str) -> EtcdAddress:
+def parse_etcd_address(text: str) -> EtcdAddress:
     """Parse `etcd://HOST:PORT,…/PREFIX` or `etcds://…?ca=FILE&cert=FILE&key=FILE`. Raises ConfigError."""
     address = _ADDRESS.fullmatch(text)
     if address is None:
@@ -201,10 +201,10 @@ class Etcd:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        return cls(address_of(text))
+        return cls(parse_etcd_address(text))
 
     def transact(self, transaction: Transaction, timeout_s: float) -> Transacted:
-        only_reads = all(isinstance(step, Read) for step in transaction.then)
+        only_reads = all(isinstance(step, ReadRange) for step in transaction.then)
         may_lag = transaction.may_lag and only_reads
         then, otherwise = (
             [self._step(step, may_lag) for step in steps]
@@ -221,7 +221,7 @@ class Etcd:
         reply = self._request("kv/txn", body, timeout_s, may_repeat=only_reads)
         taken = transaction.then if reply.succeeded else transaction.otherwise
         ranges = [each.response_range for each in reply.responses if each.response_range is not None]
-        reads = sum(isinstance(step, Read) for step in taken)
+        reads = sum(isinstance(step, ReadRange) for step in taken)
         found = tuple(self._items(each.kvs) for each in ranges[:reads])
         return Transacted(reply.succeeded, reply.header.revision, found)
 
@@ -288,7 +288,7 @@ class Etcd:
     def _key(self, key: str) -> str:
         return _base64((self._prefix + key).encode())
 
-    def _range(self, step: Read | Delete) -> dict[str, Any]:
+    def _range(self, step: ReadRange | Delete) -> dict[str, Any]:
         return {"key": self._key(step.key)} | ({"range_end": self._key(step.end)} if step.end else {})
 
     def _condition(self, condition: Has | Unchanged) -> dict[str, Any]:
@@ -297,7 +297,7 @@ class Etcd:
             return compare | {"target": "VALUE", "value": _base64(condition.value)}
         return compare | {"target": "MOD", "mod_revision": condition.revision}
 
-    def _step(self, step: Put | Delete | Read, may_lag: bool) -> dict[str, Any]:
+    def _step(self, step: Put | Delete | ReadRange, may_lag: bool) -> dict[str, Any]:
         if isinstance(step, Put):
             return {"request_put": {"key": self._key(step.key), "value": _base64(step.value)}}
         if isinstance(step, Delete):

@@ -247,7 +247,7 @@ class Decision(Struct):
     forget: int = 0
 
 
-class Entry(Struct, array_like=True):
+class LogEntry(Struct, array_like=True):
     """An entry of the log that balancers share in HA mode: decisions of one leader that commit together.
 
     An entry without decisions marks the start of a leader's epoch. `previous` is the digest of the previous
@@ -269,11 +269,11 @@ class Position(Struct, frozen=True):
     digest: bytes = b""
 
 
-class Step(Struct, frozen=True):
+class LogStep(Struct, frozen=True):
     """A shared log entry, together with the catalog's position after applying it."""
 
     position: Position
-    entry: Entry
+    entry: LogEntry
     size_bytes: int = 0  # of the entry in the log
 
 
@@ -337,10 +337,10 @@ class SharedCatalogStore(CatalogStore, Protocol):
     @property
     def position(self) -> Position: ...
 
-    def coming(self, steps: Sequence[Step]) -> None:
+    def coming(self, steps: Sequence[LogStep]) -> None:
         """Let `outcome` report the batches of entries that are durable in the log but not yet applied."""
 
-    def take_in(self, steps: Sequence[Step]) -> None:
+    def take_in(self, steps: Sequence[LogStep]) -> None:
         """Durably apply all entries in order and save the new position, or raise and apply none.
 
         Raises Refused if the first entry does not follow the last applied one. Afterwards `head` reflects the

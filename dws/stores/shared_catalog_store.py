@@ -25,7 +25,7 @@ from dws.stores.catalog_tables import (
     read_stored_head,
     write_start,
 )
-from dws.stores.interface import CatalogHead, Position, RememberedBatch, Step
+from dws.stores.interface import CatalogHead, LogStep, Position, RememberedBatch
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 
 _COPYING: Final = f"{CATALOG_NAME}.copying"
@@ -54,7 +54,7 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
         # Check unapplied entries first: a batch leaves that map only after it is in LMDB.
         return self._unapplied.get(batch) or super().outcome(batch)
 
-    def coming(self, steps: Sequence[Step]) -> None:
+    def coming(self, steps: Sequence[LogStep]) -> None:
         """Let `outcome` report the batches of unapplied log entries. Call this on the thread that reads."""
         now = self._wall_clock()
         for step in steps:
@@ -62,7 +62,7 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
                 if any(decision.batch):
                     self._unapplied[decision.batch] = RememberedBatch(decision.version, now + decision.keep_s)
 
-    def take_in(self, steps: Sequence[Step]) -> None:
+    def take_in(self, steps: Sequence[LogStep]) -> None:
         """Durably apply log entries in order, either all or none. Raises the same errors as `commit`."""
         position = self.position
         for step in steps:

@@ -34,7 +34,7 @@ class Delete(Struct, frozen=True):
     end: str = ""
 
 
-class Read(Struct, frozen=True):
+class ReadRange(Struct, frozen=True):
     """A transaction step that reads one key or, if `end` is set, the keys in [key, end) in order. A `limit`
     of 0 means no limit. With `keys_only`, all returned values are empty."""
 
@@ -49,8 +49,8 @@ class Transaction(Struct, frozen=True):
     a read-only transaction may be served by a member whose data is stale."""
 
     conditions: tuple[Has | Unchanged, ...] = ()
-    then: tuple[Put | Delete | Read, ...] = ()
-    otherwise: tuple[Read, ...] = ()
+    then: tuple[Put | Delete | ReadRange, ...] = ()
+    otherwise: tuple[ReadRange, ...] = ()
     may_lag: bool = False
 
 

@@ -35,7 +35,7 @@ from dws.stores.store_directory import (
     sync_directory,
 )
 from dws.stores.store_walk import CheckResult
-from dws.stores.whole_files import write_whole
+from dws.stores.whole_files import write_atomic
 
 _log = logging.getLogger("dws.store")
 
@@ -100,7 +100,7 @@ class StoreLife:
             self._check_after_unclean_stop(how, again, walk)
         self._fault_before = None if self.set_aside else died_at
         self._began = time.monotonic()
-        write_whole(self.path / _MARKER, self._marker())
+        write_atomic(self.path / _MARKER, self._marker())
         (self.path / _FAULTS).unlink(missing_ok=True)
 
     def _marker(self) -> str:
@@ -121,7 +121,7 @@ class StoreLife:
             # The disk may be full. Serving continues, but the next run may count the old crash as recent.
             _log.warning("cannot clear the record of an earlier crash in %s: %s", self.path / _MARKER, error)
 
-    def note_faults(self) -> None:
+    def enable_fault_log(self) -> None:
         """Write a traceback to faults.log if this process crashes with a fatal signal during this run."""
         # The file stays open, because a crashing process cannot open files.
         self._faults_file = open(self.path / _FAULTS, "wb")  # noqa: SIM115
@@ -192,7 +192,7 @@ class StoreLife:
         target = directory / f"{max(numbers, default=0) + 1}{_UNFINISHED}"
         make_directory(target)
         content = {"reason": reason, "set_aside": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}
-        write_whole(target / _REASON, json.dumps(content, indent=2) + "\n")
+        write_atomic(target / _REASON, json.dumps(content, indent=2) + "\n")
         self._move_into(target)
         self.set_aside = reason
         _log.error(

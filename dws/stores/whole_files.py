@@ -6,7 +6,7 @@ from pathlib import Path
 from dws.stores.store_directory import sync_directory, sync_file
 
 
-def write_whole(path: Path, text: str, *, mode: int = 0o666, keep_owner: bool = False) -> None:
+def write_atomic(path: Path, text: str, *, mode: int = 0o666, keep_owner: bool = False) -> None:
     """Durably replace the file's content with `text`. Readers see either the old file or the new one.
 
     The directory must exist, and only one writer may run at a time. `mode` is reduced by the umask. With

@@ -12,7 +12,7 @@ from dws.stores.interface import OpResult
 from dws.webserver.effects import AskPeer, Report
 
 
-class Figures(Struct):
+class ProcessMetrics(Struct):
     """Process and disk measurements that the I/O layer passes to the state machine."""
 
     cpu_share: float = 0.0
@@ -96,7 +96,7 @@ class HttpUp(Struct):
 
 
 class Tick(Struct):
-    figures: Figures
+    figures: ProcessMetrics
 
 
 Event = (

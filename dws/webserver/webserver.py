@@ -11,7 +11,7 @@ from typing import Any, assert_never
 from dws.config import Config
 from dws.effects import Answer, Effects, Log, Purpose
 from dws.errors import NotHeld, OverBound, Stale
-from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, MANIFEST_TOLD_RECORDS, REACH_S
+from dws.limits import CHUNK_BYTES, FETCH_MAX_BYTES, MANIFEST_REPLY_RECORDS, REACH_S
 from dws.messages import (
     NO_ROOM,
     NOT_HELD,
@@ -58,13 +58,13 @@ from dws.webserver.events import (
     BalancerUp,
     Doubted,
     Event,
-    Figures,
     HttpUp,
     Inspected,
     JobCame,
     PeerAnswered,
     PeerAsked,
     PeerUnanswered,
+    ProcessMetrics,
     ReportAnswered,
     ReportUnanswered,
     Tick,
@@ -239,7 +239,7 @@ class WebServer:
             case Sums():
                 return [Answer(token, SumsAre(*self.store.summary()))]
             case Manifest():
-                limit = min(message.limit, MANIFEST_TOLD_RECORDS)
+                limit = min(message.limit, MANIFEST_REPLY_RECORDS)
                 records, after = self.store.manifest(message.bucket, message.after, limit)
                 return [Answer(token, ManifestPage(message.bucket, records, after))]
             case Changes():
@@ -408,7 +408,7 @@ class WebServer:
         effects += self._assemblies.poll(now)
         return effects + self._integrity.poll(self.book.waiting, now)
 
-    def _beat(self, figures: Figures, now: float) -> Beat:
+    def _beat(self, figures: ProcessMetrics, now: float) -> Beat:
         book = self.book
         if self._sums_digest[0] != self.store.number:
             number, sums = self.store.summary()

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from dws.errors import DwsError
-from dws.sim.operations import Operation
+from dws.sim.operations import HistoryOp
 from loadgen.connecting import connect
 from loadgen.drill.bodies import body
 from loadgen.drill.cluster import DrillCluster
@@ -134,7 +134,7 @@ class PairCut(Fault):
                 doctor.communicate()
 
 
-def puts_of(history: list[Operation], begin_s: float, end_s: float) -> list[Put]:
+def puts_of(history: list[HistoryOp], begin_s: float, end_s: float) -> list[Put]:
     """Those that began in this time. A client that does not know what became of one has waited for it."""
     return [
         (each.invoked_s, math.inf if each.returned_s is None else each.returned_s)

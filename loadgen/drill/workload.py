@@ -27,7 +27,7 @@ from dws.errors import Conflict, DwsError, NotFound, OutcomeUnknown
 from dws.limits import MIB
 from dws.messages import ABSENT
 from dws.nodes.endpoints import endpoints_of
-from dws.sim.operations import FAILED, OK, UNKNOWN, Operation
+from dws.sim.operations import FAILED, OK, UNKNOWN, HistoryOp
 from loadgen.connecting import connect
 from loadgen.drill.awaited import AwaitedClient, connect_awaited
 from loadgen.drill.bodies import WrongBytesError, body, number_of
@@ -129,7 +129,7 @@ class Workload:
         """So far; with an answer that was to be expected."""
         self.tally = Tally()
         """Since the last `mark`."""
-        self.history: list[Operation] = []
+        self.history: list[HistoryOp] = []
         self.initial: dict[str, int] = {}
         """Steady and large pages, with the number of the put that stored them."""
         self.jobs: list[Job] = []
@@ -369,7 +369,7 @@ class Workload:
             return
         reads = {name: self._seen(name, found[name]) for name in names} if found else {names[0]: 0}
         known = {name: number for name, number in reads.items() if number is not None}
-        self._record(Operation("get", who, began, self.now(), OK, known))
+        self._record(HistoryOp("get", who, began, self.now(), OK, known))
 
     def see(
         self, kind: str, name: str, fetch: Callable[[], bytes], who: str, expected: type[DwsError]
@@ -384,7 +384,7 @@ class Workload:
         if error is None or isinstance(error, NotFound):
             number = self._seen(name, found[0]) if found else 0
             if number is not None:
-                self._record(Operation("get", who, began, self.now(), OK, {name: number}))
+                self._record(HistoryOp("get", who, began, self.now(), OK, {name: number}))
 
     def look(self, kind: str, show: Callable[[], None], expected: type[DwsError]) -> None:
         """A request that no page's history tells of."""
@@ -420,17 +420,17 @@ class Workload:
         writes = dict.fromkeys(names, number)
         ended = self.now()
         if error is None:
-            operation = Operation(kind, who, began, ended, OK, dict(conditions), writes)  # type: ignore[arg-type]
+            operation = HistoryOp(kind, who, began, ended, OK, dict(conditions), writes)  # type: ignore[arg-type]
         elif isinstance(error, Conflict):
-            operation = Operation(kind, who, began, ended, FAILED, {}, writes, conditions)  # type: ignore[arg-type]
+            operation = HistoryOp(kind, who, began, ended, FAILED, {}, writes, conditions)  # type: ignore[arg-type]
         elif isinstance(error, OutcomeUnknown) or not self.shape.shared:
             # After a rebuild what failed may have replaced what was visible.
-            operation = Operation(kind, who, began, None, UNKNOWN, {}, writes)  # type: ignore[arg-type]
+            operation = HistoryOp(kind, who, began, None, UNKNOWN, {}, writes)  # type: ignore[arg-type]
         else:
-            operation = Operation(kind, who, began, ended, FAILED, {}, writes)  # type: ignore[arg-type]
+            operation = HistoryOp(kind, who, began, ended, FAILED, {}, writes)  # type: ignore[arg-type]
         self._record(operation)
 
-    def _record(self, operation: Operation) -> None:
+    def _record(self, operation: HistoryOp) -> None:
         with self._guard:
             self.history.append(operation)
 

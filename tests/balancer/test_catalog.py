@@ -128,11 +128,11 @@ class CatalogBesideAModel(RuleBasedStateMachine):
     @invariant()
     def strays_are_all_the_rest_since_they_became_so(self) -> None:
         for server, held in self.held.items():
-            strays = self.catalog.pictures[server].strays
+            strays = self.catalog.inventories[server].strays
             wanted = {key[1:]: since for key, since in self.strays_since.items() if key[0] == server}
             assert strays == wanted
             assert list(strays.values()) == sorted(strays.values()), "the eldest first"
-            assert self.catalog.pictures[server].count == len(held)
+            assert self.catalog.inventories[server].count == len(held)
             for key in held:
                 assert self.catalog.holds(server, *key)
 
@@ -143,7 +143,7 @@ class CatalogBesideAModel(RuleBasedStateMachine):
             for name, version in held:
                 bucket = bucket_of(version)
                 sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & MASK_64
-            assert self.catalog.pictures[server].sums == sums
+            assert self.catalog.inventories[server].sums == sums
             buckets = set(range(256))
             assert set().union(*self.catalog.held_in(server, buckets).values()) == set(held)
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.front import Front, PassOn, Reply
+from dws.balancer.front import Forward, RequestRouter, SendReply
 from dws.balancer.standby import Standby
 from dws.messages import (
     AppHello,
@@ -31,25 +31,25 @@ APP = AppHello(b"p" * 16, "shop:app", "shop", "/shop/", "tcp://app:6000", 8, 1.0
 FRAME = Requester[None](1).request(b"", None, 1.0)[1]
 
 
-def front_of(machine: Any, leader: str | None = None) -> Front:
+def front_of(machine: Any, leader: str | None = None) -> RequestRouter:
     """leader: the one that its log names, if that is not this balancer."""
-    front = Front(machine, [Replier(), Replier()], 1, 0.0)
+    front = RequestRouter(machine, [Replier(), Replier()], 1, 0.0)
     front.log_refusal = lambda: None if leader is None else Error("try-again", "", leader=leader)
     return front
 
 
-def standing_by() -> Front:
+def standing_by() -> RequestRouter:
     return front_of(Standby(HEAD, [], HASTY, 0.0), "tcp://other:5600")
 
 
-def fate(front: Front, message: Any) -> str:
+def fate(front: RequestRouter, message: Any) -> str:
     """The kind of the event or effect; of a reply, its message's kind or its error's code."""
     step: Any
     if isinstance(message, Hello | AppHello | Relayed):
         step = front.server_asked(b"peer", FRAME, encode(message), 5.0)
     else:
         step = front.client_asked(b"peer", FRAME, encode(message), "", 5.0)
-    said = step.message if isinstance(step, Reply) else step
+    said = step.message if isinstance(step, SendReply) else step
     return "silence" if said is None else getattr(said, "code", type(said).__name__)
 
 
@@ -59,7 +59,7 @@ def fate(front: Front, message: Any) -> str:
         (LOCATE, "Located", "try-again", "try-again"),
         (Status(), "ClientAsked", "ClientAsked", "try-again"),
         (Apps(), "AppsAre", "try-again", "try-again"),
-        (RELAY, "Located", "try-again", "PassOn"),
+        (RELAY, "Located", "try-again", "Forward"),
         (Relayed(encode(RELAY), ""), "bad-request", "try-again", "try-again"),
         (HELLO, "ServerAsked", "silence", "ServerAsked"),
         (APP, "AppWelcome", "AppWelcome", "silence"),
@@ -79,9 +79,9 @@ def test_what_a_key_does_not_allow_is_neither_answered_nor_passed_on() -> None:
 def test_the_leaders_answer_reaches_the_client_by_way_of_another_balancer() -> None:
     near, leader = standing_by(), front_of(Desk().balancer)
     passed = near.client_asked(b"client", FRAME, encode(Relay(encode(Apps()), 1.0)), "", 5.0)
-    assert isinstance(passed, PassOn)
+    assert isinstance(passed, Forward)
     answer = leader.server_asked(b"near", FRAME, passed.body, 5.0)
-    assert isinstance(answer, Reply)
+    assert isinstance(answer, SendReply)
     reply = near.relayed(passed, answer.frame[HEADER_BYTES:])
     assert (reply.peer, decode_reply(reply.frame[HEADER_BYTES:])) == (b"client", answer.message)
 

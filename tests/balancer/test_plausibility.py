@@ -74,7 +74,7 @@ def test_a_manifest_full_of_nonsense(desk: Desk) -> None:
     )
     desk.rejoin(figure)
     assert counted(desk, "impossible: records in the wrong bucket") >= 1
-    picture = desk.balancer.catalog.pictures[figure.no]
+    picture = desk.balancer.catalog.inventories[figure.no]
     assert not any(name == each.name for each in nonsense for name, _ in picture.strays)
     assert_unharmed(desk)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.effects import Ask, Connect
-from dws.balancer.events import Answered, Beaten, ClientAsked, Decided, ServerAsked, Tick, Unanswered
+from dws.balancer.events import Answered, Beaten, ClientAsked, DecisionsApplied, ServerAsked, Tick, Unanswered
 from dws.balancer.standby import Standby
 from dws.effects import Answer, Effects
 from dws.messages import (
@@ -29,8 +29,8 @@ from tests.balancer.desk import HASTY, Figure, batch_id, record
 HEAD = CatalogHead(b"c" * 16, 1, 11, 0, [KnownServer(1, b"a" * 16, "web-1")], False, 1)
 
 
-def decided(number: int, *records: Record, **fields: Any) -> Decided:
-    return Decided([Decision(number, batch_id(number), number, list(records), [], 600.0, **fields)])
+def decided(number: int, *records: Record, **fields: Any) -> DecisionsApplied:
+    return DecisionsApplied([Decision(number, batch_id(number), number, list(records), [], 600.0, **fields)])
 
 
 def only(effects: Effects, kind: type[Any]) -> Any:

@@ -7,24 +7,24 @@ from random import Random
 import pytest
 
 from dws.balancer.appending import AHEAD_MAX
-from dws.balancer.effects import Compact, Lead, Leave, TakeIn, Transact
+from dws.balancer.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.followers import AWAY_S
-from dws.balancer.log import ALIVE, CLUSTER, LEADER, LOG, Standing, decode_entry
+from dws.balancer.log import ALIVE, CLUSTER, LEADER, LOG, FollowerStatus, decode_entry
 from dws.balancer.succession import (
     ANSWERS_S,
     LEASE_S,
     LOST_S,
     SILENT_S,
     STUCK_S,
+    LeaderElection,
     LeaderPoll,
     Pace,
-    Succession,
 )
 from dws.effects import Effects, Log
 from dws.messages import Error
 from dws.sim.shared_store import Items
-from dws.stores.interface import Decision, Position, Step
-from dws.stores.shared_log import Delete, Put, Read, Transacted, Transaction
+from dws.stores.interface import Decision, LogStep, Position
+from dws.stores.shared_log import Delete, Put, ReadRange, Transacted, Transaction
 
 STEP_S = 0.05
 CLUSTER_ID = b"c" * 16
@@ -49,12 +49,12 @@ class Peer:
         self.begin()
 
     def begin(self) -> None:
-        self.left: Leave | None = None
+        self.left: EndRun | None = None
         self.led = False
-        self.unread: list[Step] = []
+        self.unread: list[LogStep] = []
         endpoint = f"tcp://{self.name}:5600"
-        me = Standing(self.lab.rng.randbytes(16), self.name, endpoint, self.position.number)
-        self.machine = Succession(
+        me = FollowerStatus(self.lab.rng.randbytes(16), self.name, endpoint, self.position.number)
+        self.machine = LeaderElection(
             me, self.position, self.cluster, self.epoch, not self.epoch, self.lab.rng, self.lab.now, self.pace
         )
         self.machine.hears = 1
@@ -78,13 +78,13 @@ class Peer:
             match effect:
                 case Transact():
                     self.lab.transact(self, effect)
-                case TakeIn():
+                case ApplyEntries():
                     self.unread += effect.steps
                     if not self.disk_hangs:
                         self.take_in()
                 case Lead():
                     self.led = True
-                case Leave():
+                case EndRun():
                     self.left = effect
                 case Compact() | Log():
                     pass
@@ -95,7 +95,7 @@ class Peer:
             assert step.position.number == self.position.number + 1 or not self.position.log
             self.position, self.cluster, self.epoch = step.position, step.entry.cluster, step.entry.epoch
             self.decided += [each.number for each in step.entry.decisions]
-        self.perform(self.machine.taken_in(steps, self.lab.now))
+        self.perform(self.machine.entries_applied(steps, self.lab.now))
 
 
 class Lab:
@@ -150,7 +150,7 @@ class Lab:
 
 
 def entries(lab: Lab) -> list[list[int]]:
-    answer = lab.store.transact(Transaction(then=(Read(*LOG),)))
+    answer = lab.store.transact(Transaction(then=(ReadRange(*LOG),)))
     assert answer is not None
     return [[each.number for each in decode_entry(item.value).decisions] for item in answer.found[0]]
 
@@ -350,7 +350,7 @@ def test_a_full_store_is_told_and_asked_again() -> None:
 # What etcd has lost, or never had ------------------------------------------------------------------
 
 
-def restart(lab: Lab, name: str) -> Leave:
+def restart(lab: Lab, name: str) -> EndRun:
     lab[name].begin()
     lab.run(2.0, lambda: lab[name].left is not None)
     left = lab[name].left
@@ -371,7 +371,7 @@ def test_an_answer_from_before_there_was_a_log_is_too_old() -> None:
     nothing = Transacted(True, 0, ((), (), (), (), ()))
     assert machine.answered(LeaderPoll(True, lab.now - 1.0), nothing, lab.now) == []
     [left] = machine.answered(LeaderPoll(True, lab.now), nothing, lab.now)
-    assert isinstance(left, Leave) and "no log any more" in left.text
+    assert isinstance(left, EndRun) and "no log any more" in left.text
 
 
 def test_a_log_from_a_backup_is_refused() -> None:
@@ -416,7 +416,7 @@ def test_a_log_that_was_begun_anew_is_followed_by_a_copy() -> None:
 
 def test_what_is_in_the_store_is_under_known_keys() -> None:
     lab = Lab("a", "b").led_by("a")
-    answer = lab.store.transact(Transaction(then=(Read("", "~"),)))
+    answer = lab.store.transact(Transaction(then=(ReadRange("", "~"),)))
     assert answer is not None
     keys = {item.key for item in answer.found[0]}
     assert {CLUSTER, LEADER, ALIVE, "end", "balancer/tcp://b:5600"} <= keys

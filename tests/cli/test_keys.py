@@ -80,7 +80,7 @@ def test_a_wrong_key_is_refused_and_not_repeated(
         Path("my.key").chmod(0o600)
         flags = ["--key", "my.key"]
     result = run("ls", *flags)
-    assert result.exit_code == 2 and "cut off or mistyped" in result.stderr, result.stderr
+    assert result.exit_code == 2 and "truncated or mistyped" in result.stderr, result.stderr
     assert damaged[10:20] not in result.stderr
 
 

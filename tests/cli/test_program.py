@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
-from dws.cli import has_told_version
+from dws.cli import handle_version_flag
 from dws.cli.program import COMMANDS, program
 from tests.cli.fake_client import Run
 
@@ -95,9 +95,9 @@ def test_completion_loads_no_command() -> None:
 def test_the_version_is_told_without_click_as_click_tells_it(
     run: Run, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert has_told_version("dws", ["--version"])
+    assert handle_version_flag("dws", ["--version"])
     assert capsys.readouterr().out == run("--version").stdout
-    assert not has_told_version("dws", ["--version", "--no-such-flag"])
+    assert not handle_version_flag("dws", ["--version", "--no-such-flag"])
     assert capsys.readouterr().out == ""
 
 

@@ -67,8 +67,8 @@ def test_every_field_of_the_config_can_be_set_in_every_place(tmp_path: Path) -> 
         ("[config]\ncopies = 'many'", "config.copies in "),
         ("[config]\ncopies = 40", "1 <= copies <= 16"),
         ("balancer = 5600", "balancer in "),
-        ("[serve.balancer]\npeers = 'http://h:1'", "is not where etcd is, such as etcd://"),
-        ("balancer = 'tcp://h:99999'", "wanted 1 to 65535"),
+        ("[serve.balancer]\npeers = 'http://h:1'", "is not an etcd address such as etcd://"),
+        ("balancer = 'tcp://h:99999'", "expected 1 to 65535"),
         ("[config]\nbeat_s = true", "config.beat_s"),
         ("[config.copies]\nx = 1", "config.copies"),
         ("balancer = ", "is not valid TOML"),
@@ -219,5 +219,5 @@ def test_times_and_rates_may_have_units(name: str, text: str, value: float) -> N
 
 def test_a_place_is_cleaned_or_refused() -> None:
     assert Settings({}, {"place": " North / Room-2/"}).get("place") == "north/room-2"
-    with pytest.raises(errors.ConfigError, match="DWS_PLACE: 'north,south' is not a place"):
+    with pytest.raises(errors.ConfigError, match="DWS_PLACE: invalid character ',' in place 'north,south'"):
         Settings({"DWS_PLACE": "north,south"}, {}).get("place")

@@ -55,7 +55,7 @@ def test_for_programs_it_is_json(keys: Path) -> None:
         (["--write", "/a/"], "Missing option '--for'"),
         (["--write", "/a/", "--for", "soon"], "'soon' is not a duration"),
         (["--write", "/a/", "--for", "0"], "at least 1s, up to 3660d"),
-        (["--write", "", "--for", "1h"], "wanted a prefix of page names"),
+        (["--write", "", "--for", "1h"], "expected a page name prefix"),
         (["--write", "/a/../b/", "--for", "1h"], "has a '..' segment"),
         (["--write", "/a/", "--for", "1h"], "creating a token requires the cluster's keys"),
     ],
@@ -80,10 +80,10 @@ def test_for_s3_it_prints_the_variables_of_aws(keys: Path, bucket: str) -> None:
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (["--s3", "/a/b/"], "for whole buckets: say /a/"),
-        (["--s3", "/_dws/"], "no bucket can have the name"),
+        (["--s3", "/a/b/"], "to whole buckets: use /a/"),
+        (["--s3", "/_dws/"], "invalid bucket name"),
         (["--s3", "/a/", "--read", "/a/"], "--s3 and --s3-read cannot be combined"),
-        (["--s3", "a" * 40, "--s3", "b" * 40], "over the bound of 128"),
+        (["--s3", "a" * 40, "--s3", "b" * 40], "(limit: 128)"),
     ],
 )
 def test_which_access_keys_it_refuses(keys: Path, arguments: list[str], why: str) -> None:

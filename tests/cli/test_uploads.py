@@ -59,7 +59,7 @@ def test_two_files_for_one_page_are_refused(run: Run, client: FakeClient) -> Non
     tree(Path(), "a/x", "b/x")
     result = run("put", "a", "b")
     assert result.exit_code == 2
-    assert "b/x: would be /x, as a/x would" in result.stderr
+    assert "b/x: has the same page name (/x) as a/x" in result.stderr
     assert not client.puts
 
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from dws.client.apps import apps_of
+from dws.client.apps import summarize_apps
 from dws.limits import RESPONSE_BOUNDS_S
 from tests.app_processes import app
 
 
 def test_processes_of_one_name_are_summed() -> None:
     shop = [app(busy=1), app(busy=2, failed=3), app("dead", busy=9, served=50, response_s=0.3)]
-    [blog, summed] = apps_of([*shop, app(name="blog", prefix="/blog/")])
+    [blog, summed] = summarize_apps([*shop, app(name="blog", prefix="/blog/")])
     assert (blog.name, summed.name) == ("blog", "shop-1")
     assert (summed.live, summed.states) == (2, {"alive": 2, "dead": 1})
     assert (summed.busy, summed.room, summed.cpu_share) == (3, 32, 0.5), "of those that live"
@@ -20,7 +20,7 @@ def test_processes_of_one_name_are_summed() -> None:
 
 
 def test_one_that_has_answered_nothing_has_no_times() -> None:
-    [summed] = apps_of([app(served=0, response_s=0.0, response=[])])
+    [summed] = summarize_apps([app(served=0, response_s=0.0, response=[])])
     assert summed.mean_s is None and summed.within_s(0.99) is None
 
 
@@ -38,5 +38,5 @@ def test_one_that_has_answered_nothing_has_no_times() -> None:
 def test_an_app_is_emptied_when_all_its_processes_are(
     states: list[str], draining: bool, emptied: bool
 ) -> None:
-    [summed] = apps_of(app(state, draining=state.startswith("drain")) for state in states)
+    [summed] = summarize_apps(app(state, draining=state.startswith("drain")) for state in states)
     assert (summed.draining, summed.is_emptied) == (draining, emptied)

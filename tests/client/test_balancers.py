@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.client.balancers import DIRECT_RETRY_S, PING_S, Balancers
+from dws.client.balancers import DIRECT_RETRY_S, PING_S, LeaderTracker
 from dws.client.operation import Directory
 from dws.messages import Error, List, Ping, Pong, Relay, encode
 
@@ -18,10 +18,10 @@ def leads(epoch: int = EPOCH + 1) -> Pong:
     return Pong("balancer", 0, epoch)
 
 
-def known(*endpoints: str, epoch: int = EPOCH) -> Balancers:
+def known(*endpoints: str, epoch: int = EPOCH) -> LeaderTracker:
     directory = Directory()
     directory.epoch = epoch
-    return Balancers(endpoints, directory)
+    return LeaderTracker(endpoints, directory)
 
 
 @pytest.mark.parametrize(
@@ -96,10 +96,10 @@ def test_one_balancer_is_never_left_and_follows_whom_it_names() -> None:
 RELAYED_PING = Relay(encode(Ping()), PING_S)
 
 
-def cut_off(*endpoints: str) -> Balancers:
+def cut_off(*endpoints: str) -> LeaderTracker:
     """From A, which leads by the word of the others, who have been asked twice."""
     balancers = known(*endpoints)
-    balancers.looks()
+    balancers.probes()
     for endpoint in endpoints[1:]:
         balancers.answered(endpoint, stands_by(A), Ping())
     return balancers
@@ -108,10 +108,10 @@ def cut_off(*endpoints: str) -> Balancers:
 def test_a_silent_leader_is_pinged_before_others_are_to_ask_it() -> None:
     balancers = known(A, B, C)
     direct = [(A, Ping()), (B, Ping()), (C, Ping())]
-    assert balancers.looks() == direct
+    assert balancers.probes() == direct
     balancers.answered(B, stands_by(A), Ping())
     balancers.answered(C, stands_by(""), Ping())
-    assert balancers.looks() == [*direct, (B, RELAYED_PING)]
+    assert balancers.probes() == [*direct, (B, RELAYED_PING)]
 
 
 def test_whoever_gets_an_answer_of_the_leader_passes_on_what_it_is_asked() -> None:
@@ -129,7 +129,7 @@ def test_whoever_gets_an_answer_of_the_leader_passes_on_what_it_is_asked() -> No
 
 def test_a_leader_that_answers_a_ping_is_only_busy() -> None:
     balancers = cut_off(A, B)
-    balancers.looks()
+    balancers.probes()
     assert not balancers.answered(A, leads(EPOCH), Ping())
     assert not balancers.answered(B, leads(EPOCH), RELAYED_PING)
     assert balancers.asked == A
@@ -160,10 +160,10 @@ def test_the_direct_way_is_tried_again_and_again(
     answer: tuple[str, Error | Pong], asked: str, endpoint: str
 ) -> None:
     balancers = cut_off(A, B, C)
-    assert balancers.looks_back(0.0) == []
+    assert balancers.direct_probes(0.0) == []
     balancers.answered(B, leads(EPOCH), RELAYED_PING)
-    assert balancers.looks_back(100.0) == [(A, Ping()), (B, Ping())]
-    assert balancers.looks_back(100.0 + DIRECT_RETRY_S / 2) == []
+    assert balancers.direct_probes(100.0) == [(A, Ping()), (B, Ping())]
+    assert balancers.direct_probes(100.0 + DIRECT_RETRY_S / 2) == []
     balancers.answered(*answer, Ping())
     assert (balancers.asked, balancers.endpoint) == (asked, endpoint)
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dws import errors
 from dws.client.download import LocatePages, ReadPages
-from dws.client.operation import Call, Directory, Operation
+from dws.client.operation import Directory, Operation, SimpleRequest
 from dws.limits import CHUNK_BYTES, KIB
 from dws.messages import NO_ROOM, Error, Fetch, Fetched, Later, Locate, Located, Ping, Pong, Read
 from tests.client.download_by_hand import LARGE, SERVERS, Hand, Library, read, stream, text
@@ -109,7 +109,7 @@ def test_the_page_and_the_servers_that_gave_no_answer_are_named_at_the_deadline(
 
 
 def test_a_call_is_repeated_until_it_is_answered() -> None:
-    hand = Hand(lambda directory, now: Call(directory, now + 5, Ping()), Library())
+    hand = Hand(lambda directory, now: SimpleRequest(directory, now + 5, Ping()), Library())
     send = hand.open.pop()
     hand.keep(hand.operation.unanswered(send.tag, hand.now))
     hand.keep(hand.operation.answered(hand.open.pop().tag, Error("try-again", "soon", 0.1), b"", hand.now))
@@ -118,12 +118,12 @@ def test_a_call_is_repeated_until_it_is_answered() -> None:
     hand.keep(hand.operation.tick(hand.now))
     hand.operation.answered(hand.open.pop().tag, Pong("balancer", 0, 5), b"", hand.now)
     assert hand.operation.result == Pong("balancer", 0, 5)
-    late = Call(Directory(), 5.0, Ping())
+    late = SimpleRequest(Directory(), 5.0, Ping())
     late.start(0.0)
     late.answered("call", Error("try-again", "no balancer leads", 9.0), b"", 0.0)
     late.tick(5.0)
     assert isinstance(late.error, errors.TimedOut) and "no balancer leads" in str(late.error)
-    refused = Call(Directory(), 5.0, Ping())
+    refused = SimpleRequest(Directory(), 5.0, Ping())
     refused.start(0.0)
     refused.answered("call", Error("bad-request", "no"), b"", 0.0)
     assert isinstance(refused.error, errors.BadRequest)
@@ -131,7 +131,7 @@ def test_a_call_is_repeated_until_it_is_answered() -> None:
 
 @pytest.mark.parametrize(
     "operation",
-    [Call(Directory(), 5.0, Ping()), LocatePages(Directory(), 5.0, ["/a"])],
+    [SimpleRequest(Directory(), 5.0, Ping()), LocatePages(Directory(), 5.0, ["/a"])],
     ids=lambda operation: type(operation).__name__,
 )
 def test_without_a_leader_the_error_says_why(operation: Operation) -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from dws.client import caller as bounds
 from dws.client.caller import Caller
-from dws.client.gathering import LOOKUP_WAIT_S, ROUND_S, Gathering, can_share
+from dws.client.gathering import LOOKUP_WAIT_S, ROUND_S, Coalescer, can_share
 from dws.client.operation import Directory, Operation, Send
 from dws.client.outbox import PutItem
 from dws.errors import (
@@ -86,7 +86,7 @@ class Store(Library):
 
 
 class Program:
-    """Runs a Gathering against a store. delay_s: of the next answer."""
+    """Runs a Coalescer against a store. delay_s: of the next answer."""
 
     def __init__(self, store: Store, directory: Directory | None = None) -> None:
         self.store = store
@@ -94,7 +94,7 @@ class Program:
         self.delay_s: Callable[[], float] = lambda: 0.001
         self.served: Counter[int] = Counter()
         self.directory = directory or near(Directory())
-        self.gathering = Gathering(self.directory, partial(Random(0).randbytes, 16), self.served.update)
+        self.gathering = Coalescer(self.directory, partial(Random(0).randbytes, 16), self.served.update)
         self.told_at: dict[Caller, float] = {}
         self.sent: list[Any] = []
         self.running: list[Operation] = []

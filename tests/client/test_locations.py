@@ -5,17 +5,17 @@ from random import Random
 
 import pytest
 
-from dws.client.locations import Found, Locations, LookupStart
+from dws.client.locations import Locations, LookupStart, PageLocation
 from dws.errors import ConfigError
 
 STALE_S = 10.0
 
 
-def page(version: int, holders: Iterable[int] = (1, 2)) -> Found:
+def page(version: int, holders: Iterable[int] = (1, 2)) -> PageLocation:
     return version, 3, b"d" * 32, b"", list(holders)
 
 
-def learnt(locations: Locations, at_s: float, **pages: Found | None) -> None:
+def learnt(locations: Locations, at_s: float, **pages: PageLocation | None) -> None:
     locations.learn([f"/{name}" for name in pages], pages.values(), locations.begin(at_s))
 
 
@@ -77,7 +77,7 @@ def test_a_holder_that_failed_is_left_until_the_balancer_names_it_again() -> Non
 
 
 @pytest.mark.parametrize("answer", [None, page(2, [])], ids=["removed", "without a holder"])
-def test_a_page_that_is_not_to_be_had_is_not_remembered(answer: Found | None) -> None:
+def test_a_page_that_is_not_to_be_had_is_not_remembered(answer: PageLocation | None) -> None:
     locations = Locations(STALE_S)
     learnt(locations, 100.0, a=page(1))
     before = locations.begin(100.5)

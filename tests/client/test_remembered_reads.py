@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from dws.client.download import ReadPages
-from dws.client.operation import Call, Directory, Operation
+from dws.client.operation import Directory, Operation, SimpleRequest
 from dws.client.page_stream import StreamPage
 from dws.client.upload import PutBatch, RemovePages
 from dws.errors import NeverStored, NotFound
@@ -123,7 +123,7 @@ RECORD = Record("/a", 2, bytes(16), 1, bytes(32), b"", "", 0.0, 1)
 )
 def test_what_the_client_was_told_of_a_newer_version_counts(request_: object, answer: object) -> None:
     hand = first(Library(a=(b"x", [1])), "/a")
-    asks = Call(hand.directory, hand.now + 5, request_)
+    asks = SimpleRequest(hand.directory, hand.now + 5, request_)
     asks.start(hand.now)
     asks.answered("call", answer, b"", hand.now)
     assert then(hand, "/a").run().kinds(Locate)

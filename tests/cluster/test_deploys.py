@@ -99,8 +99,8 @@ def test_releases_outlast_puts_and_removals_and_come_back_from_a_backup(dws: Dws
     assert client.get("/blog/old") == b"old"
     assert json.loads(dws("deploy two --to /blog --preview --json").stdout)["sent_files"] == 1
     assert "visitors do not see" in dws("put two --to /blog --delete -y").stderr
-    assert "release 1 is the pages" in dws("rm -r -y /blog").stderr
-    assert "are gone" in dws("rollback /blog", 1).stderr
+    assert "release 1 consists of the put pages" in dws("rm -r -y /blog").stderr
+    assert "that are deleted" in dws("rollback /blog", 1).stderr
     dws("rm /blog/_dws-releases/state", 2)
     dws("put one --to /blog/_dws-releases", 2)
     dws("backup saved")
@@ -167,7 +167,7 @@ def test_a_restore_shows_the_saved_release_and_keeps_later_ones(dws: Dws, client
     dws("deploy one --to /saved --keep 1 --grace 0")
     dws("backup saved")
     dws("deploy two --to /saved")
-    assert "release 1 of /saved/ in place of 2" in dws("restore saved /saved", 5).stderr
+    assert "of /saved/ is 1 in the backup, and 2 now" in dws("restore saved /saved", 5).stderr
     assert shown(client, "/saved") == two
     assert "release 3 of /saved/ is shown" in dws("restore saved /saved --overwrite").stderr
     assert shown(client, "/saved") == one
@@ -189,9 +189,9 @@ def test_commands_on_pages_tell_of_the_release_that_visitors_get(dws: Dws, clien
         ("get /told/index.html -o -", 3),
         ("stat /told/index.html", 3),
     ):
-        assert "visitors get release 2" in dws(line, code).stderr
+        assert "visitors of /told/ get release 2" in dws(line, code).stderr
     assert "would serve it" in dws("why /told/index.html").stdout
-    assert "but there is /told/index.html" in dws("why /told", 3).stderr
+    assert "did you mean /told/index.html?" in dws("why /told", 3).stderr
     assert "release 2" in dws("why /told/gone", 3).stderr
 
 
@@ -228,7 +228,7 @@ def test_a_deploy_waits_for_its_turn_and_each_is_told(
 
     link.take(first)
     assert Deploy(link, contents, tell, lambda progress: None).run(publish)[1].shown == 1
-    assert told == ["waiting for the deploy of bob", "ann"]
+    assert told == ["waiting for the deploy by bob to finish", "ann"]
 
 
 def test_a_lock_without_an_expiry_does_not_block_deploys(client: Client) -> None:
@@ -290,7 +290,7 @@ def test_a_file_that_changes_meanwhile_makes_no_release(client: Client, tmp_path
     site = f"/changed-{len(data)}"
     contents, publish = prepared(tmp_path, site, data)
     write(tmp_path, a=data[::-1])
-    with pytest.raises(Conflict, match="/a changed while"):
+    with pytest.raises(Conflict, match="/a changed during"):
         Deploy(ClientLink(client, site), contents, print, lambda progress: None).run(publish)
     assert client.stat([releases.state_name(site)]) == [None]
 
@@ -313,7 +313,7 @@ def test_a_deploy_tells_what_it_drops_and_covers(dws: Dws) -> None:
     write(Path("site"), a=b"1")
     write(Path("site/css"), b=b"")
     assert not dws("deploy site --to /outer").stderr
-    assert "/outer/css/ hides whatever /outer/ has" in dws("deploy site --to /outer/css").stderr
+    assert "/outer/css/ hides the files that /outer/ has" in dws("deploy site --to /outer/css").stderr
     assert not dws("deploy site --to /outer/css").stderr
     write(Path("site"), a=b"2")
     told = dws("deploy site --to /outer --keep 1").stderr
@@ -328,4 +328,4 @@ def test_a_rollback_withdraws_a_file_if_it_is_told_to(dws: Dws) -> None:
     assert "release 2 serves it until" in dws("why /leak/leak.txt").stderr
     dws("rollback /leak 1 --grace 0")
     dws("why /leak/leak.txt", 3)
-    assert "a grace of 3 d" in dws("releases /leak").stderr
+    assert "a grace period of 3 d" in dws("releases /leak").stderr

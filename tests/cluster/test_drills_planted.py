@@ -50,8 +50,8 @@ LEASE = Planted(
     name="answer after the lease",
     breaks="a balancer answers only while no other can lead",
     module="dws/balancer/succession.py",
-    old="            if now < self._answers_until:\n",
-    new="            if self._answers_until:\n",
+    old="            if now < self._serves_until:\n",
+    new="            if self._serves_until:\n",
 )
 STALE = Planted(
     name="confirm a change, and keep the page",

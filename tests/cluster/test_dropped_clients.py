@@ -132,5 +132,5 @@ def test_after_a_fork_the_parents_client_is_refused(running: ClusterUnderTest) -
     """
     lines = run(running, script).stdout.splitlines()
     assert len(lines) == 4
-    assert all("belongs to the process that made it" in line for line in lines[:3])
+    assert all("cannot be used in a forked process" in line for line in lines[:3])
     assert lines[3] == "b'good'"

@@ -21,7 +21,7 @@ from dws.errors import Full, Refused, Unreachable
 from dws.nodes import etcd_members
 from dws.nodes.processes import Backoff, NodeProcess
 from dws.stores.etcd import Etcd
-from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
+from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from tests.waiting import until
 
 pytestmark = [
@@ -29,7 +29,7 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)"),
 ]
 
-READ = Transaction((), (Read("a"),))
+READ = Transaction((), (ReadRange("a"),))
 #: For what takes a moment, on a machine that is slow.
 PATIENT_S = 30.0
 
@@ -107,23 +107,23 @@ def test_transactions(etcd: Etcd) -> None:
     )
     assert first == Transacted(True, first.revision)
     again = etcd.transact(
-        Transaction((Unchanged("a", 0),), (Put("a", b"2"),), (Read("a"), Read("b"))), PATIENT_S
+        Transaction((Unchanged("a", 0),), (Put("a", b"2"),), (ReadRange("a"), ReadRange("b"))), PATIENT_S
     )
     assert again == Transacted(False, first.revision, ((Item("a", b"1", first.revision),), ()))
     second = etcd.transact(Transaction((Has("a", b"1"),), (Put("log/2", b""), Put("log/3", b"3"))), PATIENT_S)
     assert second.revision == first.revision + 1
     both = Item("log/1", b"\0\xff", first.revision), Item("log/2", b"", second.revision)
-    found = etcd.transact(Transaction((), (Read("log/", "log0", 2), Read("log/2"))), PATIENT_S)
+    found = etcd.transact(Transaction((), (ReadRange("log/", "log0", 2), ReadRange("log/2"))), PATIENT_S)
     assert found == Transacted(True, second.revision, (both, both[1:]))
     assert not etcd.transact(Transaction((Has("none", b""),)), PATIENT_S).done
-    third = etcd.transact(Transaction((), (Delete("log/", "log/3"), Read("", "~"))), PATIENT_S)
+    third = etcd.transact(Transaction((), (Delete("log/", "log/3"), ReadRange("", "~"))), PATIENT_S)
     assert [item.key for item in third.found[0]] == ["a", "log/3"]
 
 
 def test_prefixes_know_nothing_of_each_other(members: Members, etcd: Etcd) -> None:
     etcd.transact(Transaction((), (Put("a", b"1"),)), PATIENT_S)
     with closing(Etcd.parse(f"{members.peers}/other")) as other:
-        assert other.transact(Transaction((), (Read("", "~"),)), PATIENT_S).found == ((),)
+        assert other.transact(Transaction((), (ReadRange("", "~"),)), PATIENT_S).found == ((),)
 
 
 def test_compaction(etcd: Etcd) -> None:
@@ -155,7 +155,7 @@ def test_a_member_may_be_killed_and_another_hang(tmp_path: Path) -> None:
             node.signal(signal.SIGSTOP)
             ask(etcd, Transaction((), (Put(f"hangs/{number}", b""),)))
             node.signal(signal.SIGCONT)
-        assert len(ask(etcd, Transaction((), (Read("", "~"),))).found[0]) == 6
+        assert len(ask(etcd, Transaction((), (ReadRange("", "~"),))).found[0]) == 6
 
 
 def test_without_a_majority_only_what_may_lag_is_answered(members: Members, etcd: Etcd) -> None:
@@ -163,9 +163,9 @@ def test_without_a_majority_only_what_may_lag_is_answered(members: Members, etcd
     for node in members.nodes[1:]:
         node.signal(signal.SIGSTOP)
     try:
-        with pytest.raises(Unreachable, match="no answer in"):
+        with pytest.raises(Unreachable, match="no response within"):
             etcd.transact(READ, 1.0)
-        found = ask(etcd, Transaction((), (Read("a"),), may_lag=True)).found
+        found = ask(etcd, Transaction((), (ReadRange("a"),), may_lag=True)).found
         assert found[0][0].value == b"1"
     finally:
         for node in members.nodes[1:]:
@@ -228,7 +228,7 @@ def test_with_tls_and_certificates(tmp_path: Path) -> None:
         for wrong, named in (
             (f"etcds://{place}?cert={cert}&key={key}", "certificate"),
             (f"etcds://{place}?ca={ca}", "certificate"),
-            (f"etcd://{place}", "wants TLS"),
+            (f"etcd://{place}", "requires TLS"),
         ):
             with pytest.raises(Unreachable, match=named):
                 store(wrong).transact(READ, PATIENT_S)

@@ -50,7 +50,7 @@ def test_a_stream_tells_its_extra_at_its_end(client: dws.Client, size: int, is_s
 def test_nothing_is_stored_with_an_extra_that_cannot_be(client: dws.Client) -> None:
     with pytest.raises(OverBound, match="4,096"):
         client.put({"/no": io.BytesIO(bytes(2 * MIB))}, extras={"/no": lambda: {"a": "x" * 5000}})
-    with pytest.raises(ConfigError, match="'author' is no page"):
+    with pytest.raises(ConfigError, match="'author' is not a page"):
         client.put({"/no": b""}, extras={"author": "Ada"})
     assert client.stat(["/no"]) == [None]
 

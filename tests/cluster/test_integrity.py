@@ -146,7 +146,7 @@ def test_the_scrubber_finds_changed_bytes_and_they_are_replaced(scrubbed: Cluste
     assert total - before.get("damaged pages set aside", 0) == len(pages)
     assert counters["pages in doubt"] == 0
     until(lambda: scrubbed.servers()[server].damaged == total, "the status tells it")
-    assert "damaged and was set aside" in scrubbed.log(server)
+    assert "damaged and was quarantined" in scrubbed.log(server)
 
 
 def test_the_last_copy_is_not_served_and_its_bytes_are_kept(scrubbed: ClusterUnderTest) -> None:
@@ -271,13 +271,13 @@ def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(clu
     running.stop("web-1")
     assert not (running.data("web-1") / "life.json").exists()
     running.start("web-1")
-    assert "the last life" not in running.log("web-1")
+    assert "the previous run" not in running.log("web-1")
     for _ in range(3):
         running.kill("web-1")
         running.start("web-1")
     assert aside(running, "web-1") == []
     assert running.identity("web-1").server == before
-    assert running.log("web-1").count("the last life here was killed, or failed") == 3
+    assert running.log("web-1").count("the previous run was killed or failed") == 3
     running.wait_alive("web-1")
     wait_two_good_copies(running, pages)
     assert set_aside(running, "web-1") == {}
@@ -321,7 +321,7 @@ def test_a_disk_that_hangs_while_nobody_writes_is_noticed(unscrubbed: ClusterUnd
     with unscrubbed.client() as client:
         client.put(PAGES)
     with unscrubbed.hold_disk("web-1"):
-        note = "owed an answer to writes"
+        note = "has not completed writes"
         until(lambda: note in unscrubbed.servers()["web-1"].note, "the hung disk is noticed")
         unscrubbed.wait_state("web-1", "suspect")
         check_all(unscrubbed)
@@ -400,7 +400,7 @@ def test_a_failed_fsync_ends_the_process_and_the_next_one_looks_first(
     assert "cannot sync" in running.log("web-1")
     flag.unlink()
     running.start("web-1")
-    assert "the last life here was killed, or failed" in running.log("web-1")
+    assert "the previous run was killed or failed" in running.log("web-1")
     wait_two_good_copies(running, PAGES | more)
     check_all(running, PAGES | more)
 

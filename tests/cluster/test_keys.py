@@ -130,11 +130,11 @@ def test_whoever_has_no_right_key_is_told(keyed: ClusterUnderTest) -> None:
 
     # Side by side: each waits a while for an answer before it asks why there is none.
     with ThreadPoolExecutor() as pool:
-        reasons = ("no key was given", "another cluster", "does not take")
+        reasons = ("no key was given", "another cluster", "rejected this")
         list(pool.map(is_told, (None, other, stale), reasons))
     with keyed.client(key=key_for(keyed, "read").line()) as reader:
         assert reader.get("/a") == b"a"
-        with pytest.raises(NotAllowed, match="takes a key for write, and yours is for read"):
+        with pytest.raises(NotAllowed, match="requires the write role, but your key is for read"):
             reader.put({"/b": b"b"})
 
 
@@ -256,4 +256,4 @@ def test_new_keys_fail_no_request(tmp_path: Path) -> None:
 
 
 def _times_read(running: ClusterUnderTest, name: str) -> int:
-    return running.log(name).count("its keys count from now on")
+    return running.log(name).count("reloaded the keys")

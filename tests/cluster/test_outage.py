@@ -132,11 +132,11 @@ def test_the_cluster_is_back_soon_after_an_outage(net: Net, tmp_path: Path) -> N
         # The other web server may be back a moment later.
         logs = [tmp_path / f"{name}.log" for name in ("web-1", "web-2")]
         until(
-            lambda: all("connected to the balancer at" in log.read_text("utf-8") for log in logs),
+            lambda: all("reconnected to the balancer at" in log.read_text("utf-8") for log in logs),
             "all are back",
         )
     listener.join(WITHIN_S)
     print(f"back after {took_s:.2f} s")
     assert took_s < BACK_WITHIN_S
     for log in (each.read_text("utf-8") for each in logs):
-        assert log.count("lost the balancer at") == log.count("connected to the balancer at") == 1, log
+        assert log.count("disconnected from") == log.count("reconnected to the balancer") == 1, log

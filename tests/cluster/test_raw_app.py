@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dws.client.apps import App, apps_of
+from dws.client.apps import AppSummary, summarize_apps
 from tests.http.real_cluster import RealCluster, eventually
 from tests.raw_app import PART_BYTES, RawApp
 
@@ -29,8 +29,8 @@ def ask(cluster: RealCluster, path: str, body: bytes | None = None) -> bytes:
         return got
 
 
-def apps(cluster: RealCluster) -> dict[str, App]:
-    return {app.name: app for app in apps_of(cluster.status().apps)}
+def apps(cluster: RealCluster) -> dict[str, AppSummary]:
+    return {app.name: app for app in summarize_apps(cluster.status().apps)}
 
 
 def dws(cluster: RealCluster, *arguments: str) -> "subprocess.CompletedProcess[str]":

@@ -52,9 +52,9 @@ def test_a_server_killed_while_it_is_read_is_left_out_and_keeps_what_only_it_has
     with Wire() as wire:
         assert wire.ask(servers, hello).code == "try-again"
     for text in (
-        f"waits for {victim}",
-        f"{victim} has sent nothing of its",
-        f"not read, since absent: {victim}",
+        f"waiting for {victim}",
+        f"{victim} has sent no manifest data",
+        f"servers not read: {victim}",
     ):
         running.wait_logged("balancer", text)
     running.wait_alive(*others)
@@ -88,7 +88,7 @@ def test_a_rebuild_that_is_ended_changes_nothing(cluster: Make) -> None:
         wire.ask(f"tcp://127.0.0.1:{running.port + 1}", hello)
     running.wait_logged("balancer", "waits for web-2")
     running.stop("balancer")
-    assert "ended before it was complete: nothing was changed" in running.log("balancer")
+    assert "was interrupted; the catalog was not changed" in running.log("balancer")
     node.arguments.remove("--rebuild")
     running.start("balancer", "web-2")
     running.wait_alive()

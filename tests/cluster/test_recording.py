@@ -12,14 +12,14 @@ from dws.config import Config
 from dws.errors import NotFound
 from dws.nodes.cluster_options import ClusterOptions
 from dws.nodes.supervisor import Supervisor
-from dws.sim.incident import Player, Verdict
+from dws.sim.incident import Player, ReplayResult
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Reports of state come sooner, and a server is dead soon enough for copies to be made elsewhere.
 CONFIG = Config(policy="two-choices", down_dead_s=1.0, dead_s=4.0, garbage_s=1.0, period_s=2.0, probe_s=0.5)
 
 
-def replayed(path: Path) -> Verdict:
+def replayed(path: Path) -> ReplayResult:
     with path.open("rb") as file:
         player = Player(file.read)
         for _ in player:

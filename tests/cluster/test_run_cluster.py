@@ -184,7 +184,7 @@ def test_from_a_directory_to_the_same_directory_across_a_restart(tmp_path: Path)
 
     code, output = refused(tmp_path / "data", "--webservers", "2")
     assert code == 1
-    assert "all their copies on web-3. Start 3 web servers" in output
+    assert "may exist only on web-3. Start 3 web servers" in output
 
 
 def try_commands(balancer: str, tmp_path: Path, files: dict[str, bytes]) -> None:
@@ -341,7 +341,7 @@ def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
     lines = Lines()
     with Supervisor(options(tmp_path), say=lines) as cluster, dws.connect(cluster.endpoint) as client:
         before = cluster.nodes
-        with pytest.raises(Refused, match=r"a cluster runs on .* already"):
+        with pytest.raises(Refused, match=r"a cluster is already running in "):
             Supervisor(cluster.options).start()
         assert cluster.nodes == before
         assert (cluster.options.data / "cluster.json").exists()
@@ -355,7 +355,7 @@ def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
             cluster.wait_until_alive(WITHIN_S)
             assert client.get(f"/before-{name}") == b"x"
             client.put({f"/after-{name}": b"x"})
-            lines.wait_for(f"{name} (pid {pid}) was ended by SIGKILL; starting it again")
+            lines.wait_for(f"{name} (pid {pid}) was killed by SIGKILL; restarting it")
             lines.wait_for(f"{name} is back")
             assert cluster.node(name).pid != pid
             described = json.loads((tmp_path / "data/cluster.json").read_text("utf-8"))
@@ -379,7 +379,7 @@ def test_a_lost_catalog_is_refused_until_it_is_rebuilt(
             with pytest.raises(TimedOut) as told:
                 wait(refused, 0.5, starting=starting)
             # A busy machine's balancer may not answer in so short a time.
-            return None if "balancer (no answer)" in str(told.value) else told.value
+            return None if "balancer (not responding)" in str(told.value) else told.value
 
         raise eventually(names_servers)
 
@@ -401,7 +401,7 @@ def test_restart_never_leaves_it_dead_and_stopping_works_still(tmp_path: Path) -
     lines = Lines()
     with Supervisor(options(tmp_path, restart=False), say=lines) as cluster:
         cluster.kill("web-1")
-        assert "it stays down" in lines.wait_for("web-1")
+        assert "not restarting it" in lines.wait_for("web-1")
         eventually(lambda: cluster.node("web-1").pid == 0)
         cluster.kill("web-2", signal.SIGSTOP)
         assert cluster.stop(), "a node that was stopped is woken to hear that it should end"
@@ -425,11 +425,11 @@ def test_a_node_that_is_killed_before_it_is_up_is_started_again(
     with Supervisor(options(tmp_path), say=lines) as cluster, dws.connect(cluster.endpoint) as client:
         client.put({"/page": b"x"})
         assert killed == {"balancer", "web-1", "web-2"}
-        assert sum("was ended by SIGKILL; starting it again" in line for line in lines.lines) == 3
+        assert sum("was killed by SIGKILL; restarting it" in line for line in lines.lines) == 3
         described = json.loads((tmp_path / "data/cluster.json").read_text("utf-8"))
         assert described["nodes"] == [msgspec.structs.asdict(node) for node in cluster.nodes]
     killed.clear()
-    with pytest.raises(DwsError, match="balancer did not start: was ended by SIGKILL"):
+    with pytest.raises(DwsError, match="balancer did not start: was killed by SIGKILL"):
         Supervisor(options(tmp_path, restart=False)).start()
 
 
@@ -441,8 +441,8 @@ def test_a_damaged_list_of_uploaded_sites_is_no_reason_not_to_start(tmp_path: Pa
     cluster = Supervisor(options(tmp_path, data=tmp_path), say=lines)
     cluster._upload_site(tmp_path / "site")
     [line] = lines.lines
-    assert f"{tmp_path / 'site'} is not uploaded: {tmp_path / 'sites.json'}" in line
-    assert "damaged" in line and "dws put" in line and "delete the file" in line
+    assert f"{tmp_path / 'site'} was not uploaded: {tmp_path / 'sites.json'}" in line
+    assert "damaged" in line and "dws put" in line and "delete that file" in line
 
 
 def test_a_node_is_not_taken_for_the_one_before_it_that_had_its_pid(
@@ -468,18 +468,18 @@ def test_a_full_disk_does_not_keep_nodes_from_being_started_again(
 
     lines = Lines()
     with Supervisor(options(tmp_path, webservers=1, config=Config(copies=1)), say=lines) as cluster:
-        monkeypatch.setattr(supervisor, "write_whole", fail)
+        monkeypatch.setattr(supervisor, "write_atomic", fail)
         for _ in range(2):
             pid = cluster.kill("web-1")
             eventually(lambda pid=pid: cluster.node("web-1").pid not in (0, pid))
         monkeypatch.undo()
-        assert any("cluster.json is out of date" in line and "No space left" in line for line in lines.lines)
+        assert any("cannot update cluster.json" in line and "No space left" in line for line in lines.lines)
 
 
 def test_a_node_that_fails_to_start_shows_its_last_lines(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data/balancer").write_text("this is no directory")
-    with pytest.raises(DwsError, match="balancer did not start: ended with status 1") as raised:
+    with pytest.raises(DwsError, match="balancer did not start: exited with status 1") as raised:
         Supervisor(options(tmp_path)).start()
     assert "logs/balancer.log" in str(raised.value)
     assert "dws: error: " in str(raised.value)

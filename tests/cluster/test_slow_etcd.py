@@ -58,7 +58,7 @@ class ClusterFarFromEtcd(DrillCluster):
 
     def lives(self) -> int:
         """How often some balancer began to lead."""
-        return sum(self.nodes[name].log.read_text().count("leads cluster") for name in self.balancers)
+        return sum(self.nodes[name].log.read_text().count("now the leader") for name in self.balancers)
 
 
 @contextmanager

@@ -104,7 +104,7 @@ def test_a_source_that_would_block_leaves_the_page_unchanged(client: dws.Client,
 @pytest.mark.parametrize("size", [0, 5, 100, 2 * CHUNK_BYTES])
 def test_a_sized_stream_of_another_length_leaves_the_page_unchanged(client: dws.Client, size: int) -> None:
     client.put({"/kept": b"good"})
-    with pytest.raises(dws.DwsError, match="changed its size"):
+    with pytest.raises(dws.DwsError, match="changed size"):
         client.put({"/kept": SizedStream(io.BytesIO(bytes(10)), size)})
     assert client.get("/kept") == b"good"
 

@@ -113,8 +113,8 @@ def test_a_get_and_a_put_show_every_message(cluster: Make, tmp_path: Path) -> No
     code, out = trace(running, "get", "/a.txt", "--timeout", "5")
     assert code == exits.UNREACHABLE
     assert out.count("✗ ROUTER balancer") == 2
-    assert out.count("! again: the balancer did not answer in 2 s") == 2
-    assert "1 not answered when it ended (#3 locate)" in out
+    assert out.count("! retry: the balancer did not reply in 2 s") == 2
+    assert "1 still pending at the end (#3 locate)" in out
     assert "no answer from the balancer at " in out
 
 
@@ -141,7 +141,7 @@ def test_a_server_that_is_killed_in_the_middle_is_left_for_the_other(cluster: Ma
     reads = [row for row in rows if row["event"] == "sent" and row["message"] == "read"]
     lost = {row["content"]["offset"] for row in reads if row["id"] not in answered}
     # What was lost, and nothing else, is asked of the other on that account.
-    moved = [row for row in rows if row["note"].startswith(f"now of {other}: {dead} did not answer in ")]
+    moved = [row for row in rows if row["note"].startswith(f"failover to {other}: {dead} did not reply in ")]
     assert {row["content"]["offset"] for row in moved} == lost
     assert all(row["to"] == f"ROUTER {other}" for row in moved)
     assert end["moved"] >= len(moved) and end["error"] == ""

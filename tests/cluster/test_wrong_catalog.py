@@ -55,7 +55,7 @@ def test_an_empty_directory_is_another_cluster(cluster: Make) -> None:
         client.put(LATER)
     running.stop("balancer")
     running.add("balancer-empty")
-    refused(running, "balancer-empty", "cluster", "nothing is dropped", "--rebuild")
+    refused(running, "balancer-empty", "cluster", "no pages were deleted", "--rebuild")
     right_one_again(running)
 
 
@@ -76,7 +76,7 @@ def test_an_older_copy_of_the_catalog_is_behind(cluster: Make) -> None:
         )
     running.kill("balancer")
     running.add("balancer-older", data="older")
-    refused(running, "balancer-older", "old copy", f"told decision {decision}", "--rebuild")
+    refused(running, "balancer-older", "old copy", f"has seen decision {decision}", "--rebuild")
     right_one_again(running)
     # Now it lacks a start as well.
     running.stop("balancer")
@@ -138,7 +138,7 @@ def test_a_directory_or_port_in_use_is_refused(cluster: Make) -> None:
     pid = running.nodes["balancer"].pid
     assert f"in use by process {pid}" in running.start_refused("balancer-2")
     running.add("balancer-3")
-    assert f"port {running.port} on 127.0.0.1 is taken" in running.start_refused("balancer-3")
+    assert f"port {running.port} on 127.0.0.1 is already in use" in running.start_refused("balancer-3")
     running.add("web-9", data="web-1")
     pid = running.nodes["web-1"].pid
     assert f"in use by process {pid}" in running.start_refused("web-9")

@@ -72,7 +72,7 @@ def lose_etcds_data(hosts: Hosts) -> None:
     for host in hosts.values():
         host.run("systemctl kill --signal=KILL etcd; systemctl stop etcd")
         set_up_etcd(host, ETCD_INITIAL_CLUSTER_STATE="new")
-    refuses = "etcd has no log any more, and this catalog has taken in (\\d+) entries"
+    refuses = "etcd has no log any more, but this catalog has applied (\\d+) entries"
     found = {
         name: until(
             lambda host=host: re.findall(refuses, host.run("journalctl -u dws-balancer")), f"{name} refuses"

@@ -3,20 +3,20 @@
 import pytest
 
 import dws
-from dws.addresses import endpoint_fault, is_loopback, parts_of
+from dws.addresses import endpoint_error, host_port, is_loopback
 from dws.errors import ConfigError
 from dws.nodes.endpoints import endpoints_of, with_offset
 
 
 @pytest.mark.parametrize("text", ["tcp://127.0.0.1:1", "tcp://a-b.example_c:65535", "tcp://h:05600"])
 def test_endpoints(text: str) -> None:
-    assert endpoint_fault(text) is None
+    assert endpoint_error(text) is None
 
 
 def test_nodes_speak_ipv4_only() -> None:
     with pytest.raises(ConfigError, match=r"\[::1\] is an IPv6 address, but nodes support only IPv4"):
         dws.connect("tcp://[::1]:5600")
-    assert endpoint_fault("http://[::1]:8080", ("http",)) is None, "a gateway may listen on one"
+    assert endpoint_error("http://[::1]:8080", ("http",)) is None, "a gateway may listen on one"
 
 
 @pytest.mark.parametrize(
@@ -27,20 +27,20 @@ def test_nodes_speak_ipv4_only() -> None:
     ],
 )  # fmt: skip
 def test_no_endpoints(text: str) -> None:
-    assert endpoint_fault(text) == f"{text!r} is not an endpoint; expected a value such as tcp://127.0.0.1:5600"
+    assert endpoint_error(text) == f"{text!r} is not an endpoint; expected a value such as tcp://127.0.0.1:5600"
 
 
 @pytest.mark.parametrize("port", [0, 65_536, 99_999, 999_999_999])
 def test_ports_that_are_none(port: int) -> None:
     text = f"tcp://h:{port}"
-    assert endpoint_fault(text) == f"{text!r} has an invalid port: expected 1 to 65535"
+    assert endpoint_error(text) == f"{text!r} has an invalid port: expected 1 to 65535"
     with pytest.raises(ConfigError, match="expected 1 to 65535"):
         dws.connect(text)
 
 
 def test_other_schemes() -> None:
-    assert endpoint_fault("https://h:1", ("http", "https")) is None
-    assert "http://127.0.0.1" in (endpoint_fault("tcp://h:1", ("http", "https")) or "")
+    assert endpoint_error("https://h:1", ("http", "https")) is None
+    assert "http://127.0.0.1" in (endpoint_error("tcp://h:1", ("http", "https")) or "")
 
 
 def test_ports_in_a_row_end_with_the_last_port() -> None:
@@ -50,8 +50,8 @@ def test_ports_in_a_row_end_with_the_last_port() -> None:
 
 
 def test_parts() -> None:
-    assert parts_of("tcp://[::1]:5600") == ("[::1]", 5600)
-    assert parts_of("http://h:80") == ("h", 80)
+    assert host_port("tcp://[::1]:5600") == ("[::1]", 5600)
+    assert host_port("http://h:80") == ("h", 80)
 
 
 @pytest.mark.parametrize(

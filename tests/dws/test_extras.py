@@ -44,7 +44,7 @@ def test_the_largest_records_fit_a_frame_and_a_request_to_etcd() -> None:
         "t" * limits.CONTENT_TYPE_MAX, 0.5, 1, 16, limits.TIME_MAX, bytes(limits.EXTRA_MAX_BYTES),
     )  # fmt: skip
     envelope_bytes = 64 * limits.KIB
-    most = max(limits.MANIFEST_TOLD_RECORDS, limits.LIST_MAX_ENTRIES, limits.BATCH_MAX_PAGES)
+    most = max(limits.MANIFEST_REPLY_RECORDS, limits.LIST_MAX_ENTRIES, limits.BATCH_MAX_PAGES)
     assert most * len(encode(largest)) + envelope_bytes < limits.FRAME_MAX_BYTES
     rest_bytes = limits.BATCH_MAX_PAGES * len(encode(replace(largest, name="", packed_extra=b"")))
     assert limits.BATCH_METADATA_MAX_BYTES + rest_bytes + envelope_bytes < 1.5 * limits.MIB

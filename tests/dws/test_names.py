@@ -16,7 +16,7 @@ from dws.names import (
     format_version,
     is_content_type,
     make_version,
-    name_fault,
+    name_error,
     page_key,
     parse_version,
     record_hash,
@@ -45,7 +45,7 @@ U64 = 1 << 64
     ],
 )
 def test_these_are_names(name: str) -> None:
-    assert name_fault(name) is None
+    assert name_error(name) is None
     check_name(name)
 
 
@@ -74,7 +74,7 @@ def test_these_are_names(name: str) -> None:
     ],
 )
 def test_these_are_none_and_the_error_says_which_rule_they_break(name: str, rule: str) -> None:
-    assert rule in str(name_fault(name))
+    assert rule in str(name_error(name))
     with pytest.raises(BadName, match=r"page name '.*"):
         check_name(name)
 
@@ -82,7 +82,7 @@ def test_these_are_none_and_the_error_says_which_rule_they_break(name: str, rule
 @given(st.text(max_size=40))
 def test_a_name_is_legal_as_it_is_or_not_at_all(name: str) -> None:
     """Never normalised: whatever is accepted has no segment that a path would resolve."""
-    if name_fault(name) is None:
+    if name_error(name) is None:
         assert name.startswith("/") and len(name.encode()) <= NAME_MAX_BYTES
         assert all(segment not in ("", ".", "..") for segment in name[1:].split("/"))
         assert name.isprintable() or not any(ord(each) < 32 or 127 <= ord(each) < 160 for each in name)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.places import nearness, parse_place, whole_place
+from dws.places import full_place, nearness, parse_place
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_what_is_no_place_is_refused_with_the_cause(typed: str, cause: str) -> N
 
 @pytest.mark.parametrize(("said", "whole"), [("", "h7"), ("north", "north/h7"), ("north/h7", "north/h7")])
 def test_a_servers_place_ends_with_its_host(said: str, whole: str) -> None:
-    assert whole_place(said, "tcp://H7:5610") == whole
+    assert full_place(said, "tcp://H7:5610") == whole
 
 
 @pytest.mark.parametrize(("other", "parts"), [("", 0), ("s/1", 0), ("nn", 0), ("n/2", 1), ("n/1/h", 2)])

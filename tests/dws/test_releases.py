@@ -6,12 +6,12 @@ from blake3 import blake3
 
 from dws import releases
 from dws.errors import IntegrityError, Refused
-from dws.releases import File, Release, State
+from dws.releases import File, Release, SiteState
 
 
-def after(story: str, keep: int = 10, grace_s: float = 0.0, step_s: float = 1.0) -> State:
+def after(story: str, keep: int = 10, grace_s: float = 0.0, step_s: float = 1.0) -> SiteState:
     """A letter deploys those files, with ? as a preview; a number is released; < rolls back."""
-    state = State(keep=keep, grace_s=grace_s)
+    state = SiteState(keep=keep, grace_s=grace_s)
     for index, word in enumerate(story.split()):
         now = 1000 + index * step_s
         if word[0] == "<":

@@ -12,7 +12,7 @@ from dws.errors import ConfigError
 from dws.http.access import is_bearer, refusal
 from dws.http.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
 from dws.http.urls import read_by, resolved
-from dws.names import below
+from dws.names import normalize_prefix
 from dws.nodes.keys import ClusterKeys, Secret
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
@@ -55,23 +55,23 @@ ENDS = int(NOW + HOUR)
 @pytest.mark.parametrize(
     ("bad", "why"),
     [
-        (by_hand({"write": ["/"], "exp": ENDS}, "HS512"), "not signed as this cluster signs"),
-        (by_hand({"write": ["/"], "exp": ENDS}, "none"), "not signed as this cluster signs"),
-        (by_hand({"write": ["/"]}), "does not say when it ends"),
+        (by_hand({"write": ["/"], "exp": ENDS}, "HS512"), "unsupported signature algorithm"),
+        (by_hand({"write": ["/"], "exp": ENDS}, "none"), "unsupported signature algorithm"),
+        (by_hand({"write": ["/"]}), "has no expiry time"),
         (by_hand({"write": ["/"], "exp": ENDS, "nbf": int(NOW) + 1}), "not valid yet"),
-        (by_hand({"write": "/", "exp": ENDS}), "does not say what it allows"),
-        (by_hand({"write": ["/"], "exp": "never"}), "does not say what it allows"),
-        (by_hand({"write": ["/"], "exp": float("nan")}), "does not say what it allows"),
-        (by_hand({"write": ["/"], "exp": ENDS}, kid="0" * 16), "of another cluster"),
+        (by_hand({"write": "/", "exp": ENDS}), "has invalid claims"),
+        (by_hand({"write": ["/"], "exp": "never"}), "has invalid claims"),
+        (by_hand({"write": ["/"], "exp": float("nan")}), "has invalid claims"),
+        (by_hand({"write": ["/"], "exp": ENDS}, kid="0" * 16), "signed by another cluster"),
         (token(write=("/",), until=NOW), "has expired"),
-        (token(write=("/",), secret=OTHER), "of another cluster"),
-        (changed(), "was changed"),
+        (token(write=("/",), secret=OTHER), "signed by another cluster"),
+        (changed(), "has an invalid signature"),
         (token(write=("/",))[:-1], "."),
         (token(write=("/",)) + "." + "x" * TOKEN_MAX_CHARS, "longer than"),
-        ("", "is none"),
-        ("a.b.c", "is none"),
-        ("ä.ö.ü", "is none"),
-        ("." * 100, "is none"),
+        ("", "is malformed"),
+        ("a.b.c", "is malformed"),
+        ("ä.ö.ü", "is malformed"),
+        ("." * 100, "is malformed"),
     ],
 )
 def test_a_bad_token_is_refused_and_not_repeated(bad: str, why: str) -> None:
@@ -89,7 +89,7 @@ def test_a_token_lasts_as_long_as_it_says_and_its_key() -> None:
 
 
 def test_a_token_that_would_be_too_long_is_not_made() -> None:
-    with pytest.raises(ConfigError, match="over the bound"):
+    with pytest.raises(ConfigError, match=r"too long.*limit"):
         token(write=tuple(f"/{'long' * 20}-{number}/" for number in range(100)))
 
 
@@ -183,7 +183,7 @@ def test_challenges_are_those_of_rfc_6750_and_browsers_get_one_that_they_know() 
     assert challenges(True) == ['Bearer realm="dws"']
     assert challenges(False) == ['Bearer realm="dws"', 'Basic realm="dws", charset="UTF-8"']
     [bad] = challenges(True, "Bearer rubbish")
-    told = "the token is none, or not all of one"
+    told = "the token is malformed or truncated"
     assert bad == f'Bearer realm="dws", error="invalid_token", error_description="{told}"'
     assert 'error="insufficient_scope"' in challenges(True, WRITER)[0]
     assert 'error="invalid_request"' in challenges(True, WRITER, WRITER)[0]
@@ -220,10 +220,10 @@ def test_a_route_that_tells_of_a_page_is_as_private_as_the_page(path: str, names
     ],
 )
 def test_a_prefix_is_taken_as_people_write_it(text: str, prefix: str) -> None:
-    assert below(text) == prefix
+    assert normalize_prefix(text) == prefix
 
 
 @pytest.mark.parametrize("text", ["", " ", "/a/../b", "/a\nb", "/" + "a" * 2000])
 def test_a_prefix_that_no_page_can_have_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"prefix|no page"):
-        below(text)
+        normalize_prefix(text)

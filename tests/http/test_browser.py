@@ -339,7 +339,7 @@ def test_apps_are_on_the_dashboard_and_their_names_are_text(
     hostile = "<img src=x onerror=document.title='markup'>"
     with RawApp(cluster.endpoint, hostile, "/shop/", app=hostile), RawApp(cluster.endpoint, "shop", "/shop/"):
         eventually(lambda: browser.text().count(hostile) >= 2, "the app's name, and what it is")
-        eventually(lambda: "/shop/ is served by" in browser.text(), "why the other one gets no requests")
+        eventually(lambda: "/shop/ is already served by" in browser.text(), "why the other gets no requests")
         for width, scheme in itertools.product(WIDTHS, SCHEMES):
             browser.window(width, scheme)
             browser.script("document.getElementById('apps-card').scrollIntoView()")

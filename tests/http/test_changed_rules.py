@@ -9,18 +9,18 @@ import pytest
 from dws.client.download import Page
 from dws.http.site import Site
 from dws.messages import Record
-from dws.nodes.fetching import Fetching
-from dws.nodes.holding import Holding
+from dws.nodes.fetching import PageFetcher
+from dws.nodes.holding import LeaseKeeper
 
 
 def test_an_answer_by_old_rules_is_not_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     versions = {"/a": 1, "/_headers": 1}
     is_asked, may_come = asyncio.Event(), asyncio.Event()
 
-    def find(_: Holding, names: list[str]) -> list[Any]:
+    def find(_: LeaseKeeper, names: list[str]) -> list[Any]:
         return [(versions[name], 1, bytes(32), b"", [1]) if name in versions else None for name in names]
 
-    async def headers_file(_: Fetching, page: Page) -> bytes:
+    async def headers_file(_: PageFetcher, page: Page) -> bytes:
         return b"/*\n  X-Rules: v%d\n" % page.version
 
     async def body(_: Record) -> bytes:
@@ -46,6 +46,6 @@ def test_an_answer_by_old_rules_is_not_sent_again(monkeypatch: pytest.MonkeyPatc
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
         assert "v2" in str(later.mock_calls)
 
-    monkeypatch.setattr(Holding, "find", find)
-    monkeypatch.setattr(Fetching, "whole", headers_file)
+    monkeypatch.setattr(LeaseKeeper, "find", find)
+    monkeypatch.setattr(PageFetcher, "whole", headers_file)
     asyncio.run(play())

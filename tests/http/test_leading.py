@@ -52,7 +52,7 @@ def test_without_a_leader_a_question_ends_in_its_time() -> None:
     with AnyBalancer(None) as dead, pytest.raises(Unreachable, match="no answer"):
         ask(dead.endpoint, within_s=0.2)
     said = pytest.raises(
-        Unreachable, match="no balancer leads, or it gives no answer: this balancer stands by"
+        Unreachable, match="no leading balancer, or it is not responding: this balancer stands by"
     )
     with AnyBalancer(None) as dead, AnyBalancer("") as other, said:
         ask(dead.endpoint, other.endpoint, within_s=2.0)

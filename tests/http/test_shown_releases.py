@@ -14,7 +14,16 @@ from blake3 import blake3
 
 from dws.config import PROXY
 from dws.names import format_version
-from dws.releases import File, Release, State, blob_name, pack_manifest, pack_state, preview_path, state_name
+from dws.releases import (
+    File,
+    Release,
+    SiteState,
+    blob_name,
+    pack_manifest,
+    pack_state,
+    preview_path,
+    state_name,
+)
 from tests.http.real_cluster import WITHIN_S, RealCluster
 from tests.http.released_site import Build, Hosting
 
@@ -47,7 +56,7 @@ def ask(url: str, method: str = "GET", **fields: str) -> Answer:
 
 class Site:
     def __init__(self, cluster: RealCluster, prefix: str) -> None:
-        self.cluster, self.prefix, self.state = cluster, prefix, State()
+        self.cluster, self.prefix, self.state = cluster, prefix, SiteState()
 
     def put(self, pages: dict[str, bytes]) -> None:
         with self.cluster.client() as client:

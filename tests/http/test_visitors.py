@@ -3,14 +3,14 @@
 import pytest
 
 from dws.http.visitors import cookie_for, releases_for, set_cookie, visitor_of
-from dws.releases import Release, State
+from dws.releases import Release, SiteState
 
 PAGE, PART = {"accept": "text/html,*/*"}, {"referer": "http://h/"}
 
 
-def state_after(deploys: int) -> State:
+def state_after(deploys: int) -> SiteState:
     """1 is the ordinary pages, and 4 a preview. Release n is shown at 10 n."""
-    state = State(grace_s=100)
+    state = SiteState(grace_s=100)
     for number in range(1, 5):
         state = state.adding(Release(0, b"m" * (number - 1), f"secret{number}", 0))
         if number <= deploys:

@@ -7,11 +7,11 @@ import pytest
 from blake3 import blake3
 
 from dws.errors import ConfigError, DwsError, IntegrityError
-from dws.nodes.archive import Archive, End, Entry, WritableArchive, writable
+from dws.nodes.archive import Archive, BackupEntry, BackupFooter, WritableArchive, writable
 
 
-def entry(name: str, data: bytes) -> Entry:
-    return Entry(name, "1.1", len(data), blake3(data).hexdigest(), "text/plain", 0.0, 0)
+def entry(name: str, data: bytes) -> BackupEntry:
+    return BackupEntry(name, "1.1", len(data), blake3(data).hexdigest(), "text/plain", 0.0, 0)
 
 
 def back_up(archive: WritableArchive, *pages: tuple[str, bytes]) -> str:
@@ -32,7 +32,7 @@ def test_equal_bytes_are_kept_once_for_all_backups(archive: WritableArchive) -> 
     second = back_up(archive, ("/c", b"same"))
     assert archive.backups() == [first, second]
     assert [page.name for page in archive.entries(first)] == ["/a", "/b", "/empty"]
-    assert archive.end(first) == End(3, 8, False)
+    assert archive.end(first) == BackupFooter(3, 8, False)
     assert sorted(archive.digests()) == sorted(blake3(data).hexdigest() for data in (b"same", b""))
     assert archive.check(entry("/c", b"same").digest).read_bytes() == b"same"
     assert archive.check(entry("/empty", b"").digest).read_bytes() == b""

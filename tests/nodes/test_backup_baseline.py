@@ -2,15 +2,15 @@
 
 import pytest
 
-from dws.nodes.archive import Entry
+from dws.nodes.archive import BackupEntry
 from dws.nodes.backup_baseline import count_lost
 
 NOW = 1000
 STATE, BLOB, OTHER_BLOB = (f"/blog/_dws-releases/{name}" for name in ("state", "blobs/01", "blobs/02"))
 
 
-def entries(pages: dict[str, int]) -> list[Entry]:
-    return [Entry(name, "1.1", 0, "", "", 0.0, 0, expires) for name, expires in pages.items()]
+def entries(pages: dict[str, int]) -> list[BackupEntry]:
+    return [BackupEntry(name, "1.1", 0, "", "", 0.0, 0, expires) for name, expires in pages.items()]
 
 
 @pytest.mark.parametrize(

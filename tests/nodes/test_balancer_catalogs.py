@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dws.nodes.balancer_catalogs import adopt_newest, last_ran_alone, retire_other_catalogs
 from dws.stores.catalog_store import LmdbCatalogStore
-from dws.stores.interface import Entry, Position, Step
+from dws.stores.interface import LogEntry, LogStep, Position
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore
 
 
@@ -40,7 +40,7 @@ def test_the_first_ones_catalog_may_be_lost(tmp_path: Path) -> None:
 def test_whoever_follows_a_log_is_not_alone(tmp_path: Path) -> None:
     assert not last_ran_alone(tmp_path), "there is none yet"
     with closing(SharedLmdbCatalogStore(tmp_path / "balancer")) as store:
-        store.take_in([Step(Position(b"log", 1, b"digest"), Entry(b"", b"c" * 16, 1, 1, []))])
+        store.take_in([LogStep(Position(b"log", 1, b"digest"), LogEntry(b"", b"c" * 16, 1, 1, []))])
     assert not last_ran_alone(tmp_path)
     with closing(LmdbCatalogStore(tmp_path / "balancer", leaves_peers=True)):
         pass

@@ -11,7 +11,7 @@ from dws.client.operation import Directory, Send
 from dws.errors import DwsError
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Digests, Locate, Read, encode
-from dws.nodes.fetching import Fetching, RangeReader
+from dws.nodes.fetching import PageFetcher, RangeReader
 from dws.nodes.leader_search import LeaderDiscovery
 from dws.nodes.loop_runner import LoopRunner
 from tests.client.download_by_hand import LARGE, SERVERS, Library, near
@@ -55,10 +55,10 @@ class Runner(LoopRunner):
         """There is no balancer to connect to."""
 
 
-def fetching(library: Library) -> tuple[Fetching, Calls, Page]:
+def fetching(library: Library) -> tuple[PageFetcher, Calls, Page]:
     """Of a library with the page /a, which a lookup has found."""
     calls = Calls(library)
-    made = Fetching(calls.loop, Runner(calls))  # type: ignore[arg-type]
+    made = PageFetcher(calls.loop, Runner(calls))  # type: ignore[arg-type]
     answer = library.answer(Send(0, Locate(["/a"], 0), None, 1.0))
     assert answer is not None
     calls.directory.learn(answer[0])

@@ -65,7 +65,7 @@ def test_all_addresses_of_a_name_are_told_and_a_name_with_one_stays_a_name(
 
     def found(now: float) -> list[str]:
         addresses.look_up(now)
-        until(lambda: addresses.look_up(now) and not addresses.are_coming, "the look-up is over")
+        until(lambda: addresses.look_up(now) and not addresses.is_pending, "the look-up is over")
         return addresses.look_up(now)
 
     rest = ["tcp://one:5600", "tcp://none:5600"]
@@ -81,7 +81,7 @@ def test_all_addresses_of_a_name_are_told_and_a_name_with_one_stays_a_name(
 def test_addresses_are_waited_for_by_nobody() -> None:
     addresses = Addresses([PLACE])
     assert addresses.look_up(10.0) == addresses.look_up(20.0) == [PLACE]
-    assert addresses.are_coming
+    assert addresses.is_pending
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dws.errors import BadName, ConfigError
-from dws.nodes.excluded import Excluded
+from dws.nodes.excluded import IgnorePatterns
 from dws.nodes.trees import scan, scan_tree
 
 
@@ -99,7 +99,7 @@ def test_what_is_excluded(tmp_path: Path, patterns: list[str], left: list[str]) 
     )
     assert names(tmp_path, *patterns) == sorted(left)
     # A page is judged by its name as a file is that is walked to.
-    excluded = Excluded(patterns)
+    excluded = IgnorePatterns(patterns)
     assert [name for name in names(tmp_path) if not excluded.covers(name[1:])] == sorted(left)
 
 
@@ -112,7 +112,7 @@ def test_a_file_that_is_named_is_excluded_by_its_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize("pattern", ["", " ", "/", "!"])
 def test_a_pattern_that_means_nothing_is_refused(pattern: str) -> None:
     with pytest.raises(ConfigError, match="cannot exclude"):
-        Excluded(["*.bak", pattern])
+        IgnorePatterns(["*.bak", pattern])
 
 
 def test_what_must_not_be_read_is_listed_with_the_rest(

@@ -278,7 +278,7 @@ def _is_under_drop(world: World, server: ServerNode, key: tuple[str, int]) -> bo
     if not isinstance(machine, Balancer):
         return True
     known = machine.members.by_id.get(server.disk.identity.server)
-    return known is None or key in machine.catalog.pictures[known.number].disowned
+    return known is None or key in machine.catalog.inventories[known.number].disowned
 
 
 def halfway(world: World) -> None:
@@ -388,7 +388,9 @@ def torn(world: World) -> None:
     def watch() -> None:
         nonlocal alone_at
         machine = world.balancer.machine
-        if isinstance(machine, Balancer) and sum(each.takes for each in machine.members.by_id.values()) < 3:
+        if isinstance(machine, Balancer) and (
+            sum(each.accepts_writes for each in machine.members.by_id.values()) < 3
+        ):
             alone_at = world.now
 
     world.at(_TORN_S, _often, world, rng, watch)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.client.operation import Call
+from dws.client.operation import SimpleRequest
 from dws.messages import Apps, Drain
 from dws.sim.fuzz import OK, run, settle
 from dws.sim.options import Options, drawn
@@ -22,11 +22,11 @@ def test_a_drain_outlasts_the_balancer_that_was_asked_for_it(balancers: int) -> 
     world.start()
     world.run(4.0)
     client = world.clients[0]
-    client.run(Call(client.directory, world.now + 2.0, Drain("blue")), lambda call: None)
+    client.run(SimpleRequest(client.directory, world.now + 2.0, Drain("blue")), lambda call: None)
     world.run(3.0)
     world.kill(world.balancer, 3.0)
     world.run(7.0)
     settle(world)
-    told = world.balancer.front.apps.told(Apps(), world.now).apps or []
+    told = world.balancer.front.apps.routing_table(Apps(), world.now).apps or []
     assert [each.name for each in told if not each.draining] == ["green"]
     assert [app.hello.draining for app in world.apps] == [True, False, True]

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.succession import Succession
+from dws.balancer.succession import LeaderElection
 from dws.errors import ConfigError
 from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, run, settle
 from dws.sim.observer import BrokenInvariant, ClientCall, Observer
@@ -207,10 +207,10 @@ def test_a_machines_own_check_is_an_invariant_and_an_exception_a_crash() -> None
 
 
 def test_the_succession_of_balancers_checks_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(succession: Succession) -> None:
+    def fail(succession: LeaderElection) -> None:
         raise AssertionError("it leads and cannot append")
 
-    monkeypatch.setattr(Succession, "check", fail)
+    monkeypatch.setattr(LeaderElection, "check", fail)
     found = run(1, Options(balancers=3))
     assert (found.kind, found.rule) == (BROKEN, "machine") and "cannot append" in found.text
 

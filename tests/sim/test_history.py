@@ -19,32 +19,32 @@ from dws.sim.history import (
     HistoryResult,
     check,
 )
-from dws.sim.operations import BadHistory, Operation
+from dws.sim.operations import BadHistory, HistoryOp
 
 
-def get(a: float, b: float, **pages: int) -> Operation:
-    return Operation("get", "r", a, b, "ok", reads=pages)
+def get(a: float, b: float, **pages: int) -> HistoryOp:
+    return HistoryOp("get", "r", a, b, "ok", reads=pages)
 
 
-def put(a: float, b: float | None, seen: dict[str, int] | None = None, **pages: int) -> Operation:
-    return Operation("put", "w", a, b, "ok" if b is not None else "unknown", seen or {}, pages)
+def put(a: float, b: float | None, seen: dict[str, int] | None = None, **pages: int) -> HistoryOp:
+    return HistoryOp("put", "w", a, b, "ok" if b is not None else "unknown", seen or {}, pages)
 
 
-def remove(a: float, b: float | None, *names: str) -> Operation:
+def remove(a: float, b: float | None, *names: str) -> HistoryOp:
     outcome = "ok" if b is not None else "unknown"
-    return Operation("remove", "w", a, b, outcome, writes=dict.fromkeys(names, 0))
+    return HistoryOp("remove", "w", a, b, outcome, writes=dict.fromkeys(names, 0))
 
 
-def failed(a: float, b: float, **pages: int) -> Operation:
-    return Operation("put", "w", a, b, "failed", writes=pages)
+def failed(a: float, b: float, **pages: int) -> HistoryOp:
+    return HistoryOp("put", "w", a, b, "failed", writes=pages)
 
 
-def abandoned(a: float, died: float, **pages: int) -> Operation:
-    return Operation("put", "w", a, None, "unknown", writes=pages, died_s=died)
+def abandoned(a: float, died: float, **pages: int) -> HistoryOp:
+    return HistoryOp("put", "w", a, None, "unknown", writes=pages, died_s=died)
 
 
-def conflict(a: float, b: float, unlike: dict[str, int], **pages: int) -> Operation:
-    return Operation("put", "w", a, b, "failed", writes=pages, unlike=unlike)
+def conflict(a: float, b: float, unlike: dict[str, int], **pages: int) -> HistoryOp:
+    return HistoryOp("put", "w", a, b, "failed", writes=pages, unlike=unlike)
 
 
 GOOD = {
@@ -197,12 +197,12 @@ def test_a_page_that_is_too_much_work_even_alone_is_told_as_undecided() -> None:
 @pytest.mark.parametrize(
     ("operation", "told"),
     [
-        (Operation("get", "c", 1, None, "ok"), "an operation with a known outcome needs a return time"),
+        (HistoryOp("get", "c", 1, None, "ok"), "an operation with a known outcome needs a return time"),
         (get(1, 2, x=-5), "versions must not be negative"),
         (get(2, 1, x=0), "the operation returned before it was invoked"),
     ],
 )
-def test_a_history_that_cannot_be_is_refused(operation: Operation, told: str) -> None:
+def test_a_history_that_cannot_be_is_refused(operation: HistoryOp, told: str) -> None:
     with pytest.raises(BadHistory, match=told):
         check([operation])
 
@@ -210,7 +210,7 @@ def test_a_history_that_cannot_be_is_refused(operation: Operation, told: str) ->
 # -- against trying every order ---------------------------------------------------------------
 
 
-def all_orders(operations: list[Operation]) -> Iterator[list[Operation]]:
+def all_orders(operations: list[HistoryOp]) -> Iterator[list[HistoryOp]]:
     """Orders of what happened: all that was acknowledged or told, any of the rest."""
     effective = [o for o in operations if o.outcome != "failed" or o.unlike]
     sure = [o for o in effective if o.outcome != "unknown"]
@@ -220,7 +220,7 @@ def all_orders(operations: list[Operation]) -> Iterator[list[Operation]]:
         yield from (list(order) for order in permutations(happened))
 
 
-def explains(order: list[Operation]) -> bool:
+def explains(order: list[HistoryOp]) -> bool:
     pages: dict[str, int] = {}
     latest = 0.0
     for operation in order:
@@ -237,12 +237,12 @@ def explains(order: list[Operation]) -> bool:
     return True
 
 
-def is_possible(operations: list[Operation]) -> bool:
+def is_possible(operations: list[HistoryOp]) -> bool:
     return any(explains(order) for order in all_orders(operations))
 
 
 @st.composite
-def histories(draw: st.DrawFn) -> list[Operation]:
+def histories(draw: st.DrawFn) -> list[HistoryOp]:
     """Few operations on two pages, close to what can happen: they are made of an order that did, their
     times drawn around it, and then one or two answers are changed."""
     pages = {"x": 0, "y": 0}
@@ -254,18 +254,18 @@ def histories(draw: st.DrawFn) -> list[Operation]:
         kind = draw(st.sampled_from(["get", "put", "put-if", "remove", "conflict", "lost"]))
         seen = {name: pages[name] for name in names}
         if kind == "get":
-            operations.append(Operation("get", "c", begins, ends, "ok", reads=seen))
+            operations.append(HistoryOp("get", "c", begins, ends, "ok", reads=seen))
         elif kind == "conflict":
             wrong = draw(st.integers(0, number))
             unlike = {name: wrong for name in names if pages[name] != wrong}
             if unlike:
-                operations.append(Operation("put", "c", begins, ends, "failed", unlike=unlike))
+                operations.append(HistoryOp("put", "c", begins, ends, "failed", unlike=unlike))
         else:
             writes = dict.fromkeys(names, 0 if kind == "remove" else number)
             reads = seen if kind == "put-if" else {}
             known = draw(st.booleans()) or draw(st.booleans())
             end, outcome = (ends, "ok") if known and kind != "lost" else (None, "unknown")
-            operations.append(Operation("put", "c", begins, end, outcome, reads, writes))
+            operations.append(HistoryOp("put", "c", begins, end, outcome, reads, writes))
             if kind != "lost":
                 pages |= writes
     for _ in range(draw(st.integers(0, 2))):
@@ -278,7 +278,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
 
 @settings(max_examples=5 * settings().max_examples, deadline=None)
 @given(histories())
-def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
+def test_it_agrees_with_trying_every_order(operations: list[HistoryOp]) -> None:
     verdict = check(operations)
     assert not verdict.undecided
     assert bool(verdict.violations) == (not is_possible(operations))
@@ -289,7 +289,7 @@ def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
 
 def long_history(
     rng: Random, clients: int, count: int, names: list[str], together: int, conflicts: float
-) -> list[Operation]:
+) -> list[HistoryOp]:
     """What a register that is linearizable answers: each operation has its moment inside its time."""
     moments = []
     for client in range(clients):
@@ -308,18 +308,18 @@ def long_history(
         kind = rng.choices(["get", "put", "put-if", "remove", "conflict"], [10, 6, 2, 1, conflicts])[0]
         who = f"client-{client}"
         if kind == "get":
-            operations.append(Operation("get", who, begins, ends, "ok", reads=seen))
+            operations.append(HistoryOp("get", who, begins, ends, "ok", reads=seen))
         elif kind == "conflict":
             wrong = {some[0]: before.get(some[0], 10**9)}
             if wrong != {some[0]: seen[some[0]]}:
-                operations.append(Operation("put", who, begins, ends, "failed", unlike=wrong))
+                operations.append(HistoryOp("put", who, begins, ends, "failed", unlike=wrong))
         else:
             writes = dict.fromkeys(some, 0 if kind == "remove" else version)
             unknown = rng.random() < 0.02
             end, outcome = (None, "unknown") if unknown else (ends, "ok")
             reads = seen if kind == "put-if" else {}
             operations.append(
-                Operation("remove" if kind == "remove" else "put", who, begins, end, outcome, reads, writes)
+                HistoryOp("remove" if kind == "remove" else "put", who, begins, end, outcome, reads, writes)
             )
             if not unknown or rng.random() < 0.5:
                 before |= seen

@@ -398,7 +398,7 @@ def test_a_complaint_is_recorded_and_no_other_lookup() -> None:
 
 
 def test_what_a_server_reads_of_its_store_comes_from_the_recording() -> None:
-    from dws.webserver.events import Figures, Tick
+    from dws.webserver.events import ProcessMetrics, Tick
     from dws.webserver.following import Endpoints
 
     disk = PageDisk(Random(1))
@@ -409,7 +409,7 @@ def test_what_a_server_reads_of_its_store_comes_from_the_recording() -> None:
     recorder.begin(machine)
     machine.book.visit("/a", 100)  # as the data plane does
     machine.book.round(1, 1, 0.001)
-    recorder.handle(Tick(Figures(0.5)), 0.3)
+    recorder.handle(Tick(ProcessMetrics(0.5)), 0.3)
     recorder.end(STOPPED)
     player = Player(BytesIO(bytes(sink.data)).read)
     assert len(list(player)) == 1

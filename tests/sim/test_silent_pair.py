@@ -48,7 +48,7 @@ class Cluster(World):
     @property
     def resting(self) -> bool:
         assert isinstance(self.balancer.machine, Balancer)
-        return bool(self.balancer.machine.pairs.resting)
+        return bool(self.balancer.machine.partitions.blocked)
 
 
 @pytest.mark.parametrize("servers", [3, 4])
@@ -95,7 +95,7 @@ def test_two_servers_alone_store_again_when_they_can_talk() -> None:
     cluster = Cluster(2)
     cluster.cut()
     _, error = cluster.put()
-    assert "gets no answer from" in str(error)
+    assert "cannot reach" in str(error)
     cluster.heal()
     cluster.run(10.0)
     took_s, error = cluster.put()

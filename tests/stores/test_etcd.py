@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
-from dws.stores.etcd import Etcd, EtcdAddress, _Unavailable, address_of
-from dws.stores.shared_log import Delete, Has, Item, Put, Read, Transacted, Transaction, Unchanged
+from dws.stores.etcd import Etcd, EtcdAddress, _Unavailable, parse_etcd_address
+from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from tests.waiting import until
 
 #: For what is answered at once, on a machine that is slow.
@@ -28,7 +28,7 @@ PATIENT_S = 60.0
 #: Half of it is for connecting to a machine that is dead, the other half for the next one.
 DEAD_S = 6.0
 WRITE = Transaction((), (Put("a", b"1"),))
-READ = Transaction((), (Read("a"),))
+READ = Transaction((), (ReadRange("a"),))
 
 
 class Member:
@@ -139,7 +139,7 @@ def base64(text: str) -> str:
     ],
 )
 def test_where_etcd_is(text: str, address: EtcdAddress) -> None:
-    assert address_of(text) == address
+    assert parse_etcd_address(text) == address
 
 
 def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
     for file in files.values():
         Path(file).touch()
     query = "&".join(f"{name}={file}" for name, file in files.items())
-    assert address_of(f"etcds://a/p?{query}") == EtcdAddress((("a", 2379),), "p", True, **files)
+    assert parse_etcd_address(f"etcds://a/p?{query}") == EtcdAddress((("a", 2379),), "p", True, **files)
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_where_etcd_is_with_tls(tmp_path: Path) -> None:
 )
 def test_a_wrong_place_is_named(text: str, named: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        address_of(text)
+        parse_etcd_address(text)
     assert named in str(caught.value)
 
 
@@ -188,8 +188,8 @@ def test_a_transaction_as_etcd_has_it(member: Callable[..., Member], etcd: Calla
     ]}))  # fmt: skip
     transaction = Transaction(
         (Has("a", b"x"), Unchanged("b", 3)),
-        (Put("c", b"y"), Read("log/", "log0", 2), Read("d"), Delete("e", "f")),
-        (Read("a"),),
+        (Put("c", b"y"), ReadRange("log/", "log0", 2), ReadRange("d"), Delete("e", "f")),
+        (ReadRange("a"),),
     )
     answer = etcd(one).transact(transaction, PATIENT_S)
     assert answer == Transacted(True, 9, ((Item("log/1", b"one", 5),), ()))
@@ -212,8 +212,8 @@ def test_a_transaction_as_etcd_has_it(member: Callable[..., Member], etcd: Calla
 def test_only_reads_may_lag(member: Callable[..., Member], etcd: Callable[..., Etcd]) -> None:
     one = member()
     store = etcd(one)
-    store.transact(Transaction((), (Read("a"),), may_lag=True), PATIENT_S)
-    store.transact(Transaction((), (Put("a", b""), Read("a")), may_lag=True), PATIENT_S)
+    store.transact(Transaction((), (ReadRange("a"),), may_lag=True), PATIENT_S)
+    store.transact(Transaction((), (Put("a", b""), ReadRange("a")), may_lag=True), PATIENT_S)
     reads = [asked["success"][-1]["request_range"]["serializable"] for _, asked in one.asked]
     assert reads == [True, False]
 

@@ -11,7 +11,7 @@ from dws.errors import Refused, Stale
 from dws.limits import RECORD_FORMAT
 from dws.messages import Record, encode
 from dws.stores.catalog_store import LmdbCatalogStore
-from dws.stores.interface import Decision, Entry, KnownServer, Position, SharedCatalogStore, Step
+from dws.stores.interface import Decision, KnownServer, LogEntry, LogStep, Position, SharedCatalogStore
 from dws.stores.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 
 CLUSTER = b"c" * 16
@@ -24,11 +24,11 @@ def put(number: int, *names: str) -> Decision:
     return Decision(number, number.to_bytes(16, "big"), number, records, [], 600.0)
 
 
-def log_of(position: Position, *entries: tuple[int, Sequence[Decision]]) -> list[Step]:
+def log_of(position: Position, *entries: tuple[int, Sequence[Decision]]) -> list[LogStep]:
     """(epoch, decisions) of each entry, from a position on."""
     steps = []
     for epoch, decisions in entries:
-        entry = Entry(position.digest, CLUSTER, epoch, 7 * epoch, list(decisions))
+        entry = LogEntry(position.digest, CLUSTER, epoch, 7 * epoch, list(decisions))
         steps.append(next_step(position, entry, encode(entry)))
         position = steps[-1].position
     return steps
@@ -60,7 +60,7 @@ def test_entries_are_taken_in_with_their_position(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("wrong", [STEPS[2:], STEPS[:1], log_of(Position(b"other"), (1, []), (1, []))[1:]])
-def test_an_entry_that_does_not_follow_is_refused(tmp_path: Path, wrong: list[Step]) -> None:
+def test_an_entry_that_does_not_follow_is_refused(tmp_path: Path, wrong: list[LogStep]) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
     store.take_in(STEPS[:1])
     with pytest.raises(Refused, match="does not follow 1"):
@@ -76,7 +76,7 @@ def test_a_single_balancers_catalog_becomes_the_first_of_several_and_back(tmp_pa
     alone.close()
     shared = SharedLmdbCatalogStore(tmp_path)
     assert (shared.head.cluster, shared.head.epoch, names(shared)) == (cluster, 1, {"/a": 1})
-    entry = Entry(b"", cluster, 2, 9, [])
+    entry = LogEntry(b"", cluster, 2, 9, [])
     shared.take_in([next_step(Position(b"l" * 16, 1), entry, encode(entry))])
     shared.close()
     with pytest.raises(Refused, match="--peers none"):

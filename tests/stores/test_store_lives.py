@@ -380,7 +380,7 @@ DYING = dedent("""
     from pathlib import Path
     from dws.stores.store_lives import StoreLife
     life = StoreLife(Path(sys.argv[1]), None)
-    life.note_faults()
+    life.enable_fault_log()
     os.kill(os.getpid(), int(sys.argv[2]))
 """)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dws.stores.store_directory import SyncFailed
-from dws.stores.whole_files import write_whole
+from dws.stores.whole_files import write_atomic
 
 
 def test_bytes_are_synced_before_they_get_the_name_and_the_name_after(
@@ -27,14 +27,14 @@ def test_bytes_are_synced_before_they_get_the_name_and_the_name_after(
 
     note("fsync")
     note("fdatasync")
-    write_whole(path, "new")
+    write_atomic(path, "new")
     assert steps == [("told.json.new", "old"), (tmp_path.name, "new")]
     assert [each.name for each in tmp_path.iterdir()] == ["told.json"]
 
 
 def test_what_a_writer_that_was_killed_has_left_is_in_nobodys_way(tmp_path: Path) -> None:
     (tmp_path / "told.json.new").write_text("half of someth")
-    write_whole(tmp_path / "told.json", "new")
+    write_atomic(tmp_path / "told.json", "new")
     assert [(each.name, each.read_text()) for each in tmp_path.iterdir()] == [("told.json", "new")]
 
 
@@ -48,5 +48,5 @@ def test_a_file_that_could_not_be_synced_is_not_taken_for_the_new_one(
     path.write_text("old")
     monkeypatch.setattr(os, "fdatasync", fail)
     with pytest.raises(SyncFailed, match=r"told\.json"):
-        write_whole(path, "new")
+        write_atomic(path, "new")
     assert path.read_text() == "old"

@@ -18,7 +18,7 @@ from dws.effects import Answer, Effects, Log
 from dws.limits import CHUNK_BYTES, MIB, VERIFY_MAX_BYTES
 from dws.messages import Dropped, Error, Record, Verified, Verify
 from dws.names import page_key
-from dws.sim.disks import Held, PageDisk
+from dws.sim.disks import DiskPage, PageDisk
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, Part, SetAside
 from dws.webserver.effects import Inspect, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
@@ -34,12 +34,12 @@ def digests_of(data: bytes) -> bytes:
     return b"".join(blake3(data[at : at + CHUNK_BYTES]).digest() for at in range(0, len(data), CHUNK_BYTES))
 
 
-def held(name: str, size: int) -> Held:
+def held(name: str, size: int) -> DiskPage:
     data = blake3(name.encode()).digest(size) if size else b""
     digests = digests_of(data)
     list_digest = blake3(digests).digest() if digests else b""
     digest = blake3(data).digest()
-    return Held(
+    return DiskPage(
         Record(name, VERSION, b"b" * 16, size, digest, list_digest, "text/html", 1.5, 1), data, digests
     )
 

@@ -22,7 +22,7 @@ from dws.config import Config
 from dws.effects import Answer, Effects, Log
 from dws.messages import Applied, Copy, Doubt, Fetched, Hello, ServerRef, Stored
 from dws.webserver.effects import AskPeer, Inspect, Report, Write
-from dws.webserver.events import Figures, JobCame, PeerAnswered, PeerAsked, Tick
+from dws.webserver.events import JobCame, PeerAnswered, PeerAsked, ProcessMetrics, Tick
 from tests.balancer.desk import record
 from tests.transcripts import Player, body_in, check, pages_in, tell
 from tests.webserver.test_webserver import NONCE, Bench
@@ -94,7 +94,7 @@ class Story(Player, Bench):
         if isinstance(event, PeerAsked):
             self.asked_by[event.token] = self.speaker
         if isinstance(event, Tick):
-            event = Tick(Figures(write_wait_s=self.now - self.idle_at))
+            event = Tick(ProcessMetrics(write_wait_s=self.now - self.idle_at))
         super().happen(event)
 
     def note(self, effects: Effects) -> Effects:

@@ -60,12 +60,12 @@ from dws.webserver.effects import AnswerData, AskPeer, Inspect, Publish, Report,
 from dws.webserver.events import (
     BalancerUp,
     Doubted,
-    Figures,
     HttpUp,
     Inspected,
     JobCame,
     PeerAnswered,
     PeerAsked,
+    ProcessMetrics,
     ReportAnswered,
     ReportUnanswered,
     Tick,
@@ -143,7 +143,7 @@ class Bench:
         end = self.now + seconds
         while self.now < end:
             self.now = min(end, max(self.now + 0.01, self.server.wake_at()))
-            self.happen(Tick(Figures(0.5, 1.0, 2.0)))
+            self.happen(Tick(ProcessMetrics(0.5, 1.0, 2.0)))
 
     # -- the balancer --------------------------------------------------------------------
 
@@ -856,7 +856,7 @@ def test_a_damaged_page_that_somebody_met_leaves_the_server_as_a_change(bench: B
 
 def test_a_beat_tells_what_the_disk_owes(bench: Bench) -> None:
     bench.now += 1.0
-    bench.happen(Tick(Figures(0.5, 1.0, 2.0, write_wait_s=3.0, read_wait_s=4.0)))
+    bench.happen(Tick(ProcessMetrics(0.5, 1.0, 2.0, write_wait_s=3.0, read_wait_s=4.0)))
     beat = bench.beats[-1]
     assert (beat.last_write_age_s, beat.last_read_age_s) == (1.0, 2.0)
     assert (beat.write_wait_s, beat.read_wait_s) == (3.0, 4.0)

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from dws import errors
 from dws.config import Config
 from dws.nodes.client import PutResult, RemoveResult
-from dws.sim.operations import Operation
+from dws.sim.operations import HistoryOp
 from loadgen.drill import cli, readback, workload
 from loadgen.drill.bodies import HEAD_BYTES, WrongBytesError, body, number_of
 from loadgen.drill.disks import StalledDisk, damage
@@ -91,7 +91,7 @@ def load(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Workload, Any]]:
     yield Workload("tcp://127.0.0.1:1", Shape(), 1), FakeClient()
 
 
-def last(load: Workload) -> Operation:
+def last(load: Workload) -> HistoryOp:
     return load.history[-1]
 
 

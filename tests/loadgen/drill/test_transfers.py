@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dws.sim.operations import OK, UNKNOWN, Operation
+from dws.sim.operations import OK, UNKNOWN, HistoryOp
 from loadgen.drill.pair_faults import Put, is_named, judge_puts, puts_of
 from loadgen.drill.report import DrillReport, Round, round_text, to_json, to_text
 from loadgen.drill.transfers import Transfer, uneven
@@ -70,11 +70,11 @@ def test_puts_go_on_once_a_pair_is_known(puts: list[Put], first_s: float, later_
 
 def test_puts_of_the_load_are_those_of_the_time_without_the_pair() -> None:
     history = [
-        Operation("put", "a", 1.0, 2.0, OK),
-        Operation("put", "a", 5.0, 6.0, OK),
-        Operation("get", "a", 6.0, 7.0, OK),
-        Operation("put", "a", 7.0, None, UNKNOWN),
-        Operation("put", "a", 9.0, 9.5, OK),
+        HistoryOp("put", "a", 1.0, 2.0, OK),
+        HistoryOp("put", "a", 5.0, 6.0, OK),
+        HistoryOp("get", "a", 6.0, 7.0, OK),
+        HistoryOp("put", "a", 7.0, None, UNKNOWN),
+        HistoryOp("put", "a", 9.0, 9.5, OK),
     ]
     assert puts_of(history, 4.0, 9.0) == [(5.0, 6.0), (7.0, inf)]
 
