@@ -1,5 +1,4 @@
-"""ZeroMQ message patterns, each a pure state machine that knows no socket and no clock.
+"""ZeroMQ messaging patterns, each a pure state machine that uses no sockets and no clock.
 
-Start with the module of the pattern you need; each can be read alone. `zeromq/`
-runs them over real sockets.
+Each pattern's module can be read on its own. The `zeromq` package runs the patterns over real sockets.
 """

@@ -1,4 +1,4 @@
-"""python -m patterns: list the patterns, run one over real sockets, measure, draw.
+"""List, demonstrate, benchmark and diagram the messaging patterns.
 
 python -m patterns list
 python -m patterns demo heartbeat --fault

@@ -1,12 +1,4 @@
-"""Two kinds of protocol error, kept apart in every pattern.
-
-RemoteError: the peer broke the protocol. The machine that raises it is left as
-it was and stays usable; a shell counts it and goes on.
-LocalError: the caller broke the machine's contract. That is a bug in this
-program, so nothing should catch it.
-
-Both carry the machine's recent history of events, oldest first.
-"""
+"""The exceptions that all patterns raise. Each carries the state machine's recent events, oldest first."""
 
 from collections.abc import Iterable
 
@@ -20,8 +12,11 @@ class PatternError(Exception):
 
 
 class RemoteError(PatternError):
-    """The peer's fault."""
+    """The peer violated the protocol.
+
+    The state machine is unchanged and still usable, so the I/O layer should count the error and continue.
+    """
 
 
 class LocalError(PatternError):
-    """Our own fault."""
+    """The caller misused the API. This is a bug in the calling program and should not be caught."""

@@ -1,17 +1,14 @@
-"""Bounded queues by class, served so that none starves.
-
-What lives here: deficit round robin over classes of work. What must not:
-sockets, threads, what an item is.
+"""Bounded queues, one per class of work, scheduled by deficit round robin so that no class starves.
 
 Guarantees
-  - While a class has work, it gets at least its weight's share of the cost that
-    is served, whatever the others queue (deficit round robin, Shreedhar and
-    Varghese 1995: off by a few quanta and one item of the largest cost). An item
-    over the quantum is served on credit; the debt outlives an empty queue.
-  - Each class is bounded in cost; what is over it is refused at once, so a flood
-    of one class fills its own queue and nobody else's.
-  - Within a class, order is kept.
-What it cannot promise: a wait. That depends on the items in front.
+  - While a class has work, it gets at least its weighted share of the total cost served, however much the
+    other classes queue. The error is at most a few quanta plus the largest item (Shreedhar and Varghese
+    1995). An item that costs more than the quantum is served on credit, and the debt remains even if the
+    queue empties.
+  - Each class has a limit on its queued cost. Items over the limit are rejected immediately, so a flood in
+    one class fills only that class's queue.
+  - Items within a class are served in FIFO order.
+Not guaranteed: a maximum waiting time. It depends on the items ahead in the queue.
 """
 
 from collections import deque
@@ -21,8 +18,8 @@ from patterns.errors import LocalError
 
 IDLE, BACKLOGGED, REFUSING = "idle", "backlogged", "refusing"
 
-#: (state of a class, event) → state. A backlogged class may refuse an item that is too large;
-#: a refusing one is at its bound and refuses any.
+#: (class state, event) → next state. A backlogged class rejects items that are too large to fit. A refusing
+#: class has reached its limit and rejects every item.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (IDLE, "offer"): BACKLOGGED,
     (IDLE, "offer up to the bound"): REFUSING,
@@ -52,17 +49,18 @@ class _Class(Generic[Item]):
 
 
 class FairQueue(Generic[Item]):
-    """classes: name → (quantum, bound), both in the unit of cost (messages, bytes).
+    """A queue that shares capacity between classes of work by weight.
 
-    A class's share is its quantum over the sum of all quanta. A quantum far below
-    the cost of an item makes `take` go round once for each quantum in it.
+    `classes` maps each class name to (quantum, queue limit), both in units of cost such as messages or bytes.
+    A class's share is its quantum divided by the sum of all quanta. Avoid quanta far below the cost of an
+    item: `take` loops once per quantum.
     """
 
     def __init__(self, classes: dict[str, tuple[int, int]]) -> None:
         if not classes or any(quantum < 1 or bound < 1 for quantum, bound in classes.values()):
             raise LocalError("wanted: at least one class, quanta and bounds of at least 1")
         self._classes: dict[str, _Class[Item]] = {name: _Class(*sizes) for name, sizes in classes.items()}
-        # Classes with work, the one to be served next in front.
+        # The classes that have work, in the order in which they will be served.
         self._turn: deque[str] = deque()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
@@ -73,10 +71,10 @@ class FairQueue(Generic[Item]):
         return self._class(name).cost
 
     def offer(self, name: str, item: Item, cost: int = 1) -> bool:
-        """Queue an item; False, and not queued, over the class's bound.
+        """Queue an item and return True, or return False if it would exceed the limit of its class.
 
-        An item that alone is over the bound is taken by an empty class. An item of
-        no cost counts 1, or a class could hold any number of them.
+        An empty class accepts one item of any cost. A cost of 0 counts as 1, because a class could otherwise
+        hold an unlimited number of items.
         """
         each = self._class(name)
         if cost < 0:
@@ -93,7 +91,7 @@ class FairQueue(Generic[Item]):
         return True
 
     def take(self, budget: int) -> list[Item]:
-        """Items to serve now: until their cost reaches `budget`, and at least one if any waits."""
+        """Remove and return items until their total cost reaches `budget` or the queue is empty."""
         if budget < 1:
             raise LocalError(f"a budget of {budget} serves nothing", self._history)
         taken: list[Item] = []
@@ -127,7 +125,7 @@ class FairQueue(Generic[Item]):
             self._history.append(f"{name} {before} --{event}--> {each.state}")
 
     def check(self) -> None:
-        """Costs add up, states say what queues hold, and exactly the classes with work take turns."""
+        """Assert that costs and states match the queues, and that only classes with work are scheduled."""
         for each in self._classes.values():
             assert each.cost == sum(cost for _, cost in each.items)
             assert len(each.items) <= 1 or each.cost <= each.bound

@@ -1,29 +1,26 @@
-"""Heartbeats over PUB/SUB: which peers are alive, suspect or dead.
-
-What lives here: the beat's frame, and the watcher's table of peers. What must
-not: sockets, clocks, what a beat's body says.
+"""Failure detection with heartbeats over PUB/SUB: each peer is alive, suspect or dead.
 
 Guarantees
-  - A peer that beats is alive; one silent for suspect_s, or whose connection is
-    reported down, is suspect; one silent for dead_s, or down and silent for
-    down_dead_s, is dead. Each change is told once.
-  - Beats of an older incarnation, or repeated or reordered within one, never
-    bring a peer back; gaps in the sequence are counted.
-  - A watcher that was itself not running for a while accuses nobody for it: the
-    time it slept is not counted as the peers' silence.
-What it needs: `Watcher.join` for each life of a peer, before its beats count. Call it
-when the peer introduces itself, as by a request; where peers only beat, with the first
-beat of one whose `Watcher.state` is None. Beats of strangers change nothing and are
-counted in `counters["stranger"]`: if that rises, a `join` is missing.
-What it cannot promise: that a silent peer has stopped. Suspicion is a hint.
+  - A peer that sends heartbeats is alive. It becomes suspect after suspect_s of silence, or when its
+    connection is reported down. It is dead after dead_s of silence, or after down_dead_s if its connection is
+    also down. Each state change is reported once.
+  - Duplicate or reordered heartbeats, and those of an older incarnation, never revive a peer. Gaps in the
+    sequence numbers are counted.
+  - Time during which the watcher itself was paused does not count as silence of its peers.
+Not guaranteed: that a silent peer has stopped. Suspicion is only a hint.
+
+Call `Watcher.join` for each incarnation of a peer, for example when the peer registers with a request. If
+peers send only heartbeats, call it on the first heartbeat of a peer whose `Watcher.state` is None. Heartbeats
+from unknown peers are ignored and counted in `counters["stranger"]`. If that counter rises, a `join` is
+missing.
 
 Frame, big endian:
   0  u8   signature 0xD8      4  16 B realm            44 u64 sequence
   1  u8   version 1           20 16 B peer             52     body
   2  u16  0                   36 u64  incarnation
 
-Descends from the zguide's "Paranoid Pirate"; sequence numbers make PUB's silent
-drops visible, incarnations tell a restart from a hiccup.
+Based on the zguide's "Paranoid Pirate". Sequence numbers reveal messages that PUB dropped silently, and
+incarnations distinguish a restart from a short outage.
 """
 
 import struct
@@ -41,7 +38,7 @@ HEADER_BYTES: Final = HEADER.size
 ALIVE, SUSPECT, DEAD = "alive", "suspect", "dead"
 BEAT, SILENT, DOWN, UP, LOST = "beat", "silent", "down", "up", "lost"
 
-#: (state, event) → state. What is not here leaves the state as it is.
+#: (state, event) → next state. Unlisted pairs leave the state unchanged.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (ALIVE, SILENT): SUSPECT,
     (ALIVE, DOWN): SUSPECT,
@@ -55,7 +52,7 @@ _GAP_MAX: Final = 1 << 20
 
 
 class Beater(InRealm):
-    """The publishing side of one peer. realm, peer: 16 bytes each."""
+    """Builds the heartbeat frames of one peer. `realm` and `peer` are 16-byte ids."""
 
     def __init__(self, realm: bytes, peer: bytes, incarnation: int) -> None:
         self.realm = realm
@@ -72,7 +69,7 @@ class Beater(InRealm):
 
 
 def parse(frame: bytes) -> tuple[bytes, bytes, int, int, memoryview]:
-    """(realm, peer, incarnation, sequence, body); RemoteError if it is no beat."""
+    """Decode a heartbeat frame. Raise RemoteError if it is malformed."""
     if len(frame) < HEADER_BYTES:
         raise RemoteError(f"a beat of {len(frame)} bytes is too short")
     signature, version, _, realm, peer, incarnation, sequence = HEADER.unpack_from(frame)
@@ -93,15 +90,16 @@ class _Peer:
 
 
 class Watcher:
-    """The subscribing side: states of all peers.
+    """A failure detector that tracks the state of each peer from its heartbeats.
 
-    suspect_s: silence until suspect. At least two beat intervals, or one lost
-        beat accuses; smaller notices a hang sooner.
-    down_dead_s: a connection reported down for this long is dead. Longer than a
-        process restart, or every restart causes copying.
-    dead_s: silence until dead while the connection stands (a hung process).
-    asleep_s: a longer pause between two polls was the watcher's own. `wake_at`
-        asks for a poll twice in that time while there are peers.
+    Args:
+        suspect_s: Silence after which a peer is suspect. A smaller value detects hangs sooner. Use at least
+            two heartbeat intervals, or a single lost heartbeat causes suspicion.
+        down_dead_s: Time after which a disconnected peer is dead. Make it longer than a process restart, or
+            every restart triggers recovery work such as copying data.
+        dead_s: Silence after which a peer that is still connected (a hung process) is dead.
+        asleep_s: A longer gap between two polls means that the watcher itself was paused. While there are
+            peers, `wake_at` schedules two polls per such interval.
     """
 
     def __init__(self, suspect_s: float, down_dead_s: float, dead_s: float, asleep_s: float = 0.5) -> None:
@@ -112,8 +110,7 @@ class Watcher:
         self._dead_s = dead_s
         self._asleep_s = asleep_s
         self._polled = 0.0
-        # Peers in the order in which they were last heard, so that a poll looks
-        # only at the silent end and costs nothing while all beat.
+        # Ordered by last heartbeat, so `poll` inspects only silent peers and is cheap while all are healthy.
         self._peers: dict[bytes, _Peer] = {}
         self._suspects: dict[bytes, None] = {}
         self.counters: Counter[str] = Counter()
@@ -128,9 +125,9 @@ class Watcher:
         return known.heard if known else None
 
     def join(self, peer: bytes, incarnation: int, now: float) -> list[tuple[bytes, str]]:
-        """This life of a peer is watched from now on, and counts as heard now.
+        """Start watching this incarnation of a peer, count it as heard now, and return the state changes.
 
-        RemoteError if a later incarnation of it is known already.
+        Raise RemoteError if a later incarnation is already known.
         """
         known = self._peers.get(demand_id("a peer's id", peer))
         if known is not None and incarnation < known.incarnation:
@@ -147,8 +144,8 @@ class Watcher:
         return self._heard(peer, now)
 
     def beat(self, peer: bytes, incarnation: int, sequence: int, now: float) -> list[tuple[bytes, str]]:
-        """State changes that this beat causes. A stranger's or a stale beat is a counted drop:
-        a peer that `join` has not announced is a stranger."""
+        """Record a heartbeat and return the state changes. Stale heartbeats, and those from peers that were
+        not registered with `join`, are counted and dropped."""
         known = self._peers.get(peer)
         if known is None:
             self.counters["stranger"] += 1
@@ -160,13 +157,13 @@ class Watcher:
             self.counters["repeated"] += 1
             return []
         if sequence > known.sequence + 1 and known.sequence:
-            # Whatever a peer says its number is, the sum stays one that can be reported.
+            # Cap the gap, so that a bogus sequence number cannot make the counter too large to report.
             self.counters["lost-beats"] += min(sequence - known.sequence - 1, _GAP_MAX)
         known.sequence = sequence
         return self._heard(peer, now)
 
     def down(self, peer: bytes, now: float) -> list[tuple[bytes, str]]:
-        """The connection to the peer broke."""
+        """Record that the connection to the peer was lost, and return the state changes."""
         known = self._peers.get(peer)
         if known is None:
             return []
@@ -175,7 +172,7 @@ class Watcher:
         return self._step(peer, known, DOWN)
 
     def up(self, peer: bytes) -> None:
-        """The connection stands again. Not life by itself: a beat must follow."""
+        """Record that the peer has reconnected. It becomes alive only with its next heartbeat."""
         known = self._peers.get(peer)
         if known is not None:
             known.down_since = None
@@ -185,13 +182,13 @@ class Watcher:
         self._suspects.pop(peer, None)
 
     def poll(self, now: float) -> list[tuple[bytes, str]]:
-        """State changes by silence. Call it only after every queued beat was handed in."""
+        """Return the state changes caused by timeouts. Pass in all queued heartbeats before calling this."""
         if self._peers and now - self._polled > self._asleep_s:
             self._excuse(now)
         self._polled = now
         changes: list[tuple[bytes, str]] = []
         for peer, known in self._peers.items():
-            # The very sum of wake_at, so that a poll at that time finds what it was woken for.
+            # Use the same sum as wake_at, so that rounding cannot make a poll at that time miss the timeout.
             if now < known.heard + self._suspect_s:
                 break
             if known.state == ALIVE:
@@ -202,7 +199,7 @@ class Watcher:
         return changes
 
     def wake_at(self) -> float | None:
-        """When silence may next change a state, or must be looked at lest it counts as sleep."""
+        """Return when to call `poll` next: at the next timeout, or before the gap would look like a pause."""
         if not self._peers:
             return None
         times = [self._polled + self._asleep_s / 2]
@@ -217,14 +214,14 @@ class Watcher:
         silent = known.heard + self._dead_s
         if known.down_since is None:
             return silent
-        # A beat sent before the connection broke may be read after that was told.
+        # A heartbeat sent before the disconnect may be read after the disconnect was reported.
         return min(silent, max(known.heard, known.down_since) + self._down_dead_s)
 
     def _excuse(self, now: float) -> None:
         slept_s = now - self._polled
         self.counters["asleep"] += 1
         self._history.append(f"slept {slept_s:.3f} s")
-        # What came during or after the sleep has nothing to be excused.
+        # Clamp to now: events recorded during or after the pause must not move into the future.
         for known in self._peers.values():
             known.heard = min(now, known.heard + slept_s)
             if known.down_since is not None:
@@ -249,7 +246,7 @@ class Watcher:
         return [(peer, after)]
 
     def check(self) -> None:
-        """Suspects are listed, and peers stand in the order of their last beat."""
+        """Assert that the suspect index is accurate and that peers are ordered by last heartbeat."""
         assert set(self._suspects) == {p for p, k in self._peers.items() if k.state == SUSPECT}
         heard = [known.heard for known in self._peers.values()]
         assert heard == sorted(heard)

@@ -1,9 +1,9 @@
-"""Ids of 16 bytes: which realm (service, cluster, lock) a frame is for, and which peer speaks.
+"""Validation of the 16-byte ids that identify a peer or a realm (a service, cluster or lock).
 
-Frames have room for exactly so many. A shorter or longer one would be filled up or cut on its way, and what
-came under it be taken for a stranger's. So it is refused where it is given, with a LocalError.
+Frames hold exactly 16 bytes per id. An id of another length would be padded or truncated in transit, and its
+messages would appear to come from an unknown sender. Such ids are therefore rejected early, with LocalError.
 
-`hashlib.blake2b(b"any name", digest_size=16).digest()` makes an id of a name.
+To derive an id from a name, use `hashlib.blake2b(b"any name", digest_size=16).digest()`.
 """
 
 from typing import Final
@@ -14,7 +14,7 @@ ID_BYTES: Final = 16
 
 
 def demand_id(what: str, given: object) -> bytes:
-    """`given`, if it is an id; `what` it is for is told if it is none."""
+    """Return `given` if it is a 16-byte id. Otherwise raise LocalError, naming the value as `what`."""
     if isinstance(given, bytes) and len(given) == ID_BYTES:
         return given
     has = f"{given!r}, which has {len(given)}" if isinstance(given, bytes) else repr(given)
@@ -25,9 +25,9 @@ def demand_id(what: str, given: object) -> bytes:
 
 
 class InRealm:
-    """A machine whose frames name a realm, which may become known or change later.
+    """Base class for state machines whose frames carry a realm id that can be set or changed later.
 
-    The machines themselves read `_realm`, so that no frame pays for the check.
+    Subclasses read `_realm` directly, to avoid the cost of the property on every frame.
     """
 
     _realm: bytes

@@ -1,26 +1,21 @@
-"""Jobs over PUSH/PULL that are issued again until their effect is reported.
-
-What lives here: the job's frame, the dispatcher's table of jobs for one worker,
-the worker's gate. What must not: sockets, clocks, what a job does.
+"""At-least-once job delivery over PUSH/PULL: a job is reissued until it is reported as done.
 
 Guarantees
-  - A job stays with the dispatcher until `done`; lost on the way, it is issued
-    again after reissue_s, under a new number.
-  - The worker's gate lets numbers through only in rising order, and only for
-    its own epoch and incarnation: no late or repeated frame takes effect.
-  - At most window jobs are on the way; the rest wait in a bounded backlog.
-What it cannot promise: that a job runs once. A job whose report was lost runs
-again, so jobs must be safe to repeat.
-What it needs: one dispatcher for each worker as long as the epoch lasts, since
-numbers must not begin anew within it, and epochs that rise.
+  - The dispatcher keeps a job until `done` is called. A lost job is resent after reissue_s with a new number.
+  - The worker's gate accepts only increasing job numbers, and only for its own epoch and incarnation, so late
+    or duplicate frames have no effect.
+  - At most `window` jobs are in flight. The rest wait in a bounded backlog.
+Not guaranteed: exactly-once execution. A job whose report was lost runs again, so jobs must be idempotent.
+
+Epochs must increase. Keep one dispatcher per worker for a whole epoch, because job numbers must not restart
+within an epoch.
 
 Frame, big endian:
   0  u8   signature 0xD9      4  16 B realm            28 u64 target's incarnation
   1  u8   version 1           20 u64  epoch            36 u64 number
   2  u16  0                                            44     body
 
-Descends from the zguide's "ventilator, worker, sink", whose PUSH forgets what it
-sent to a worker that dies.
+Based on the zguide's "ventilator, worker, sink", which loses the jobs already pushed to a worker that dies.
 """
 
 import struct
@@ -38,7 +33,7 @@ HEADER_BYTES: Final = HEADER.size
 
 WAITING, ISSUED = "waiting", "issued"
 
-#: (state, event) → state. A job that is added waits; None: it is gone.
+#: (state, event) → next state. A new job starts as WAITING. None means that the job is removed.
 TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
     (WAITING, "issue"): ISSUED,
     (WAITING, "done"): None,
@@ -61,14 +56,14 @@ class _Job:
 
 
 class Dispatcher(Generic[Key]):
-    """Jobs for one worker.
+    """Queues jobs for one worker and reissues them until they are reported as done.
 
-    realm: 16 bytes, the same as the worker's gate has.
-    window: jobs on the way at once. More hides the round trip, fewer leave less
-        to do twice after a loss.
-    backlog_max: jobs in all; one more is a LocalError.
-    reissue_s: how long a report may take before the job is issued again. Longer
-        than a job's usual duration, or work is done twice.
+    Args:
+        realm: A 16-byte id that must match the realm of the worker's gate.
+        window: Maximum jobs in flight. More hides latency; fewer means less repeated work after a loss.
+        backlog_max: Maximum number of jobs, waiting or in flight. Adding more raises LocalError.
+        reissue_s: Time to wait for a report before reissuing a job. Make it longer than a typical job, or
+            work is done twice.
     """
 
     def __init__(self, realm: bytes, epoch: int, window: int, backlog_max: int, reissue_s: float) -> None:
@@ -82,9 +77,9 @@ class Dispatcher(Generic[Key]):
         self._incarnation: int | None = None
         self._number = 0
         self._waiting: dict[Key, _Job] = {}
-        # In the order of issue, which is the order in which they become overdue.
+        # Ordered by issue time, which is also the order in which jobs become overdue.
         self._issued: dict[Key, _Job] = {}
-        # A job's state is the table it is in.
+        # A job's state is given by the dict that contains it.
         self._by_state = {WAITING: self._waiting, ISSUED: self._issued}
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
@@ -99,7 +94,7 @@ class Dispatcher(Generic[Key]):
         return len(self) < self._backlog_max
 
     def add(self, key: Key, body: bytes) -> None:
-        """Take a job in; a key that is in already is one job."""
+        """Queue a job, unless a job with the same key is already waiting or in flight."""
         if key in self:
             return
         if not self.has_room():
@@ -107,14 +102,14 @@ class Dispatcher(Generic[Key]):
         self._waiting[key] = _Job(body)
 
     def done(self, key: Key) -> bool:
-        """The job's effect was reported (or it is no longer wanted). False if it was not known."""
+        """Remove a job that has completed or is no longer needed. Return False if the key is unknown."""
         if key not in self:
             return False
         self._step(key, "done")
         return True
 
     def worker(self, incarnation: int | None) -> None:
-        """The worker is this incarnation now (None: gone); what was on the way is issued again."""
+        """Set the worker's incarnation, or None if it is gone. On a change, requeue the jobs in flight."""
         if incarnation == self._incarnation:
             return
         self._incarnation = incarnation
@@ -126,7 +121,7 @@ class Dispatcher(Generic[Key]):
         self._history.append(f"worker is {incarnation}")
 
     def poll(self, now: float) -> list[bytes]:
-        """Frames to push now."""
+        """Return the job frames to send now, including reissues of overdue jobs."""
         if self._incarnation is None:
             return []
         self._take_back_overdue(now)
@@ -140,7 +135,7 @@ class Dispatcher(Generic[Key]):
         return frames
 
     def wake_at(self) -> float | None:
-        """When an issued job becomes overdue."""
+        """Return when the next in-flight job becomes overdue, or None if no job is in flight."""
         for job in self._issued.values():
             return job.overdue_at
         return None
@@ -170,7 +165,7 @@ class Dispatcher(Generic[Key]):
         return header + body
 
     def check(self) -> None:
-        """A job is in one state; bounds hold; overdue times rise."""
+        """Assert that each job has one state, that limits hold, and that in-flight jobs are ordered."""
         assert not self._waiting.keys() & self._issued.keys()
         assert len(self._issued) <= self._window
         assert len(self) <= self._backlog_max
@@ -179,9 +174,9 @@ class Dispatcher(Generic[Key]):
 
 
 class Gate(InRealm):
-    """The worker's side: lets through what is meant for it, once.
+    """A worker-side filter that accepts each job frame addressed to this worker at most once.
 
-    All that it knows is its epoch and the highest number let through, so it has no table of transitions.
+    Its only state is the epoch and the highest accepted job number, so it has no transition table.
     """
 
     def __init__(self, realm: bytes, incarnation: int) -> None:
@@ -193,7 +188,7 @@ class Gate(InRealm):
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def welcome(self, realm: bytes, epoch: int) -> None:
-        """Jobs of this epoch only are let through from now on; in a new one numbers begin anew."""
+        """Accept only jobs of this realm and epoch from now on. Job numbers restart in a new epoch."""
         self.realm = realm
         if epoch != self._epoch:
             self._epoch = epoch
@@ -201,9 +196,9 @@ class Gate(InRealm):
             self._history.append(f"epoch {epoch}")
 
     def accept(self, frame: bytes) -> memoryview | None:
-        """The job's body, or None (counted) if it is not for this life of this worker.
+        """Return the job's body. Raise RemoteError if the frame is malformed.
 
-        Raises RemoteError if the frame is no job.
+        Return None for a late or duplicate frame, or one for another realm, epoch or incarnation.
         """
         if len(frame) < HEADER_BYTES:
             raise RemoteError(f"a job of {len(frame)} bytes is too short", self._history)

@@ -1,22 +1,19 @@
-"""How much may be under way on a line, in pieces of what size, and when its other end is silent.
-
-What lives here: the window of one way of one connection, its shares for concurrent transfers, and how
-long an answer is waited for. What must not: sockets, clocks, what is moved.
+"""Congestion control for one network link: the send window, the request size and the response timeout.
 
 Guarantees
-  - What is under way follows the line: from START_BYTES, in a few round trips, to as much as keeps it full
-    with QUEUE_S of waiting, whatever its rate and its distance.
-  - Pieces are an eighth of that at the most. So even a slow line brings several a second, each of which tells
-    that the other end is there, and small questions never wait behind megabytes.
-  - A small transfer beside a large one gets its turn: each has an equal share if it wants it, and
-    always one piece.
-  - A peer that sends is not silent. What was asked for is lost when nothing has come for `patience_s`,
-    or when something has that was asked for long after it.
-What it cannot promise: a fair share of a line that other programs use, too. That is TCP's business.
+  - The window adapts to the link's bandwidth and latency. It starts at START_BYTES, and within a few round
+    trips it keeps the link full with about QUEUE_S of queueing delay.
+  - A piece (the data of one request) is at most an eighth of the window. Even a slow link therefore delivers
+    several pieces per second, each showing that the peer is alive, and small requests never wait behind
+    megabytes.
+  - Concurrent transfers can each claim an equal share of the window, and always at least one piece.
+  - A peer that keeps sending does not time out. A request counts as lost when nothing has arrived for
+    `patience_s`, or when a much later request has already been answered.
+Not guaranteed: fairness towards other programs on the same link. That is left to TCP.
 
-The rule is that of delay-based congestion control (Vegas, LEDBAT), with one difference: if answers come as
-late with less under way, the line is taken to be as long as that. So one that has become longer is learned,
-and a transfer that shares it with greedy others is not starved.
+The algorithm is delay-based, like TCP Vegas and LEDBAT, with one difference: if shrinking the window does not
+reduce the delay, that delay becomes the new base latency. This adapts to a link whose latency has increased,
+and prevents starvation by more aggressive flows.
 """
 
 from math import inf
@@ -28,73 +25,77 @@ MIB: Final = 1024 * KIB
 START_BYTES: Final = 64 * KIB
 PIECE_MIN_BYTES: Final = 8 * KIB
 PIECE_MAX_BYTES: Final = MIB
-#: Under way on a near line at the most: more would only wait in memory.
+#: Maximum window on a low-latency link; more would only queue in memory. Further requests wait.
 NEAR_BYTES: Final = 8 * MIB
-#: … and on one that is 0.1 s long or more: 100 MB/s have so much on the way in 0.3 s.
+#: Maximum window at a latency of 0.1 s or more. At 100 MB/s, this much is sent in 0.3 s.
 FAR_BYTES: Final = 32 * MIB
 _FAR_S: Final = 0.1
-#: What is under way beyond what the line itself holds, as a time: so long do questions wait behind it.
+#: Target queueing delay on top of the link's latency: how long a small request waits behind bulk data.
 QUEUE_S: Final = 0.2
-#: No line is longer; what takes longer waits in a queue.
+#: Upper limit for the base latency. Any delay beyond it is treated as queueing.
 _LONGEST_S: Final = 0.7
-#: Until the line is full the window grows in each round trip to this share of what the line seems to take, by
-#: how closely answers follow one another; but between these bounds.
+#: During slow start, each round trip grows the window to this fraction of the link's capacity, estimated from
+#: the spacing of responses. The growth factor is clamped between the next two values.
 _FIRST_SHARE: Final = 0.5
 _FIRST_LEAST: Final = 2.0
 _FIRST_MOST: Final = 32.0
-#: An answer this much later than the quickest one does not tell of a queue.
+#: A response within this factor and margin of the fastest one does not indicate queueing.
 _JITTER: Final = 1.25
 _JITTER_S: Final = 0.005
 
-#: The window is cut to this share at the least. If it was cut to less than _LESS, and not so far, what is
-#: under way should be right: where it still is not, _TIMES_LESS times in a row, the line is longer than it
-#: was.
+#: One adjustment shrinks the window to no less than _SHRINK_MIN of its size. A cut by a factor between
+#: _SHRINK_MIN and _SHRINK_CLEAR should remove our own queueing. If more than _SHRINKS_MAX such cuts are
+#: needed in a row, the link's latency must have increased.
 _LEAST: Final = 0.25
 _LESS: Final = 0.8
 _TIMES_LESS: Final = 2
 
-#: How long the first answer is waited for: a connection to a far host takes four round trips.
+#: Timeout for the first response. Connecting to a distant host takes four round trips.
 FIRST_PATIENCE_S: Final = 2.0
+#: Lower limit for the timeout after the first response. It applies to peers that respond quickly.
 PATIENCE_MIN_S: Final = 1.0
-#: With those four round trips to the next holder, 300 ms away, it is under 5 s until bytes come again.
+#: Upper limit for the timeout. Data flows again within 5 s, even if the next source is 300 ms away.
 PATIENCE_MAX_S: Final = 3.5
-#: What somebody else was asked for meanwhile is taken all the same if it comes within this time.
+#: A response that arrives within this time is still used, even if the request was retried elsewhere.
 LATE_S: Final = 10.0
-#: What was asked for so long before something that has come is lost, with a connection that broke.
+#: A request is considered lost to a broken connection once a request sent this much later has been answered.
 _OVERTAKEN_S: Final = 1.0
 
 
 class Line:
-    """One way of one connection. patience_min_s: more, where answers are also late for other reasons."""
+    """The congestion window and timeout for one direction of a connection.
+
+    Raise `patience_min_s`, the minimum timeout, if responses can be slow for reasons other than the network.
+    """
 
     def __init__(self, patience_min_s: float = PATIENCE_MIN_S) -> None:
         self.window_bytes = START_BYTES
         self.in_flight_bytes = 0
         self.patience_s = FIRST_PATIENCE_S
-        """How long nothing may come until the other end is silent."""
+        """The current timeout: the peer is unresponsive if nothing arrives for this long."""
         self.users = 0
-        """Shares with something under way."""
+        """The number of transfers with requests in flight."""
         self.wanting: set[Share] = set()
-        """Those that found no room for more."""
+        """The transfers that are waiting for space in the window."""
         self._patience_min_s = patience_min_s
-        self._least_s = inf  # the quickest answer: how long the line is, and a piece
+        self._least_s = inf  # fastest response seen: the link's latency plus the time for one piece
         self._heard_at = -inf
-        self._newest_at = -inf  # when that was asked for which has come, of all the last
+        self._newest_at = -inf  # send time of the newest request that has been answered
         self._is_full = False
         self._times_less = 0
-        """How often in a row the window was cut to what should have had answers come in time."""
-        # Since the window was changed last: what has come of that which was asked for after it, and how long
-        # it took, all answers together; and the most that was under way.
+        """The number of consecutive window cuts that should have removed the queueing delay."""
+        # Statistics since the last window adjustment: the bytes, total latency and count of responses to
+        # requests sent after it, and the peak bytes in flight.
         self._changed_at = -inf
         self._since_bytes = 0
         self._since_s = 0.0
         self._since_answers = 0
         self._since_most_bytes = 0
-        self._since_first = 0, 0.0  # the first answer: its bytes, and when it came
+        self._since_first = 0, 0.0  # size and arrival time of the first response
 
     @property
     def piece_bytes(self) -> int:
-        """What one request should move at the most: a power of two."""
+        """The maximum number of bytes to transfer in one request, always a power of two."""
         eighth = self.window_bytes // 8
         if eighth >= PIECE_MAX_BYTES:
             return PIECE_MAX_BYTES
@@ -102,7 +103,7 @@ class Line:
 
     @property
     def far_bytes(self) -> int:
-        """What of the window is there since the line is long."""
+        """The part of the window that covers the link's latency, as opposed to queueing."""
         if self._least_s == inf:
             return 0
         least_s = min(self._least_s, _LONGEST_S)
@@ -113,7 +114,7 @@ class Line:
         self._since_most_bytes = max(self._since_most_bytes, self.in_flight_bytes)
 
     def came(self, size_bytes: int, asked_at: float, now: float) -> None:
-        """What was asked for is here."""
+        """Record the response to a request sent at `asked_at`, and update the window and the timeout."""
         took_s = now - asked_at
         self.in_flight_bytes -= size_bytes
         self._heard_at = now
@@ -130,31 +131,30 @@ class Line:
                 self._adapt(took_s, now)
 
     def lost(self, size_bytes: int) -> None:
-        """What was asked for will not come, or is not waited for."""
+        """Release the window space of a request that was lost or abandoned."""
         self.in_flight_bytes -= size_bytes
 
     def reset(self) -> None:
-        """The other end was silent, and was left: should it be there again, the line may be another."""
+        """Reset the link estimates after a timeout, because the network path may differ next time."""
         self.window_bytes = START_BYTES
         self.patience_s = FIRST_PATIENCE_S
         self._least_s = inf
         self._is_full = False
 
     def silent_at(self, asked_at: float) -> float:
-        """Until when what was asked for then may still come."""
+        """Return the time at which a request sent at `asked_at` times out."""
         if self._newest_at > asked_at + _OVERTAKEN_S:
             return -inf
         return max(self._heard_at, asked_at) + self.patience_s
 
     def _adapt(self, last_s: float, now: float) -> None:
-        """Half of the window has come since it was changed: look how long that took, and whether it was
-        used."""
+        """Adjust the window from the latency and utilization seen since the last adjustment."""
         took_s = self._since_s / self._since_answers
         is_used = 2 * self._since_most_bytes >= self.window_bytes
         change = (min(self._least_s, _LONGEST_S) + QUEUE_S) / max(took_s, 1e-6)
         self._times_less = self._times_less + 1 if _LEAST < change < _LESS else 0
         if self._times_less > _TIMES_LESS or (change < 1.0 and self.window_bytes <= 2 * PIECE_MIN_BYTES):
-            # It is no queue of ours that has answers come late: the line is as long as that.
+            # The delay is not caused by our own queueing, so use it as the new base latency.
             self._least_s = took_s
             self._times_less = 0
             self._is_full = False
@@ -182,7 +182,7 @@ class Line:
 
 
 class Share:
-    """What one transfer has under way on a line. After `end` what still comes counts for nothing."""
+    """One transfer's share of a link's congestion window. Responses that arrive after `end` are ignored."""
 
     __slots__ = ("_requests", "in_flight_bytes", "line")
 
@@ -193,17 +193,20 @@ class Share:
 
     @property
     def is_wanting(self) -> bool:
-        """Whether it found no room, and should look again when something has come for others."""
+        """True if this transfer found the window full and should retry when another one gets a response."""
         return self in self.line.wanting
 
     @property
     def is_rich(self) -> bool:
-        """Whether it has as much under way as each may have if all want more."""
+        """True if this transfer has at least its equal share of the window in flight."""
         return self.in_flight_bytes * self.line.users >= self.line.window_bytes
 
     def room(self) -> int:
-        """How many bytes may be asked for now, if any are wanted. A share with nothing under way may
-        always ask for one piece; one that is rich leaves the rest to those that are not."""
+        """Return how many bytes this transfer may request now. Call it only if there is data to request.
+
+        A transfer with nothing in flight may always request one piece. A transfer that already has its equal
+        share yields to waiting transfers that have less.
+        """
         line = self.line
         left = line.window_bytes - line.in_flight_bytes
         if not self._requests:
@@ -214,7 +217,7 @@ class Share:
         return 0
 
     def ask(self, size_bytes: int) -> None:
-        """A request goes out that moves so much."""
+        """Record that a request for `size_bytes` was sent."""
         self.line.wanting.discard(self)
         if not self._requests:
             self.line.users += 1
@@ -223,13 +226,13 @@ class Share:
         self.line.ask(size_bytes)
 
     def came(self, size_bytes: int, asked_at: float, now: float) -> None:
-        """It was answered."""
+        """Record the response to a request sent at `asked_at`."""
         if self._requests:
             self._less(size_bytes)
             self.line.came(size_bytes, asked_at, now)
 
     def end(self) -> None:
-        """Nothing that is under way is waited for any more."""
+        """Abandon this transfer's requests in flight and release their window space."""
         self.line.wanting.discard(self)
         if self._requests:
             self.line.lost(self.in_flight_bytes)

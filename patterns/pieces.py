@@ -1,11 +1,8 @@
-"""The chunks of a transfer, asked for in pieces as large and as many as the line takes.
-
-What lives here: which piece is asked for next, and the chunks that have come in part. What must not: sockets,
-which source to ask, whether the bytes are right.
+"""Splits a transfer's chunks into pieces sized for the network link, and reassembles the chunks.
 
 Guarantees
-  - Nothing is asked for twice, unless it was said to be lost; and what comes late all the same is taken.
-  - A chunk that comes in one piece is handed on as it came: nobody copies it.
+  - No range is requested twice unless it was reported lost. A lost piece that arrives late is still used.
+  - A chunk that arrives in a single piece is passed on without being copied.
 """
 
 from collections import deque
@@ -17,28 +14,31 @@ Chunk = bytes | memoryview
 
 
 class _Partial:
-    """A chunk of which something is missing; it is looked at in grains of PIECE_MIN_BYTES."""
+    """An incomplete chunk. Missing data is tracked in blocks of PIECE_MIN_BYTES."""
 
     __slots__ = ("data", "length", "missing", "sources")
 
     def __init__(self, length: int) -> None:
         self.length = length
         self.data = bytearray()
-        self.missing = (1 << -(-length // PIECE_MIN_BYTES)) - 1  # a bit for each grain
+        self.missing = (1 << -(-length // PIECE_MIN_BYTES)) - 1  # one bit per missing block
         self.sources: set[int] = set()
 
 
 class Pieces:
-    """transfer: its chunks are multiples of PIECE_MIN_BYTES long, but for the last."""
+    """Chooses the next pieces to request for a transfer, and reassembles its chunks.
+
+    The transfer's chunk size must be a multiple of PIECE_MIN_BYTES.
+    """
 
     def __init__(self, transfer: Transfer) -> None:
         self.transfer = transfer
         self._partials: dict[int, _Partial] = {}
-        self._wanted: deque[tuple[int, int]] = deque()  # (offset, length), within one chunk each
+        self._wanted: deque[tuple[int, int]] = deque()  # (offset, length); no range spans two chunks
         self._asked: dict[int, int] = {}
 
     def ask(self, share: Share) -> list[tuple[int, int]]:
-        """(offset, length) of pieces to ask for now. They count as under way on the share."""
+        """Return the (offset, length) pieces to request now, and count them as in flight on `share`."""
         asked = []
         while (piece := self._next(share)) is not None:
             self._asked[piece[0]] = piece[1]
@@ -48,7 +48,7 @@ class Pieces:
 
     @property
     def is_asked(self) -> bool:
-        """Whether all has been asked for, and nothing of it is lost."""
+        """True if every piece has been requested and none needs to be requested again."""
         return not self._wanted and self.transfer.is_asked
 
     def _next(self, share: Share) -> tuple[int, int] | None:
@@ -67,13 +67,13 @@ class Pieces:
                 self._wanted.appendleft((offset + piece_bytes, length - piece_bytes))
             chunk = self._chunk_of(offset)
             partial = self._partials.get(chunk)
-            # What was lost may have come late.
+            # Skip a range that was reported lost but has arrived since.
             if partial is not None and partial.missing & _grains(offset - chunk, piece_bytes):
                 return offset, piece_bytes
 
     def came(self, offset: int, data: Chunk, source: int = 0) -> tuple[int, Chunk, set[int]] | None:
-        """A piece is here. If its chunk is whole now: where that begins, its bytes, and whose they are."""
-        # One that comes late may be shorter than what has been asked for there since.
+        """Store a received piece. If it completes a chunk, return the chunk's (offset, data, sources)."""
+        # A late piece may be shorter than a newer request for the same offset.
         if len(data) >= self._asked.get(offset, 0):
             self._asked.pop(offset, None)
         chunk = self._chunk_of(offset)
@@ -95,7 +95,7 @@ class Pieces:
         return chunk, memoryview(partial.data), partial.sources
 
     def lost(self) -> None:
-        """The source is asked no more: all that is under way is to be asked for again, first."""
+        """Mark all pieces in flight as lost, so that they are requested again before any new piece."""
         self._wanted.extendleft(sorted(self._asked.items(), reverse=True))
         self._asked.clear()
 
@@ -103,7 +103,7 @@ class Pieces:
         return offset - offset % self.transfer.chunk_bytes
 
     def check(self) -> None:
-        """Chunks that are not whole are on the way; what is missing of them is wanted or asked for."""
+        """Assert that incomplete chunks are in flight and all their missing data is queued or requested."""
         self.transfer.check()
         assert len(self._partials) <= self.transfer.outstanding
         spans = [*self._wanted, *self._asked.items()]
@@ -116,5 +116,5 @@ class Pieces:
 
 
 def _grains(begin: int, length: int) -> int:
-    """The bits of the grains that these bytes of a chunk fill."""
+    """Return the bit mask of the blocks that this byte range covers within a chunk."""
     return (1 << -(-(begin + length) // PIECE_MIN_BYTES)) - (1 << begin // PIECE_MIN_BYTES)

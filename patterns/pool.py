@@ -1,27 +1,23 @@
-"""Requests go to the least loaded of several workers, and answers stream: one try once an answer has begun.
-
-What lives here: which worker has what, what waits, and which workers are silent. What
-must not: sockets, clocks, what a request is.
+"""Least-loaded routing of requests to workers, with retries until a streamed response has begun.
 
 Guarantees
-  - A request that is submitted ends once: by `Fail`, or by the caller's `ended`.
-  - It is at one worker at a time, and after `began` never at another. Before that it
-    is tried elsewhere if its worker refuses it or is lost, up to tries_max.
-  - A worker has at most `room` requests of this pool. The next one goes to the least
-    loaded, and to equally loaded ones in turn.
-  - At most waiting_max requests wait, first come first served, beside those that
-    come back from a worker, which go to the front. None is sent after its deadline.
-  - A worker that has requests and is silent is asked for a sign of life, and lost if it
-    gives none. One that works for long and answers is left alone, and a pool that was
-    itself not running for a while accuses nobody.
-What it cannot promise: that a request is executed once. A worker may be lost before
-it could say that it began, or hang, wake, and begin what another has by now. Before
-it begins what must not be repeated, it has to ask whether the request is still its own.
-What it needs: a caller that drops what other workers say of a request than the one
-that `worker_of` names.
+  - Each submitted request ends exactly once: with a `Fail` effect, or when the caller calls `ended`.
+  - A request is assigned to one worker at a time. If that worker rejects it or is lost, it is retried
+    elsewhere, up to tries_max times. It is never retried after `began`.
+  - A worker gets at most `room` concurrent requests from this pool. Each request goes to the least loaded
+    worker, round robin among equals.
+  - At most waiting_max new requests wait, in FIFO order. Retried requests go to the front of the queue and
+    may exceed that limit. No request is sent after its deadline.
+  - A silent worker that has requests is probed, and is marked lost if it does not respond. A slow worker that
+    responds to probes is kept. A pause of the pool's own process does not count against workers.
+Not guaranteed: exactly-once execution. A worker may be lost before it can report that it has begun, or it may
+hang and later start a request that has been reassigned. Before doing anything that must not be repeated, a
+worker has to confirm that it still owns the request.
 
-Descends from the zguide's "Load Balancing Broker", whose workers ask for one request
-at a time, and keep it when they die.
+The caller must drop messages about a request unless they come from the worker that `worker_of` returns.
+
+Based on the zguide's "Load Balancing Broker", whose workers take one request at a time and lose it on a
+crash.
 """
 
 import heapq
@@ -34,7 +30,7 @@ from patterns.errors import LocalError
 
 WAITING, SENT, BEGUN = "waiting", "sent", "begun"
 
-#: (state of a request, event) → state; None: it has ended.
+#: (request state, event) → next state. None means that the request has ended.
 TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
     (WAITING, "send"): SENT,
     (WAITING, "deadline"): None,
@@ -51,7 +47,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
 
 ALIVE, ASKED, LOST = "alive", "asked", "lost"
 
-#: (state of a worker, event) → state.
+#: (worker state, event) → next state.
 WORKER_TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (ALIVE, "silent"): ASKED,
     (ASKED, "heard"): ALIVE,
@@ -59,15 +55,15 @@ WORKER_TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (LOST, "heard"): ALIVE,
 }
 
-#: Reasons of a `Fail`, beside LOST: too many wait; no worker had room before the deadline.
+#: Reasons for a `Fail` besides LOST: the queue is full, or no worker had capacity before the deadline.
 FULL, LATE = "full", "late"
 
-#: How often a lost worker is asked whether it is back.
+#: Interval between probes of a lost worker.
 _LOST_PROBE_S: Final = 1.0
-#: A worker that refused a request is offered the next one after this, unless one of ours ends there before.
+#: Backoff after a worker rejects a request. It ends early if one of our requests completes on that worker.
 _REFUSED_S: Final = 0.1
 _HISTORY: Final = 32
-#: Deadlines of requests that wait no longer are kept until they outnumber the others by this.
+#: The deadline heap is rebuilt when its stale entries outnumber the live ones by this many.
 _STALE_MAX: Final = 64
 
 Request = TypeVar("Request", bound=Hashable)
@@ -75,20 +71,21 @@ Worker = TypeVar("Worker", bound=Hashable)
 
 
 class Send(NamedTuple, Generic[Request, Worker]):
-    """Give this request to that worker."""
+    """An effect that tells the caller to send the request to the worker."""
 
     request: Request
     worker: Worker
 
 
 class Probe(NamedTuple, Generic[Worker]):
-    """Ask this worker for a sign of life."""
+    """An effect that tells the caller to send a liveness probe to the worker."""
 
     worker: Worker
 
 
 class Fail(NamedTuple, Generic[Request]):
-    """The request has ended without an answer, or with a part of one: FULL, LATE or LOST."""
+    """An effect reporting that a request ended without a complete response. `reason` is FULL, LATE or LOST.
+    """
 
     request: Request
     reason: str
@@ -107,13 +104,13 @@ class _Worker(Generic[Worker]):
         self.name = name
         self.state = ALIVE
         self.room = 0
-        # What it may have at the moment: its room; less after a refusal; nothing if it drains or is lost.
+        # The current concurrency limit: normally `room`, lower after a rejection, 0 if draining or lost.
         self.limit = 0
         self.drains = False
         self.own = 0
         self.others = 0
         self.load = 0.0
-        # Or when it got its first request, if that was later: silence without work is none.
+        # Time of the last message, or of the last change from idle to busy. Idle workers may be silent.
         self.heard = now
         self.probe_at = self.lost_at = self.again_at = now
 
@@ -134,14 +131,17 @@ class _Request(Generic[Request, Worker]):
 
 
 class Pool(Generic[Request, Worker]):
-    """waiting_max: requests that wait for a worker with room; one more fails as FULL.
-    probe_after_s: silence of a worker with requests until it is asked for a sign of life, and asked again.
-    lost_after_s: silence after it was first asked until it is lost. Longer than the longest time for
-        which a healthy worker does not read what comes.
-    tries_max: workers that refuse a request, or are lost with it, until it fails: one that kills them must
-        not kill them all. A worker that refuses it again counts once.
+    """Assigns requests to the least loaded worker, and retries them when a worker fails.
 
-    Call `tick` after every message that waits was handed in: one of them may be the sign of life.
+    Pass in all queued messages before calling `tick`, because one of them may show that a worker is alive.
+
+    Args:
+        waiting_max: Maximum number of queued requests. Further requests fail with reason FULL.
+        probe_after_s: Silence after which a busy worker is probed, and the interval between probes.
+        lost_after_s: Silence after the first probe until the worker is marked lost. Make it longer than the
+            longest time for which a healthy worker may not read its socket.
+        tries_max: A request fails after this many workers have rejected it or were lost with it, so that a
+            request that crashes workers cannot crash them all. Repeated rejections by one worker count once.
     """
 
     def __init__(
@@ -158,21 +158,21 @@ class Pool(Generic[Request, Worker]):
         self._lost_after_s = lost_after_s
         self._tries_max = tries_max
         self._workers: dict[Worker, _Worker[Worker]] = {}
-        # The one that got a request last stands last: the first of equally loaded ones has its turn. Not the
-        # dict, which would be made anew every few requests if it were kept in this order.
+        # Workers, least recently used first, for round robin among equal loads. This is a separate list
+        # because reordering the dict would make Python rebuild it every few requests.
         self._turns: list[_Worker[Worker]] = []
         self._requests: dict[Request, _Request[Request, Worker]] = {}
         self._waiting: OrderedDict[Request, _Request[Request, Worker]] = OrderedDict()
-        # (deadline, a number that no two share, request) of those that wait, and of some that did.
+        # A heap of (deadline, unique tie-breaker, request). It may contain requests that no longer wait.
         self._deadlines: list[tuple[float, int, _Request[Request, Worker]]] = []
         self._number = 0
-        # When workers must be looked at next.
+        # The time of the next worker health check.
         self._look_at = inf
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def __len__(self) -> int:
-        """Requests that have not ended."""
+        """Return the number of requests that are queued or in progress."""
         return len(self._requests)
 
     @property
@@ -180,25 +180,26 @@ class Pool(Generic[Request, Worker]):
         return len(self._waiting)
 
     def worker_of(self, request: Request) -> Worker | None:
-        """The worker that has this request now. What another worker says of it is out of date."""
+        """Return the worker that has the request now, or None. Other workers' messages about it are stale."""
         each = self._requests.get(request)
         return None if each is None or each.worker is None else each.worker.name
 
     def state(self, worker: Worker) -> str | None:
-        """ALIVE, ASKED or LOST; None for one that is not known."""
+        """Return the worker's state (ALIVE, ASKED or LOST), or None if the worker is unknown."""
         each = self._workers.get(worker)
         return None if each is None else each.state
 
     def is_idle(self, worker: Worker) -> bool:
-        """It has none of this pool's requests: one that drains may stop."""
+        """Return True if the worker has no requests from this pool, so a draining worker can stop."""
         each = self._workers.get(worker)
         return each is None or not each.own
 
-    # Workers
-
     def add(self, worker: Worker, room: int, now: float) -> list[Effect[Request, Worker]]:
-        """A worker that can work on `room` requests at once. For a known one this changes its room, and takes
-        a drain back; said again, it changes nothing. It is no sign of life."""
+        """Add a worker that can handle `room` concurrent requests, and send it queued requests.
+
+        For a known worker, update its capacity and cancel any drain. The call is idempotent, and does not
+        count as evidence that the worker is alive.
+        """
         if room < 1:
             raise LocalError(f"a worker with room for {room} requests", self._history)
         each = self._workers.get(worker)
@@ -216,14 +217,14 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def drain(self, worker: Worker) -> None:
-        """It gets no new requests; what it has goes on."""
+        """Stop sending new requests to the worker. Its current requests continue."""
         each = self._workers.get(worker)
         if each is not None:
             each.drains = True
             each.limit = 0
 
     def remove(self, worker: Worker, now: float) -> list[Effect[Request, Worker]]:
-        """It is gone: what it had begun fails, the rest is tried elsewhere."""
+        """Remove a worker. Its requests fail if their response has begun, and are retried otherwise."""
         effects: list[Effect[Request, Worker]] = []
         each = self._workers.pop(worker, None)
         if each is not None:
@@ -233,14 +234,14 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def told(self, worker: Worker, others: int) -> None:
-        """It said how many requests it has from others than this pool."""
+        """Record how many requests the worker reports having from sources other than this pool."""
         each = self._workers.get(worker)
         if each is not None:
             each.others = others
             each.weigh()
 
     def heard(self, worker: Worker, now: float) -> None:
-        """Any sign of life. A lost worker is back: the next `tick`, wanted at once, gives it what waits."""
+        """Record a message from the worker. A lost worker is restored, and a `tick` becomes due at once."""
         each = self._workers.get(worker)
         if each is None:
             return
@@ -252,10 +253,8 @@ class Pool(Generic[Request, Worker]):
             self._look_at = min(self._look_at, now)
         self._step(each, "heard")
 
-    # Requests
-
     def submit(self, request: Request, deadline: float, now: float) -> list[Effect[Request, Worker]]:
-        """Send it to a worker, or have it wait for one until its deadline."""
+        """Send a request to a worker, or queue it until a worker has capacity or the deadline passes."""
         if request in self._requests:
             raise LocalError(f"request {request!r} was submitted before, and has not ended", self._history)
         each: _Request[Request, Worker] = _Request(request, deadline)
@@ -272,13 +271,13 @@ class Pool(Generic[Request, Worker]):
         return []
 
     def began(self, request: Request) -> None:
-        """From here on it is never tried again."""
+        """Record that the response to a request has begun. The request is never retried after this."""
         each = self._requests.get(request)
         if each is not None and each.state == SENT:
             each.state = TRANSITIONS[SENT, "began"]
 
     def refused(self, request: Request, now: float) -> list[Effect[Request, Worker]]:
-        """Its worker did not begin it: elsewhere, unless it was tried too often, or had begun after all."""
+        """Retry a request that its worker rejected, or fail it if it has begun or has no tries left."""
         each = self._requests.get(request)
         if each is None or each.worker is None:
             return []
@@ -286,7 +285,7 @@ class Pool(Generic[Request, Worker]):
         self.counters["refused"] += 1
         effects: list[Effect[Request, Worker]] = []
         self._take_back(each, "refused", effects)
-        # It has no room for more than this, whatever we believed.
+        # The worker is full, whatever capacity it announced.
         worker.limit = min(worker.limit, worker.own)
         worker.again_at = now + _REFUSED_S
         self._look_at = min(self._look_at, worker.again_at)
@@ -294,7 +293,7 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def ended(self, request: Request, now: float) -> list[Effect[Request, Worker]]:
-        """It is answered, or its caller is gone; a waiting request may take its slot."""
+        """End a request that was answered or cancelled, and give its slot to a queued request."""
         each = self._requests.get(request)
         if each is None:
             return []
@@ -307,17 +306,15 @@ class Pool(Generic[Request, Worker]):
         worker.own -= 1
         worker.weigh()
         if 0 < worker.limit < worker.room:
-            # It refused one before. Where requests end, there is room for more and more.
+            # The limit was lowered by a rejection. Raise it gradually as requests complete.
             worker.limit += 1
         effects: list[Effect[Request, Worker]] = []
         if self._waiting:
             self._serve(now, effects)
         return effects
 
-    # Time
-
     def tick(self, now: float) -> list[Effect[Request, Worker]]:
-        """What is due by now; cheap if nothing is."""
+        """Run the health checks and expire the queued requests that are due. This is cheap if none are."""
         effects: list[Effect[Request, Worker]] = []
         if now >= self._look_at:
             self._look(now, effects)
@@ -329,7 +326,7 @@ class Pool(Generic[Request, Worker]):
         return effects
 
     def wake_at(self) -> float | None:
-        """When `tick` next has something to do."""
+        """Return when `tick` should be called next, or None if nothing is scheduled."""
         deadlines = self._deadlines
         while deadlines and deadlines[0][2].state != WAITING:
             heapq.heappop(deadlines)
@@ -337,7 +334,7 @@ class Pool(Generic[Request, Worker]):
         return None if at == inf else at
 
     def _look(self, now: float, effects: list[Effect[Request, Worker]]) -> None:
-        # So late that this process slept: the worker may have slept too, on the same machine.
+        # A check this late means that our process was paused. A worker on the same host may have been too.
         slept = now - self._look_at > self._probe_after_s
         if slept:
             self.counters["asleep"] += 1
@@ -350,7 +347,7 @@ class Pool(Generic[Request, Worker]):
     def _watch(
         self, each: _Worker[Worker], slept: bool, now: float, effects: list[Effect[Request, Worker]]
     ) -> float:
-        """Ask a silent worker for a sign of life, and give it up in the end; when to look at it again."""
+        """Probe a silent worker, and mark it lost on timeout. Return the time of its next check."""
         if each.state == ALIVE:
             if not each.own:
                 return inf
@@ -375,8 +372,10 @@ class Pool(Generic[Request, Worker]):
         return min(each.probe_at, each.lost_at) if each.state == ASKED else each.probe_at
 
     def _reopen(self, each: _Worker[Worker], now: float) -> float:
-        """Offer a worker that refused a request one more, or all its room if nothing waits to flood it; when
-        to do so again."""
+        """Raise the limit of a worker that rejected a request, and return when to raise it again.
+
+        The limit rises by one, or to full capacity if there are no queued requests to flood the worker.
+        """
         if each.limit == each.room or each.drains or each.state == LOST:
             return inf
         if now >= each.again_at:
@@ -384,10 +383,8 @@ class Pool(Generic[Request, Worker]):
             each.again_at = now + _REFUSED_S
         return inf if each.limit == each.room else each.again_at
 
-    # Between them
-
     def _choose(self, had_by: tuple[Worker, ...]) -> _Worker[Worker] | None:
-        """The least loaded worker with room; one that had the request only if no other has room."""
+        """Return the least loaded worker with free capacity, preferring workers not in `tried`."""
         best = None
         least = inf
         for each in self._turns:
@@ -397,7 +394,7 @@ class Pool(Generic[Request, Worker]):
         return self._choose(()) if best is None and had_by else best
 
     def _serve(self, now: float, effects: list[Effect[Request, Worker]]) -> None:
-        """Send what waits, as far as there is room."""
+        """Send queued requests while workers have free capacity."""
         while self._waiting:
             each = next(iter(self._waiting.values()))
             if now >= each.deadline:
@@ -434,14 +431,14 @@ class Pool(Generic[Request, Worker]):
             heapq.heapify(self._deadlines)
 
     def _take_all_back(self, worker: _Worker[Worker], effects: list[Effect[Request, Worker]]) -> None:
-        # The last one first, since each goes to the front.
+        # Iterate in reverse, because each request is moved to the front of the queue.
         for each in [each for each in reversed(self._requests.values()) if each.worker is worker]:
             self._take_back(each, "worker lost", effects)
 
     def _take_back(
         self, each: _Request[Request, Worker], event: str, effects: list[Effect[Request, Worker]]
     ) -> None:
-        """Its worker will not answer it: it waits again, in front, or fails."""
+        """Take a request away from its worker, and either requeue it at the front or fail it."""
         worker = each.worker
         assert worker is not None
         worker.own -= 1
@@ -475,7 +472,7 @@ class Pool(Generic[Request, Worker]):
         self._history.append(f"{each.name!r} {before} --{event}--> {each.state}")
 
     def check(self) -> None:
-        """A request is in one state; workers' counts and loads add up; bounds hold."""
+        """Assert that each request has one state, that worker counts and loads match, and limits hold."""
         by_worker = Counter(each.worker.name for each in self._requests.values() if each.worker is not None)
         assert by_worker == +Counter({name: each.own for name, each in self._workers.items()})
         assert self._waiting.keys() == {n for n, each in self._requests.items() if each.state == WAITING}

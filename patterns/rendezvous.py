@@ -1,28 +1,20 @@
-"""Rendezvous hashing: which groups own a key, agreed on by everybody without asking anybody.
-
-What lives here: groups, their weights, and the order in which they would own a
-key. What must not: sockets, which group is alive, where the key's data lies now.
+"""Weighted rendezvous hashing: every node computes which groups own a key, without coordination.
 
 Guarantees
-  - Equal groups and weights give equal owners, on every machine and in every run:
-    the order of groups is the order of scores, hashes of group and key.
-  - A group owns its weight's share of keys, up to chance.
-  - Minimal movement. A new group takes keys and moves none between others; the
-    keys of a group that leaves go to each one's next owner; a weight that rises
-    only draws keys to its group, one that falls only sends them away.
-  - The first n owners of a key are n different groups, in the order in which they
-    take over from each other.
-What it cannot promise: equal load, since keys differ in how often they are asked
-for; and agreement between nodes that know different groups: give the list of
-groups a version, and compare that.
+  - The same groups and weights give the same owners on every host and in every run, because groups are ranked
+    by a hash of the group name and the key.
+  - Each group owns a share of the keys proportional to its weight, apart from random variation.
+  - Changes move as few keys as possible. Adding a group or raising its weight only moves keys to that group.
+    Removing a group or lowering its weight only moves keys from that group to their next owner.
+  - The first n owners of a key are n distinct groups, in failover order.
+Not guaranteed: equal load, because some keys are more popular than others; and agreement between nodes that
+have different group lists. Give the list a version and compare the versions.
 
-There are no states here, so no table of transitions: an owner is a function of
-groups and key. One lookup hashes once for each group, 2 µs or so; tens of groups
-are fine, for thousands put groups into groups.
+Ownership is a pure function of the groups and the key, so there is no transition table. A lookup computes one
+hash per group, about 2 µs each. That is fine for tens of groups; for thousands, use a hierarchy of groups.
 
-Source: Thaler and Ravishankar 1998, "Using name-based mappings to increase hit
-rates"; the score -weight / ln(hash) from Schindelhauer and Schomaker 2005. The
-zguide has no such pattern: its brokers keep a table of which worker serves what.
+Sources: Thaler and Ravishankar 1998, "Using name-based mappings to increase hit rates", and Schindelhauer and
+Schomaker 2005 for the score -weight / ln(hash). The zguide's brokers use a routing table instead.
 """
 
 import heapq
@@ -34,17 +26,17 @@ from typing import Final
 
 from patterns.errors import LocalError
 
-#: Bits of a hash that a float holds exactly.
+#: The number of hash bits that a float represents exactly.
 _HASH_BITS: Final = 53
 _HISTORY: Final = 32
 
 
 class Rendezvous:
-    """weights: group → weight, finite and above 0. Twice the weight, twice the keys."""
+    """Maps keys to groups in proportion to the groups' weights, which must be finite and positive."""
 
     def __init__(self, weights: Mapping[str, float]) -> None:
         self._weights: dict[str, float] = {}
-        # Hashes that have taken in the group's name, to be copied for each key.
+        # Hash states already fed with the group name. They are copied for each key.
         self._seeds = {group: _seed(group) for group in weights}
         self._history: deque[str] = deque(maxlen=_HISTORY)
         for group, weight in weights.items():
@@ -55,11 +47,11 @@ class Rendezvous:
 
     @property
     def weights(self) -> dict[str, float]:
-        """A copy: group → weight."""
+        """A copy of the mapping from group name to weight."""
         return dict(self._weights)
 
     def set_weight(self, group: str, weight: float) -> None:
-        """Add a group, or give it another weight. LocalError unless the weight is finite and above 0."""
+        """Add a group or change its weight. Raise LocalError unless the weight is finite and positive."""
         if not isfinite(weight) or weight <= 0:
             raise LocalError(f"group {group!r} of weight {weight}: wanted above 0", self._history)
         self._seeds.setdefault(group, _seed(group))
@@ -67,18 +59,18 @@ class Rendezvous:
         self._history.append(f"{group} weighs {weight:g}")
 
     def remove(self, group: str) -> None:
-        """The group owns nothing any more. LocalError if it is not known."""
+        """Remove a group, so that it owns no keys. Raise LocalError if the group is unknown."""
         if group not in self._weights:
             raise LocalError(f"no group {group!r}", self._history)
         del self._weights[group], self._seeds[group]
         self._history.append(f"{group} removed")
 
     def owner(self, key: bytes) -> str:
-        """The group that owns the key. LocalError if there are no groups."""
+        """Return the group that owns the key. Raise LocalError if there are no groups."""
         return self.owners(key, 1)[0]
 
     def owners(self, key: bytes, count: int) -> list[str]:
-        """The first `count` owners, all groups if there are fewer. LocalError if there are none."""
+        """Return up to `count` owners of the key, best first. Raise LocalError if there are no groups."""
         if count < 1 or not self._weights:
             raise LocalError(f"{count} owners of {len(self._weights)} groups", self._history)
         if count == 1:
@@ -86,19 +78,19 @@ class Rendezvous:
         return heapq.nlargest(count, self._weights, key=lambda group: (self.score(group, key), group))
 
     def score(self, group: str, key: bytes) -> float:
-        """What the group bids for the key; the highest bid owns it."""
+        """Return the group's score for the key. The group with the highest score owns the key."""
         seed = self._seeds[group].copy()
         seed.update(key)
         uniform = (int.from_bytes(seed.digest(), "big") >> (64 - _HASH_BITS)) / (1 << _HASH_BITS)
         return -self._weights[group] / log(uniform) if uniform else 0.0
 
     def check(self) -> None:
-        """Each group has a weight that can bid, and a hash to bid with."""
+        """Assert that every group has a hash seed and a finite, positive weight."""
         assert self._weights.keys() == self._seeds.keys()
         assert all(0 < weight < inf for weight in self._weights.values())
 
 
 def _seed(group: str) -> "blake2b":
-    """The name's length goes first, or group "a" and key "bc" would be group "ab" and key "c"."""
+    """Return a hash seeded with the group name. A length prefix keeps ("a", "bc") and ("ab", "c") apart."""
     name = group.encode()
     return blake2b(len(name).to_bytes(4, "big") + name, digest_size=8)

@@ -1,31 +1,26 @@
-"""Strict request/reply over DEALER-ROUTER: every request has an id and gets one reply, or none in time.
-
-What lives here: the frame that carries a request or a reply, the requester's
-table of what it waits for, and the replier's table of what it owes. What must
-not: sockets, clocks, what a body means.
+"""Request/reply over DEALER-ROUTER. Every request has an id, and either gets one reply or expires.
 
 Guarantees
-  - `Requester.receive` hands out exactly one reply for each request, or
-    `expire` hands out the request once; never both, never twice.
-  - A late, repeated or foreign reply is a counted drop.
-  - `Replier.resolve` answers what `defer` took in exactly once; a second answer
-    is a LocalError. What is owed is bounded, in all and for each peer.
-What it cannot promise: that a request was not executed because no reply came,
-or that a request sent again is executed once. Requests must be safe to repeat.
+  - Each request is returned exactly once: by `Requester.receive` with its reply, or by `expire`.
+  - Late, duplicate and unknown replies are counted and dropped.
+  - `Replier.resolve` replies once to a request saved by `defer`, and a second attempt raises LocalError. The
+    number of deferred requests is limited, in total and per peer.
+Not guaranteed: that a request without a reply was not executed, or that a retried request is executed only
+once. Requests must be idempotent.
 
-Frame 0 of every message, big endian, then the body in the same frame (one frame
-less to receive is 1 µs less); frames after it are bulk data:
+Frame 0 of every message holds the header (big endian) and the body, because a separate frame would cost 1 µs
+more to receive. Any further frames are bulk data.
 
   0  u8   signature 0xD7
   1  u8   version 1
   2  u8   kind: 1 request, 2 reply
   3  u8   0
   4  u64  request id, chosen by the requester
-  12 16 B realm: which service or cluster is meant; zeros: not known yet
+  12 16 B realm: the id of the target service or cluster, or zeros if not yet known
   28      body
 
-Descends from the zguide's "Lazy Pirate" and "asynchronous client/server"; ids and
-deadlines replace REQ's lock-step, so that a lost reply costs one deadline.
+Based on the zguide's "Lazy Pirate" and "asynchronous client/server". Ids and deadlines replace the lock-step
+of a REQ socket, so a lost reply costs only one timeout.
 """
 
 import heapq
@@ -50,14 +45,14 @@ _REQUEST_PREFIX: Final = bytes((SIGNATURE, VERSION, REQUEST, 0))
 _REPLY_PREFIX: Final = bytes((SIGNATURE, VERSION, REPLY, 0))
 _ID_MAX: Final = 0xFFFF_FFFF_FFFF_FFFF
 _HISTORY: Final = 32
-#: Deadlines of requests that were answered are kept until they outnumber the others by this.
+#: The deadline heap is rebuilt when its stale entries outnumber the live ones by this many.
 _STALE_MAX: Final = 64
 
 AWAITED = "awaited"
 ANSWERED, EXPIRED, CANCELLED = "answered", "expired", "cancelled"
 
-#: (state of a request, event) → state, on the asking side. Its table holds what is awaited; the other
-#: states are ends, after which a reply under this id is a counted drop.
+#: (request state, event) → next state, on the requester's side. Only AWAITED requests are stored. The other
+#: states are final: any later reply with the same id is counted and dropped.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (AWAITED, "reply"): ANSWERED,
     (AWAITED, "deadline"): EXPIRED,
@@ -69,14 +64,15 @@ Peer = TypeVar("Peer")
 
 
 class Requester(InRealm, Generic[Tag]):
-    """The asking side, for any number of sockets of one thread.
+    """The client side of request/reply. It tracks pending requests for any number of sockets in one thread.
 
-    first_id: ids rise from here; random, so that a restarted process does not
-        take its predecessor's late replies for its own.
-    realm: 16 bytes, named in every request; zeros are replaced by the realm of the first
-        reply if learn_realm is set.
-    pending_max: requests awaited at once; one more is a LocalError, since the
-        caller is expected to hold its work back.
+    Args:
+        first_id: The first request id. Choose it at random, so that a restarted process does not accept late
+            replies meant for its predecessor.
+        realm: The 16-byte service id sent in every request. If it is all zeros and `learn_realm` is set, the
+            realm of the first reply is adopted.
+        pending_max: Maximum number of pending requests. The caller is expected to apply backpressure, so
+            exceeding the limit raises LocalError.
     """
 
     def __init__(
@@ -91,14 +87,14 @@ class Requester(InRealm, Generic[Tag]):
         self._pending_max = pending_max
         self._pending: dict[int, tuple[float, Tag]] = {}
         self._deadlines: list[tuple[float, int]] = []
-        # (what happened, id): made into text only when an error wants it.
+        # (event, request id) pairs, formatted only when an error is raised.
         self._recent: deque[tuple[str, int]] = deque(maxlen=_HISTORY)
 
     def __len__(self) -> int:
         return len(self._pending)
 
     def request(self, body: bytes, tag: Tag, deadline: float) -> tuple[int, bytes]:
-        """(id, frame 0) of a new request. `tag` comes back with its reply or its expiry."""
+        """Register a request and return (id, frame to send). `tag` is returned with its reply or expiry."""
         if len(self._pending) >= self._pending_max:
             raise LocalError(f"more than {self._pending_max} requests pending", self._history())
         request_id = self._next_id
@@ -111,9 +107,9 @@ class Requester(InRealm, Generic[Tag]):
         return request_id, _REQUEST_PREFIX + request_id.to_bytes(8, "big") + self._realm + body
 
     def receive(self, frame: bytes) -> tuple[int, Tag, memoryview] | None:
-        """(id, tag, body) of an awaited reply. None for one that nobody waits for any more.
+        """Match a reply to its request and return (id, tag, body), or None if the request is not pending.
 
-        Raises RemoteError if the frame is no reply at all.
+        Raise RemoteError if the frame is not a reply.
         """
         if len(frame) < HEADER_BYTES or frame[:4] != _REPLY_PREFIX:
             self.counters["malformed"] += 1
@@ -130,15 +126,16 @@ class Requester(InRealm, Generic[Tag]):
         return request_id, pending[1], memoryview(frame)[HEADER_BYTES:]
 
     def cancel(self, request_id: int) -> None:
-        """Wait no longer for this request; its reply becomes a counted drop."""
+        """Stop waiting for a request. If its reply arrives later, it is counted and dropped."""
         self._end(request_id, "cancel")
 
     def expire(
         self, now: float, hoped_until: Callable[[Tag], float] | None = None
     ) -> list[tuple[int, Tag]]:
-        """Requests whose deadline has passed, each handed out once.
+        """Remove the requests whose deadline has passed, and return them as (id, tag) pairs.
 
-        hoped_until: asked about each of them before: a later time is its new deadline.
+        If given, `hoped_until` is first called with each tag, and can extend the deadline by returning a
+        future time.
         """
         expired = []
         deadlines = self._deadlines
@@ -147,7 +144,7 @@ class Requester(InRealm, Generic[Tag]):
             waiting = self._pending.get(request_id)
             if waiting is None:
                 continue
-            # One that was hastened is past hope.
+            # A request that was expired early by `hasten` cannot be extended.
             until = hoped_until(waiting[1]) if hoped_until is not None and deadline > -inf else -inf
             if until > now:
                 self._pending[request_id] = (until, waiting[1])
@@ -158,7 +155,7 @@ class Requester(InRealm, Generic[Tag]):
         return expired
 
     def hasten(self, is_meant: Callable[[Tag], bool]) -> None:
-        """Have the next `expire` hand these out: the peer that was asked will not answer."""
+        """Make the next `expire` return the requests whose tag matches `is_meant`, e.g. for a dead peer."""
         for request_id, (_, tag) in self._pending.items():
             if is_meant(tag):
                 self._pending[request_id] = (-inf, tag)
@@ -166,14 +163,14 @@ class Requester(InRealm, Generic[Tag]):
         heapq.heapify(self._deadlines)
 
     def wake_at(self) -> float | None:
-        """When `expire` next has something to say."""
+        """Return the earliest deadline of a pending request, or None if there is none."""
         deadlines, pending = self._deadlines, self._pending
         while deadlines and deadlines[0][1] not in pending:
             heapq.heappop(deadlines)
         return deadlines[0][0] if deadlines else None
 
     def _end(self, request_id: int, event: str) -> tuple[float, Tag] | None:
-        """Take an awaited request off the table; None if it is awaited no longer."""
+        """Remove a pending request and return its (deadline, tag), or None if it is not pending."""
         if request_id not in self._pending:
             return None
         self._recent.append((TRANSITIONS[AWAITED, event], request_id))
@@ -183,20 +180,21 @@ class Requester(InRealm, Generic[Tag]):
         return [f"{event} {request_id}" for event, request_id in self._recent]
 
     def check(self) -> None:
-        """Every awaited request has a deadline; the tables keep their bounds."""
+        """Assert that every pending request has a deadline and that the size limits hold."""
         assert len(self._pending) <= self._pending_max
         assert len(self._deadlines) <= 2 * self._pending_max + _STALE_MAX
         assert set(self._pending) <= {request_id for _, request_id in self._deadlines}
 
 
 class Replier(InRealm, Generic[Peer]):
-    """The answering side of one ROUTER. A deferred request is owed an answer until it is resolved, and that
-    is all: what is answered at once leaves no trace, so there is no table of transitions.
+    """The server side of request/reply for one ROUTER socket.
 
-    realm: 16 bytes, named in every reply; zeros take requests for any.
-    owed_max, owed_max_peer: deferred answers kept at once, in all and for each
-        peer. Past that `defer` raises RemoteError, and the request is answered
-        with an error at once.
+    It stores only deferred requests, until they are resolved, so it has no transition table.
+
+    Args:
+        realm: The 16-byte service id sent in every reply. All zeros accepts requests for any realm.
+        owed_max, owed_max_peer: Maximum number of deferred requests, in total and per peer. At the limit
+            `defer` raises RemoteError, and the caller should reply with an error immediately.
     """
 
     def __init__(self, realm: bytes = NO_REALM, owed_max: int = 65_536, owed_max_peer: int = 4_096) -> None:
@@ -213,23 +211,23 @@ class Replier(InRealm, Generic[Peer]):
         return len(self._owed)
 
     def receive(self, frame: bytes) -> memoryview:
-        """The body of a request; RemoteError if the frame is none of this version."""
+        """Return the body of a request. Raise RemoteError if the frame is malformed or of another version."""
         if len(frame) < HEADER_BYTES or frame[:4] != _REQUEST_PREFIX:
             self.counters["malformed"] += 1
             raise RemoteError(f"not a request: {frame[:HEADER_BYTES].hex()}", self._history)
         return memoryview(frame)[HEADER_BYTES:]
 
     def realm_matches(self, frame: bytes) -> bool:
-        """False if the request names another realm than ours; zeros on either side match."""
+        """Return False if the request is for another realm. A realm of all zeros matches any realm."""
         realm = frame[12:HEADER_BYTES]
         return realm == self._realm or NO_REALM in (realm, self._realm)
 
     def reply(self, request: bytes, body: bytes) -> bytes:
-        """Frame 0 of the answer to a request that is answered at once."""
+        """Return the reply frame for a request that is answered immediately."""
         return _REPLY_PREFIX + request[4:12] + self._realm + body
 
     def defer(self, peer: Peer, request: bytes) -> int:
-        """Owe this request an answer; the token for `resolve`. RemoteError over a bound."""
+        """Save a request for a later reply and return a token for `resolve`. Raise RemoteError if full."""
         if len(self._owed) >= self._owed_max or self._owed_by[peer] >= self._owed_max_peer:
             self.counters["over-bound"] += 1
             raise RemoteError("too many requests await an answer", self._history)
@@ -241,7 +239,7 @@ class Replier(InRealm, Generic[Peer]):
         return token
 
     def resolve(self, token: int, body: bytes) -> tuple[Peer, bytes]:
-        """(peer, frame 0) of the answer. LocalError if the token was resolved before."""
+        """Return (peer, reply frame) for a deferred request. Raise LocalError if it is not pending."""
         owed = self._owed.pop(token, None)
         if owed is None:
             raise LocalError(f"token {token} is not owed an answer", self._history)
@@ -253,15 +251,17 @@ class Replier(InRealm, Generic[Peer]):
         return peer, _REPLY_PREFIX + request_id + self._realm + body
 
     def check(self) -> None:
-        """Counts by peer agree with what is owed, within the bounds."""
+        """Assert that the per-peer counts match the deferred requests and that the total limit holds."""
         assert len(self._owed) <= self._owed_max
         by_peer: Counter[Any] = Counter(peer for peer, _ in self._owed.values())
         assert by_peer == +self._owed_by
 
 
 def request_id_of(frame: bytes) -> int | None:
-    """The id in any version's frame: its offset is fixed for ever, so that even an
-    unreadable request can be told why. None if the frame is too short to have one."""
+    """Return the request id in a frame, or None if the frame is too short or has the wrong signature.
+
+    The id's offset is the same in all versions, so even an unreadable request can get an error reply.
+    """
     if len(frame) < 12 or frame[0] != SIGNATURE:
         return None
     return int.from_bytes(frame[4:12], "big")

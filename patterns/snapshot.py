@@ -1,24 +1,19 @@
-"""A replica of somebody's state: a snapshot in parts, then numbered updates, a gap means resync.
-
-What lives here: the follower's and the feed's bookkeeping of numbers and parts.
-What must not: sockets, clocks, the state itself, how two summaries compare.
+"""State replication: a follower loads a snapshot in parts, then applies numbered updates in order.
 
 Guarantees
-  - Updates are applied in order, each once; a repeated one is recognised, a
-    missing one is noticed.
-  - Only parts whose summaries differ are loaded. Updates that happen during the
-    load are applied after it, from the number the summaries stood for.
-  - `Follower.seen` catches a replica that went wrong for any reason: at the same
-    number the summaries must be equal.
-What it needs
-  - The publisher numbers its updates from 1, and sets `Feed.number` to the last one's
-    with each: what is above it the feed does not know of, and does not send.
-  - Updates are sets and deletes by key, so that one that a loaded part already
-    contains may be applied again.
-What it cannot promise: that the state does not move on while it is looked at.
+  - Updates are applied in order and once each. Duplicates and gaps are detected.
+  - Only parts whose summaries (such as checksums) differ are loaded. Updates made during the load are applied
+    afterwards, starting from the update number at which the summaries were taken.
+  - `Follower.seen` detects a replica that has diverged for any reason, because the summaries must be equal at
+    equal update numbers.
+Requirements
+  - The publisher numbers its updates from 1 and sets `Feed.number` after each one. The feed sends no update
+    above that number.
+  - Updates set or delete keys, so it is safe to reapply an update that a loaded part already contains.
+Not guaranteed: that the publisher's state stays unchanged while the follower reads it.
 
-Descends from the zguide's "Clone"; parts with summaries replace the whole
-snapshot, and the numbers are the publisher's own, so nothing is lost silently.
+Based on the zguide's "Clone". Parts with summaries replace the full snapshot, and the publisher's own update
+numbers ensure that no loss goes unnoticed.
 """
 
 from collections import Counter, deque
@@ -29,7 +24,7 @@ from patterns.errors import LocalError, RemoteError
 
 EMPTY, COMPARING, LOADING, LIVE = "empty", "comparing", "loading", "live"
 
-#: (state of the follower, event) → state.
+#: (follower state, event) → next state.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (EMPTY, "begin"): COMPARING,
     (COMPARING, "begin"): COMPARING,
@@ -46,7 +41,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 UNFOLLOWED, READY, SENDING = "unfollowed", "ready", "sending"
 
-#: (state of the feed, event) → state. What is not here leaves the state as it is.
+#: (feed state, event) → next state. Unlisted pairs leave the state unchanged.
 FEED_TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (UNFOLLOWED, "follow"): READY,
     (READY, "send"): SENDING,
@@ -65,16 +60,16 @@ APPLY, REPEATED, NOT_NOW, GAP = "apply", "repeated", "not now", "gap"
 
 
 class Follower:
-    """The replica's side.
+    """The replica's side of replication: it tracks which parts to load and which updates to apply.
 
-    behind_s: how long the publisher may be seen elsewhere, without an update coming,
-        before the follower compares again.
+    It requests a resync if the publisher reports a different update number for `behind_s` seconds and no
+    update arrives in that time.
     """
 
     def __init__(self, behind_s: float) -> None:
         self.state = EMPTY
         self.applied = -1
-        """Number of the last update applied; meaningful while LIVE."""
+        """The number of the last applied update. Valid only in state LIVE."""
         self._behind_s = behind_s
         self._behind_since: float | None = None
         self._parts: deque[int] = deque()
@@ -82,21 +77,21 @@ class Follower:
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def begin(self) -> None:
-        """Start to compare: the caller asks the publisher for its summaries."""
+        """Start a resync. The caller must then request the publisher's summaries."""
         self._step("begin")
         self._parts.clear()
 
     def reset(self) -> None:
-        """Nothing is known of the publisher any more."""
+        """Forget everything about the publisher and return to state EMPTY."""
         self._step("reset")
         self.applied = -1
         self._parts.clear()
         self._behind_since = None
 
     def compare(self, number: int, differing: Iterable[int]) -> None:
-        """The publisher's summaries came; they stand for `number`. These parts differ.
+        """Record which parts differ from the publisher's summaries, taken at update `number`.
 
-        RemoteError if `number` is none that a publisher can be at.
+        Raise RemoteError if `number` is negative.
         """
         if number < 0:
             raise RemoteError(f"summaries that stand for number {number}", self._history)
@@ -109,11 +104,11 @@ class Follower:
 
     @property
     def part(self) -> int | None:
-        """The part to load now."""
+        """The index of the next snapshot part to load, or None if there is none."""
         return self._parts[0] if self._parts else None
 
     def loaded(self) -> None:
-        """The part to load now has been loaded whole."""
+        """Record that the current snapshot part has been loaded completely."""
         if not self._parts:
             raise LocalError("no part is being loaded", self._history)
         self._parts.popleft()
@@ -122,9 +117,9 @@ class Follower:
             self._step("last part")
 
     def update(self, number: int) -> str:
-        """What to do with an update: APPLY it, or drop it as REPEATED, NOT_NOW or behind a GAP.
+        """Return APPLY if the update should be applied, or the reason to drop it: REPEATED, NOT_NOW or GAP.
 
-        A gap needs no resync by itself: the feed sends again from `applied`.
+        A gap alone needs no resync, because the feed resends everything after `applied`.
         """
         if self.state != LIVE:
             return NOT_NOW
@@ -139,9 +134,10 @@ class Follower:
         return APPLY
 
     def seen(self, number: int, agrees: bool, now: float) -> bool:
-        """The publisher was seen at `number`; `agrees`: with our summary, if numbers are equal.
+        """Compare the replica with a status report from the publisher, and return True if a resync is needed.
 
-        True: the replica is wrong or left behind, and should begin again.
+        `number` is the publisher's latest update. `agrees` says whether its summary equals the replica's, and
+        matters only if the replica is at the same number.
         """
         if self.state != LIVE:
             return False
@@ -150,8 +146,8 @@ class Follower:
             if not agrees:
                 self.counters["disagreed"] += 1
             return not agrees
-        # Behind us it is an old sighting, since updates travel another way and may overtake it; unless it
-        # stays there: then we were told a number that the publisher never came to.
+        # A lower number is usually a stale report, because updates use another channel and can overtake it.
+        # If the difference persists, the replica holds a number that the publisher never reached.
         if self._behind_since is None:
             self._behind_since = now
         return now - self._behind_since >= self._behind_s
@@ -169,43 +165,39 @@ class Follower:
 
 
 class Feed:
-    """The publisher's side: says which updates to send, those after what the follower has, one request at a
-    time. What there is to send it learns from `number`, which the publisher sets.
+    """The publisher's side of replication: it decides which updates to send to one follower.
 
-    One at a time gathers updates by itself: what happens during a round trip
-    goes out together with the next.
-
-    pause_s: wait before sending again to a follower that is comparing, or that
-        did not answer.
+    The publisher must keep `number` up to date. Only one request is in flight at a time, so the updates made
+    during a round trip are batched into the next request. `pause_s` is the delay before resending to a
+    follower that is resyncing or did not respond.
     """
 
     def __init__(self, pause_s: float) -> None:
         self.state = UNFOLLOWED
         self.number = 0
-        """Of the last update made. The publisher sets it with each; 0: none was made yet."""
+        """The number of the latest update, or 0 if there is none. The publisher sets it after each update."""
         self.applied: int | None = None
-        """What the follower has; None: nobody follows."""
+        """The number of the last update that the follower has applied, or None if there is no follower."""
         self._pause_s = pause_s
         self._not_before = 0.0
         self.counters: Counter[str] = Counter()
 
     def follow(self, applied: int | None) -> None:
-        """A follower came (at this number), or none is there (None)."""
+        """Attach a follower that has applied all updates up to `applied`, or detach it by passing None."""
         self._step("leave" if applied is None else "follow")
         self.applied = applied
         self._not_before = 0.0
 
     def poll(self, now: float) -> int | None:
-        """Send updates after this number now; None: nothing to send."""
+        """Return the update number after which updates should be sent now, or None if nothing is due."""
         if self.applied is None or now < self._not_before or self.applied >= self.number:
             return None
         return self.applied if self._step("send") else None
 
     def answered(self, applied: int, now: float) -> None:
-        """The follower's answer: it has applied this much, or -1: it cannot now.
+        """Record the follower's reply: the number of its last applied update, or -1 if it is not ready.
 
-        What was never sent it cannot have applied: such an answer counts as -1. One to no
-        request that is on the way is a counted drop.
+        A number above the latest update is treated as -1. An unexpected reply is counted and dropped.
         """
         if not 0 <= applied <= self.number or applied == self.applied:
             self.unanswered(now)
@@ -215,7 +207,7 @@ class Feed:
             self.counters["late answers"] += 1
 
     def unanswered(self, now: float) -> None:
-        """No answer came in time; a counted drop if none is waited for."""
+        """Record that the request to the follower timed out. If none is in flight, only count the call."""
         if self._step("no progress"):
             self._not_before = now + self._pause_s
         else:
@@ -227,7 +219,7 @@ class Feed:
         return self._not_before
 
     def _step(self, event: str) -> bool:
-        """False if nothing is to happen."""
+        """Apply an event to the feed's state. Return False if the current state ignores the event."""
         after = FEED_TRANSITIONS.get((self.state, event))
         if after is None:
             return False
@@ -235,5 +227,5 @@ class Feed:
         return True
 
     def check(self) -> None:
-        """Somebody follows, or nobody is sent to."""
+        """Assert that the feed is in state UNFOLLOWED exactly when it has no follower."""
         assert (self.applied is None) == (self.state == UNFOLLOWED)

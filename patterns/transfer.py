@@ -1,21 +1,15 @@
-"""A large object moved in chunks, under a credit of bytes, resumable at any offset.
-
-What lives here: which chunks to ask for next, which are on the way, which may
-be handed on. What must not: sockets, the bytes themselves, digests.
+"""Chunked transfer of a large object, with credit-based flow control and resumption from any chunk.
 
 Guarantees
-  - Never more than credit_bytes between the first byte not yet handed on and the
-    last byte asked for: that bounds the memory of both ends, and a slow consumer
-    slows its producer.
-  - Chunks are handed on in order, each once, however they arrive.
-  - A chunk that failed is asked for again before any new one, of any source that can
-    serve it: the machine does not know its sources.
-  - Chunks asked for before the size was known, and past it, are let go: their
-    replies are no errors.
-What it cannot promise: that anybody serves the chunk. The caller bounds retries.
+  - At most credit_bytes are requested but not yet delivered to the consumer. This limits memory use at both
+    ends, and makes a slow consumer slow down its producer.
+  - Chunks are delivered in order and once each, in whatever order they arrive.
+  - A failed chunk is requested again before any new chunk. The caller may use any source for it.
+  - Chunks requested past the end, before the size was known, are discarded. Their replies are not errors.
+Not guaranteed: that any source serves a chunk. The caller must limit retries.
 
-Descends from the zguide's file transfer "model three", which counts messages;
-a credit of bytes bounds memory whatever the chunk size.
+Based on "model three" of the zguide's file transfer, which counts messages. Counting bytes instead limits
+memory use for any chunk size.
 """
 
 from collections import deque
@@ -26,7 +20,7 @@ from patterns.errors import LocalError, RemoteError
 WANTED, ON_THE_WAY, ARRIVED = "wanted", "on the way", "arrived"
 HANDED_ON, PAST_THE_END = "handed on", "past the end"
 
-#: (state of a chunk, event) → state. `resume` starts over: all chunks from its offset on are wanted.
+#: (chunk state, event) → next state. `resume` resets all chunks from its offset onwards to WANTED.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (WANTED, "ask"): ON_THE_WAY,
     (ON_THE_WAY, "fail"): WANTED,
@@ -43,12 +37,12 @@ _HISTORY: Final = 32
 
 
 class Transfer:
-    """One object of `size` bytes, or of unknown size (None) until `ends_at`.
+    """Tracks which chunks of one object to request, and which can be delivered to the consumer.
 
-    chunk_bytes: what one request moves. Larger saves requests, smaller notices a
-        slow source sooner.
-    credit_bytes: at least one chunk. Enough to cover bandwidth times delay;
-        more only costs memory.
+    Args:
+        size: The object's size in bytes, or None if it is unknown until `ends_at` is called.
+        chunk_bytes: Bytes per request. Larger means fewer requests; smaller reveals a slow source sooner.
+        credit_bytes: At least one chunk. It should cover the bandwidth-delay product; more only costs memory.
     """
 
     def __init__(self, size: int | None, chunk_bytes: int, credit_bytes: int, start: int = 0) -> None:
@@ -58,12 +52,12 @@ class Transfer:
             raise LocalError(f"size {size} is below the start {start}")
         self.size = size
         self.position = start
-        """All before this offset was handed on."""
+        """The offset up to which all data has been delivered to the consumer."""
         self.chunk_bytes = chunk_bytes
         self._credit_bytes = credit_bytes
         self._next = start
-        # Chunks between position and next, each in the table of its state. Those
-        # wanted are wanted again, in the order in which they failed.
+        # Offsets of the chunks from `position` to `_next`, by state. WANTED holds failed chunks, oldest
+        # first.
         self._by_state: dict[str, dict[int, None]] = {WANTED: {}, ON_THE_WAY: {}, ARRIVED: {}}
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
@@ -73,16 +67,16 @@ class Transfer:
 
     @property
     def outstanding(self) -> int:
-        """Chunks on the way."""
+        """The number of chunks in flight."""
         return len(self._by_state[ON_THE_WAY])
 
     @property
     def is_asked(self) -> bool:
-        """Whether all chunks were asked for, and none has failed since."""
+        """True if every chunk has been requested and none is waiting for a retry."""
         return self.size is not None and self._next >= self.size and not self._by_state[WANTED]
 
     def ask(self, limit: int = 1 << 30) -> list[tuple[int, int]]:
-        """At most `limit` (offset, length) to ask for now. They count as on the way."""
+        """Return up to `limit` (offset, length) chunks to request now, and mark them as in flight."""
         offsets = list(self._by_state[WANTED])[:limit]
         while len(offsets) < limit and self._has_credit():
             offsets.append(self._next)
@@ -92,9 +86,9 @@ class Transfer:
         return [(offset, self._length(offset)) for offset in offsets]
 
     def arrive(self, offset: int) -> list[int]:
-        """The chunk at `offset` is here: offsets that may now be handed on, in order.
+        """Record a chunk's arrival and return the offsets that can now be delivered, in order.
 
-        RemoteError if it was not on the way.
+        Raise RemoteError if the chunk was not in flight.
         """
         self._step(offset, "arrive")
         ready = []
@@ -105,13 +99,13 @@ class Transfer:
         return ready
 
     def fail(self, offset: int) -> None:
-        """The chunk will not come from where it was asked; RemoteError if it was not on the way."""
+        """Mark a chunk as failed, so that it is requested again. Raise RemoteError if it is not in flight."""
         self._step(offset, "fail")
 
     def ends_at(self, size: int) -> None:
-        """The size is known now; to be told before the last chunk arrives.
+        """Set the object's size. Call this before passing the last chunk to `arrive`.
 
-        LocalError if more was already handed on, or if it was known to be another.
+        Raise LocalError if more data was already delivered, or if a different size is already known.
         """
         if size < self.position:
             raise LocalError(f"size {size} is below the position {self.position}", self._history)
@@ -122,7 +116,7 @@ class Transfer:
         self.size = size
 
     def resume(self, offset: int) -> None:
-        """Forget what is on the way and go on from `offset`, a chunk's edge or the end."""
+        """Discard all outstanding chunks and continue from `offset`, a chunk boundary or the object's end."""
         at_edge = offset >= 0 and not offset % self.chunk_bytes
         if offset != self.size and not (at_edge and (self.size is None or offset < self.size)):
             raise RemoteError(f"offset {offset} is no chunk's edge", self._history)
@@ -134,7 +128,7 @@ class Transfer:
     def _has_credit(self) -> bool:
         if self.size is None:
             return self._next + self.chunk_bytes <= self.position + self._credit_bytes
-        # The last chunk may be short: its missing bytes need no credit.
+        # The last chunk may be short, and needs credit only for its actual length.
         end = min(self._next + self.chunk_bytes, self.size)
         return self._next < self.size and end <= self.position + self._credit_bytes
 
@@ -163,7 +157,7 @@ class Transfer:
             self._by_state[after][offset] = None
 
     def check(self) -> None:
-        """Credit holds, and each chunk from position to next is in exactly one state."""
+        """Assert that the credit limit holds and that every outstanding chunk has exactly one state."""
         offsets = [offset for chunks in self._by_state.values() for offset in chunks]
         end = self._next if self.size is None else min(self._next, self.size)
         assert end - self.position <= self._credit_bytes

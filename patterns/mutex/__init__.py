@@ -1,6 +1,5 @@
-"""Mutual exclusion, three classic algorithms behind one interface, each a pure state machine.
+"""Three classic distributed mutual exclusion algorithms, as pure state machines with a common interface.
 
-Start with `coordinator.py`, `ricart_agrawala.py` or `token_ring.py`; each can be read
-alone. `resource.py` is the side that makes a wrong grant harmless, and
-`patterns/zeromq/mutex.py` runs all of them over real sockets.
+`coordinator.py`, `ricart_agrawala.py` and `token_ring.py` can each be read on their own. `resource.py` checks
+fencing tokens, which makes a stale grant harmless. `patterns/zeromq/mutex.py` runs them over real sockets.
 """

@@ -1,8 +1,8 @@
-"""python -m patterns.mutex: measure the three algorithms of mutual exclusion.
+"""Benchmark the three mutual exclusion algorithms.
 
-python -m patterns.mutex bench                            about five minutes
-python -m patterns.mutex bench --sizes 2,4 --seconds 0.5  a quick look
-python -m patterns.mutex bench --virtual                  in virtual time alone, no sockets
+python -m patterns.mutex bench                            takes about five minutes
+python -m patterns.mutex bench --sizes 2,4 --seconds 0.5  a quick run
+python -m patterns.mutex bench --virtual                  simulation only, no sockets
 """
 
 import argparse
@@ -13,7 +13,7 @@ SIZE_MAX: Final = 256
 
 
 def sizes_of(text: str) -> tuple[int, ...]:
-    """Sizes from `2,4,8`."""
+    """Parse a comma-separated list of group sizes, such as `2,4,8`."""
     try:
         sizes = tuple(int(word) for word in text.split(","))
     except ValueError:

@@ -1,27 +1,23 @@
-"""Mutual exclusion by a coordinator: one queue, one lease at a time.
-
-What lives here: the coordinator, and a member that asks it. What must not: sockets,
-clocks, what is done while the lock is held.
+"""Mutual exclusion with a central coordinator that queues requests and grants one lease at a time.
 
 Guarantees
-  - Entry in the order in which requests reach the coordinator, three messages each:
-    REQUEST, GRANT, RELEASE.
-  - A grant is a lease. A holder that crashes, or that nobody hears, loses it when it is
-    over; one that lives renews it, up to held_max_s in all: so everybody's turn comes.
-  - Grants carry rising fencing numbers (epoch, count), over restarts of the coordinator
-    too: it waits until its predecessor's leases are over.
-  - Lost messages cost time only: members ask again, a lost RELEASE costs its lease's rest.
-What it cannot promise
-  - That a paused or cut-off holder stops when its lease is over: the next may be in by
-    then, and only the resource, by the fencing number, keeps the two apart.
-  - Any entry while the coordinator is down. Nor the old queue's order after its restart.
-  - That two coordinators at once are noticed, unless their epochs differ.
+  - The lock is granted in the order in which requests reach the coordinator. Each acquisition takes three
+    messages: REQUEST, GRANT and RELEASE.
+  - A grant is a lease. A crashed or unreachable holder loses the lock when the lease expires. A live holder
+    renews it for at most held_max_s in total, so every member eventually gets the lock.
+  - Grants carry increasing fencing tokens (epoch, count), even across coordinator restarts. A restarted
+    coordinator waits until its predecessor's leases have expired.
+  - Lost messages only cause delay: members retry, and a lost RELEASE costs the rest of the lease.
+Not guaranteed
+  - That a paused or partitioned holder stops when its lease expires. The next holder may already have the
+    lock, and only the resource's fencing check keeps the two apart.
+  - Any grant while the coordinator is down, or the order of the queue after it restarts.
+  - Detection of two concurrent coordinators, unless their epochs differ.
 
-Messages (`number`: the member's count of its requests, rising over its restarts)
-  REQUEST  number, fence: the highest number that the member knows. Repeated, it asks
-           again, and renews the lease of the holder
-  GRANT    number, fence, time: how long the lease lasts from now
-  RELEASE  number, fence (0: it was not granted)
+Messages (`number` is the member's request counter, which keeps increasing across its restarts)
+  REQUEST  number, fence: the highest token that the member knows. Resent to retry, or to renew the lease
+  GRANT    number, fence, time: the remaining duration of the lease
+  RELEASE  number, fence (0 if the request was not granted)
 """
 
 from collections import Counter, deque
@@ -44,7 +40,7 @@ from patterns.mutex.interface import (
 
 REQUEST, GRANT, RELEASE = 1, 2, 3
 
-#: (state of a member, event) → state.
+#: (member state, event) → next state.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (IDLE, "request"): WAITING,
     (WAITING, "grant"): HELD,
@@ -58,7 +54,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 RECOVERING, FREE, TAKEN = "recovering", "free", "taken"
 
-#: (state of the coordinator, event) → state. Taken, it queues requests.
+#: (coordinator state, event) → next state. New requests are queued while the lock is TAKEN.
 COORDINATOR_TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (RECOVERING, "old leases over"): FREE,
     (FREE, "grant"): TAKEN,
@@ -72,13 +68,15 @@ _COUNT_BITS: Final = 64
 
 
 class Coordinator:
-    """epoch: how often it was started before, kept on disk; 0: no lease can be under way.
+    """A lock server that grants leases to members in FIFO order.
 
-    lease_s: until a silent holder loses its grant. Longer than a pause that should not
-        cost it, or grants are lost for nothing; shorter brings the next in sooner.
-    margin_s: how much longer it waits itself: the GRANT's way and the drift of clocks.
-    held_max_s: the longest that one entry lasts, renewals included.
-    queue_max: members that wait; one more is a counted drop, and asks again.
+    Args:
+        epoch: The number of previous starts, persisted by the caller. With 0, no old lease can exist.
+        lease_s: Time after which a silent holder loses the lock. It should exceed any pause that a holder
+            must survive. A shorter lease gives faster failover.
+        margin_s: Extra time to wait after a lease expires, to cover message delay and clock drift.
+        held_max_s: Maximum time for which one grant can be held, including renewals.
+        queue_max: Maximum number of waiting members. Further requests are counted and dropped; members retry.
     """
 
     def __init__(
@@ -101,20 +99,20 @@ class Coordinator:
         self._held_max_s = held_max_s
         self._queue_max = queue_max
         self.state = RECOVERING if epoch else FREE
-        # The highest number given, or known to be in use; and the one that is granted now.
+        # The highest fencing token issued or seen, and the token of the current grant.
         self._fence = epoch << _COUNT_BITS
         self._granted = 0
-        # Member → number of its request, in the order in which they came.
+        # Member → request number, in arrival order.
         self._queue: dict[int, int] = {}
         self._holder, self._number = -1, 0
-        # The end of the lease, or of recovering; and the end of the longest lease.
+        # When the current lease or the recovery ends, and the limit for renewals of the current grant.
         self._until = now + lease_s + margin_s
         self._latest = 0.0
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """RemoteError for a message that no correct member sends."""
+        """Handle a member's message and return the effects. Raise RemoteError on a protocol violation."""
         if message.kind == REQUEST:
             return self._asked(message, now)
         if message.kind == RELEASE:
@@ -135,7 +133,7 @@ class Coordinator:
         _, member, number, fence, *_ = message
         if fence > FENCE_MAX >> 1:
             raise RemoteError(f"member {member} claims to know of number {fence:#x}", self._history)
-        # So even one that was started with a wrong epoch gives no number that the resource refuses.
+        # Adopt the member's token, so that new tokens are valid even if our epoch is wrong.
         self._fence = max(self._fence, fence)
         holds = self.state == TAKEN and member == self._holder
         if number < max(self._queue.get(member, 0), self._number if holds else 0):
@@ -144,7 +142,7 @@ class Coordinator:
         if holds:
             if number == self._number and fence <= self._granted:
                 return self._renew(now)
-            # It asks anew, so its release was lost; or our number is too low to be of use to it.
+            # Either this is a new request and the RELEASE was lost, or the granted token is too low to use.
             self._step("release")
         if len(self._queue) >= self._queue_max and member not in self._queue:
             self.counters["queue full"] += 1
@@ -196,7 +194,7 @@ class Coordinator:
         self._history.append(f"{before} --{event}--> {self.state}, member {self._holder} {self._granted:#x}")
 
     def check(self) -> None:
-        """Nobody waits while the lock is free; bounds hold."""
+        """Assert that no member waits while the lock is free, and that the limits hold."""
         assert self.state != FREE or not self._queue
         assert len(self._queue) <= self._queue_max
         assert self.state != TAKEN or self._until <= self._latest + self._margin_s
@@ -204,11 +202,12 @@ class Coordinator:
 
 
 class Member:
-    """incarnation: how often this member was started before, kept on disk.
+    """A lock client that requests and renews leases from a coordinator.
 
-    retry_s: until a request that is not answered is sent again. Under half a lease, or a
-        lost renewal loses the grant; over a usual wait, or an entry takes more than three
-        messages.
+    Args:
+        incarnation: The number of previous starts of this member, persisted by the caller.
+        retry_s: Interval for resending an unanswered request. Keep it below half a lease, or one lost renewal
+            loses the lock. Keep it above the typical wait, or an acquisition takes more than three messages.
     """
 
     def __init__(self, me: int, coordinator: int, incarnation: int, retry_s: float) -> None:
@@ -223,17 +222,17 @@ class Member:
         self._retry_s = retry_s
         self._number = incarnation << 32
         self._fence = 0
-        # The highest number this member knows of, its own or not.
+        # The highest fencing token that this member has seen, including those of other members.
         self._highest = 0
         self._ask_at = 0.0
-        # When the first REQUEST was sent that no GRANT has answered.
+        # The send time of the oldest REQUEST that no GRANT has answered yet.
         self._asked_at: float | None = None
         self._until = 0.0
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def request(self, now: float) -> list[Effect]:
-        """LocalError unless idle."""
+        """Request the lock. Raise LocalError unless the member is idle."""
         self._step("request")
         self._number += 1
         self._fence = 0
@@ -241,18 +240,21 @@ class Member:
         return self._ask(now)
 
     def release(self, now: float) -> list[Effect]:
-        """LocalError if there is no request."""
+        """Release the lock or withdraw the request. Raise LocalError if no request is active."""
         self._step("release")
         return [self._give_back(self._number, self._fence)]
 
     def refused(self, highest: int, now: float) -> list[Effect]:
-        """LocalError unless held. The next request tells the coordinator the number."""
+        """Give up a grant that the resource rejected. Raise LocalError unless the lock is held.
+
+        The next request reports `highest`, the resource's highest fencing token, to the coordinator.
+        """
         self._step("refused")
         self._highest = max(self._highest, highest)
         return [Lost(self._fence, "the resource has seen a higher number")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """RemoteError for what the coordinator cannot have meant."""
+        """Handle a GRANT from the coordinator and return the effects. Raise RemoteError if it is invalid."""
         if message.kind != GRANT or message.sender != self._coordinator:
             raise RemoteError(
                 f"no grant of the coordinator: kind {message.kind} of {message.sender}", self._history
@@ -262,7 +264,7 @@ class Member:
         if not 0 < message.fence <= FENCE_MAX:
             raise RemoteError(f"a grant without a fencing number: {message.fence}", self._history)
         if message.number < self._number or self.state == IDLE:
-            # Of a request that was given up: the coordinator should not have to wait for the lease's end.
+            # The request was withdrawn. Release now, so that the coordinator need not wait for the lease.
             self.counters["late grants"] += 1
             return [self._give_back(message.number, message.fence)]
         return self._granted(message, now)
@@ -292,7 +294,7 @@ class Member:
         if self.state == HELD and fence == self._fence:
             self._step("renewal")
             if self._asked_at is not None:
-                # From when it was asked for: the coordinator cannot have reckoned from earlier.
+                # Count from the time of our request, because the coordinator cannot have started earlier.
                 self._until = max(self._until, self._asked_at + lease_s)
                 self._ask_at = max(self._ask_at, self._asked_at + lease_s / 2)
                 self._asked_at = None

@@ -1,11 +1,7 @@
-"""A group that shares a resource, in virtual time, on the network of `patterns.sim`.
+"""A simulated group of processes that share a resource under a lock, for benchmarks and fault tests.
 
-What lives here: members and the work that they pretend to do, their resource, and what
-is counted and measured of them. What must not: real clocks and sockets, the algorithms.
-
-Used by the benchmark and by the tests, which break the group's hosts and connections.
-Each member asks, is granted, uses the resource, uses it again hold_s after the answer,
-releases when that is answered, and thinks. Uses are not counted as messages.
+Each member repeats a cycle: acquire the lock, use the resource, wait hold_s after the response, use it again,
+release the lock after that response, and pause. Uses of the resource are not counted as messages.
 """
 
 from collections import Counter
@@ -28,7 +24,7 @@ ALGORITHMS: Final = (COORDINATOR, RICART_AGRAWALA, TOKEN_RING)
 
 @dataclass(frozen=True)
 class Timing:
-    """The settings of all three algorithms, in seconds; each is explained at its machine."""
+    """The timeouts of all three lock algorithms, in seconds. Each algorithm's class documents its own."""
 
     lease_s: float = 2.0
     margin_s: float = 0.1
@@ -43,7 +39,7 @@ class Timing:
 def member_of(
     algorithm: str, me: int, members: tuple[int, ...], incarnation: int, timing: Timing, now: float
 ) -> Mutex:
-    """A member's machine. The coordinator's number is the one after the last member's."""
+    """Create the state machine for one member. The coordinator's id is the highest member id plus one."""
     if algorithm == COORDINATOR:
         return Member(me, max(members) + 1, incarnation, timing.retry_s)
     if algorithm == RICART_AGRAWALA:
@@ -56,17 +52,20 @@ def coordinator_of(me: int, epoch: int, timing: Timing, now: float) -> Coordinat
 
 
 class Use(NamedTuple):
-    """One use as the resource saw it."""
+    """One use of the shared resource, with the member and its fencing token."""
 
     member: int
     fence: int
 
 
 class Group:
-    """think_s(rng): how long a member thinks between two entries; hold_s: how long it stays in.
+    """A simulation of members that compete for one lock.
 
-    askers: how many of the members ask at all. use_travels: a use takes a message's time there
-        and back; else it takes none.
+    Args:
+        think_s: Returns a member's pause between two acquisitions, given the random generator.
+        hold_s: How long a member holds the lock.
+        askers: How many members request the lock. The default is all.
+        use_travels: If True, each use of the resource takes a network round trip instead of no time.
     """
 
     def __init__(
@@ -96,11 +95,11 @@ class Group:
         self.accepted: list[Use] = []
         """Every use that the resource accepted, in order."""
         self.messages: Counter[int] = Counter()
-        """Sent messages by kind."""
+        """The number of messages sent, by message kind."""
         self.entries: Counter[int] = Counter()
-        """By member, those that began and ended with an accepted use."""
+        """The number of acquisitions per member in which the resource accepted both uses."""
         self.waits_s: list[float] = []
-        """From each request to its grant."""
+        """The time from each lock request to its grant."""
         self.outcomes: Counter[str] = Counter()
         self.members = tuple(range(size))
         numbers = (*self.members, size) if algorithm == COORDINATOR else self.members
@@ -112,7 +111,7 @@ class Group:
         return self.clock.run(until, stop)
 
     def check(self) -> None:
-        """The machines' own invariants."""
+        """Assert the invariants of the resource and of every running state machine."""
         self.resource.check()
         for node in self.nodes.values():
             if node.host.up:
@@ -120,7 +119,7 @@ class Group:
 
 
 class Node:
-    """One process: the coordinator, or a member with its work."""
+    """One simulated process: the coordinator, or a member with its workload."""
 
     def __init__(self, group: Group, number: int) -> None:
         self.group = group
@@ -134,7 +133,7 @@ class Node:
         self._wake_at: float | None = None
 
     def start(self) -> None:
-        """A new life, whose incarnation is one more than the last."""
+        """Start or restart the process with the next incarnation number."""
         group, now = self.group, self.group.clock.now
         self.host.start()
         self._links = {}
@@ -172,7 +171,7 @@ class Node:
                 case Granted(fence, _):
                     self._granted(fence)
                 case Lost():
-                    # The work notices in the middle of what it does: later than it should.
+                    # The workload deliberately continues, like a process that notices the loss too late.
                     self.group.outcomes["lost"] += 1
         self._schedule()
 
@@ -190,8 +189,6 @@ class Node:
         elif wake_at is None:
             self._wake_at = None
 
-    # The work
-
     def _ask(self) -> None:
         assert self.mutex is not None
         self._asked_at = self.group.clock.now
@@ -202,7 +199,7 @@ class Node:
         self._use(fence, is_last=False)
 
     def _use(self, fence: int, is_last: bool) -> None:
-        """Whatever has become of the grant: a member that was paused does not know."""
+        """Use the resource without checking the grant, as a member that was paused would."""
         self.group.clock.after(self._way_s(), self._used, fence, is_last, self.host.life)
 
     def _used(self, fence: int, is_last: bool, life: int) -> None:

@@ -1,28 +1,24 @@
-"""What the three algorithms of mutual exclusion share: one interface, one message, one frame.
+"""The interface, effects and wire format shared by the three mutual exclusion algorithms.
 
-What lives here: the effects a machine returns, the message it takes and sends, its
-frame, and the calls that every machine understands. What must not: any algorithm.
+Each method takes an event and returns effects. `now` is in seconds on any monotonic clock.
+  request(now)           request the lock; a `Granted` effect follows immediately or later
+  release(now)           unlock, stop waiting or acknowledge a lost grant; call exactly once per request
+  refused(highest, now)  report that the resource has seen a higher fencing token than ours
+  receive(message, now)  handle a message; raises RemoteError on a protocol violation
+  poll(now)              handle timeouts; pass in all queued messages first
+  wake_at()              return when `poll` should be called next, or None
 
-The interface, events in and effects out, `now` in seconds of any steady clock:
-  request(now)           ask for entry; a `Granted` follows at once or later
-  release(now)           end the request: leave, give up waiting, or let a lost grant go.
-                         Each request is ended by exactly one release
-  refused(highest, now)  the resource has seen a higher fencing number than our grant's
-  receive(message, now)  a message came; RemoteError if it breaks the protocol
-  poll(now)              time passed; call it only after every waiting message was handed in
-  wake_at()              when `poll` next has something to do, or None
-
-What no algorithm can promise: that a member stops when its grant ends, since it may
-be paused and not know. So each grant carries a fencing number that rises from grant to
-grant, and the resource refuses a lower one than it has seen.
+No algorithm can guarantee that a member stops when its grant ends, because the member may be paused. Each
+grant therefore carries an increasing fencing token, and the resource rejects tokens below the highest it has
+seen.
 
 Frame, big endian:
-  0  u8   signature 0xDA      4   16 B realm: which lock        32  u128 fence
+  0  u8   signature 0xDA      4   16 B realm: the lock's id     32  u128 fence
   1  u8   version 1           20  u32  sender                   48  u32  time, ms
   2  u8   kind                24  u64  number                   52  u16 each: members
   3  u8   0
 
-Members are numbers from 0 to 65,535 and trust each other: nothing is signed.
+Member ids range from 0 to 65,535. Members trust each other, and messages are not signed.
 """
 
 import struct
@@ -36,7 +32,7 @@ VERSION: Final = 1
 HEADER: Final = struct.Struct(">BBBB16sIQ16sI")
 HEADER_BYTES: Final = HEADER.size
 MEMBER_MAX: Final = 0xFFFF
-#: A ring of more members does not fit a message.
+#: The largest token ring whose member list fits in one message.
 MEMBERS_MAX: Final = 1024
 NUMBER_MAX: Final = (1 << 64) - 1
 FENCE_MAX: Final = (1 << 128) - 1
@@ -46,7 +42,7 @@ IDLE, WAITING, HELD, LOST = "idle", "waiting", "held", "lost"
 
 
 class Message(NamedTuple):
-    """kind: of one algorithm, named in its module. What the other fields say, it tells there."""
+    """A lock protocol message. Each algorithm's module defines its kinds and the meaning of the fields."""
 
     kind: int
     sender: int
@@ -57,21 +53,25 @@ class Message(NamedTuple):
 
 
 class Send(NamedTuple):
-    """Send this message to that member; it may get lost."""
+    """An effect that tells the caller to send a message to a member. Delivery need not be reliable."""
 
     to: int
     message: Message
 
 
 class Granted(NamedTuple):
-    """Enter: show the resource this number with each use. `until`: when the grant ends, None: at release."""
+    """An effect reporting that the lock was acquired. Pass the token `fence` with every use of the resource.
+
+    `until` is the time at which the grant expires, or None if it lasts until it is released.
+    """
 
     fence: int
     until: float | None
 
 
 class Lost(NamedTuple):
-    """The grant ended by itself: stop at once, then release."""
+    """An effect reporting that the lock was lost. Stop using the resource immediately, then call `release`.
+    """
 
     fence: int
     reason: str
@@ -81,7 +81,7 @@ Effect = Send | Granted | Lost
 
 
 class Machine(Protocol):
-    """What takes messages and time: a member, or the coordinator, which asks for nothing itself."""
+    """A state machine driven by messages and time: either a lock member or the coordinator."""
 
     def receive(self, message: Message, now: float) -> list[Effect]: ...
     def poll(self, now: float) -> list[Effect]: ...
@@ -90,7 +90,8 @@ class Machine(Protocol):
 
 
 class Mutex(Machine, Protocol):
-    """One member of a group that shares a resource; `state` is one of the four above or its own."""
+    """A member that can acquire the lock. `state` is IDLE, WAITING, HELD, LOST or specific to the algorithm.
+    """
 
     state: str
 
@@ -100,11 +101,11 @@ class Mutex(Machine, Protocol):
 
 
 def pack(realm: bytes, message: Message) -> bytes:
-    """The message's frame; LocalError if a field does not fit in it, or the realm has not 16 bytes."""
+    """Encode a message as a frame. Raise LocalError if a field overflows or the realm is not 16 bytes."""
     kind, sender, number, fence, time_s, members = message
     try:
-        # Down, since no lease may look longer than it is; but first to a microsecond, or
-        # whole milliseconds lose one where binary fractions fall short of them.
+        # Round down, so that a lease never appears longer than it is. Round to microseconds first, or
+        # floating-point error could turn a whole number of milliseconds into one less.
         time_ms = min(int(round(time_s * 1000, 3)), TIME_MAX_MS)
         header = HEADER.pack(
             SIGNATURE, VERSION, kind, 0, demand_id("a lock's realm", realm), sender, number,
@@ -116,7 +117,7 @@ def pack(realm: bytes, message: Message) -> bytes:
 
 
 def parse(realm: bytes, frame: bytes) -> Message:
-    """The message in a frame; RemoteError if it is none, or is for another lock."""
+    """Decode a frame into a message. Raise RemoteError if it is malformed or belongs to another lock."""
     members_bytes = len(frame) - HEADER_BYTES
     if members_bytes < 0 or members_bytes % 2 or members_bytes > 2 * MEMBERS_MAX:
         raise RemoteError(f"a frame of {len(frame)} bytes is no message")

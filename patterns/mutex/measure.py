@@ -1,8 +1,6 @@
-"""What the three algorithms cost, measured in virtual time: messages, waits and entries a second.
+"""Measures the message count, latency and throughput of the lock algorithms in virtual time.
 
-What lives here: loads, and the figures of one run. What must not: real clocks and sockets
-(`patterns/bench/mutex.py` has those), printing. Virtual time has messages that take time
-and members that take none, so these figures are the algorithms' own.
+Messages take time but computation does not, so the results show only the cost of the algorithms themselves.
 """
 
 from collections.abc import Callable
@@ -12,21 +10,25 @@ from typing import Final
 
 from patterns.mutex.group import COORDINATOR, RICART_AGRAWALA, Group, Timing
 
-#: A message takes 0.33 to 1.67 ms, 1 ms in the mean.
+#: The mean message delay. Individual messages take 0.33 to 1.67 ms.
 DELAY_S: Final = 0.001
 ALL, ALONE, RARELY = "all ask at once", "one alone asks", "all ask rarely"
 LOADS: Final = (ALL, ALONE, RARELY)
-#: Nothing is suspected or repeated: the undisturbed algorithm is measured.
+#: Timeouts long enough that no retry or failure suspicion disturbs the measurement.
 _UNDISTURBED: Final = Timing(
     lease_s=3600, margin_s=1, held_max_s=3600, retry_s=1000, suspect_s=4000, rest_s=0, lost_s=10, answer_s=1
 )
-#: Of RARELY: the lock is wanted once in this many message delays, in the mean.
+#: Under the RARELY load, the mean interval between lock requests, in message delays.
 RARELY_EVERY: Final = 50
 
 
 @dataclass(frozen=True)
 class Figures:
-    """theory: messages an entry. wait: from request to grant, in delays of a message."""
+    """The results of one lock benchmark run.
+
+    `messages` and `theory` are the measured and predicted messages per acquisition. `wait` is the mean time
+    from request to grant, in message delays.
+    """
 
     messages: float
     theory: float
@@ -35,7 +37,7 @@ class Figures:
 
 
 def measure(algorithm: str, size: int, load: str, entries: int, seed: int) -> Figures:
-    """One run of so many entries that stay in for no time, after a quarter as many to warm up."""
+    """Simulate `entries` lock acquisitions with zero hold time, after a warm-up of a quarter as many."""
     group = Group(
         algorithm,
         size,
@@ -62,8 +64,11 @@ def measure(algorithm: str, size: int, load: str, entries: int, seed: int) -> Fi
 
 
 def theory(algorithm: str, size: int, load: str, entries_a_second: float) -> float:
-    """Messages an entry. Of the ring: 1 if all ask, a whole round if one does, else all that the
-    token's way through the idle ring takes."""
+    """Return the predicted number of messages per lock acquisition.
+
+    A token ring needs 1 if all members compete, a full round if only one does, and otherwise as many as the
+    token makes passes between two acquisitions.
+    """
     if algorithm == COORDINATOR:
         return 3
     if algorithm == RICART_AGRAWALA:

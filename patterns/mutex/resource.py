@@ -1,19 +1,15 @@
-"""The resource's side of mutual exclusion: a fencing number decides, not a belief.
-
-What lives here: which uses are accepted. What must not: sockets, clocks, what a use
-does, which algorithm gave the number.
+"""Fencing for a resource protected by a distributed lock: uses with an outdated token are rejected.
 
 Guarantees
-  - Accepted numbers never fall: once a newer holder has used the resource, an older one
-    is refused for ever, however late its uses arrive.
-  - So, where each number is given to one holder, uses of two holders never interleave:
-    there is one holder at each moment, the last that was accepted.
-  - After `done` a number is closed: its own late uses are refused, too.
-What it cannot promise: that a holder whose grant has ended is refused before the next
-holder's first use. Until then nobody is harmed by it: its uses come before all of the next
-one's. So a holder first shows its number (and reads), then writes.
+  - Accepted fencing tokens never decrease. Once a newer holder has used the resource, older holders are
+    rejected forever, however late their operations arrive.
+  - If each token is given to only one holder, the operations of two holders therefore never interleave.
+  - After `done`, late operations with the same token are rejected too.
+Not guaranteed: that a holder with an expired grant is rejected before the next holder's first use. This is
+harmless, because all its operations precede those of the next holder. A new holder should therefore present
+its token first (and read), and only then write.
 
-The highest number must live as long as the data it guards, in the same transaction.
+Store the highest token for as long as the data that it protects, and update both in the same transaction.
 """
 
 from collections import Counter, deque
@@ -23,7 +19,7 @@ from patterns.errors import LocalError, RemoteError
 
 OPEN, IN_USE = "open", "in use"
 
-#: (state, event) → state. What is not here is refused.
+#: (state, event) → next state. Unlisted pairs are rejected.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (OPEN, "newer number"): IN_USE,
     (IN_USE, "newer number"): IN_USE,
@@ -36,19 +32,19 @@ _FENCE_MAX: Final = (1 << 128) - 1
 
 
 class Resource:
-    """highest: the number to begin after, as it was stored with the data."""
+    """Checks fencing tokens for a shared resource. `highest` is the last token stored with the data."""
 
     def __init__(self, highest: int = 0) -> None:
         if not 0 <= highest <= _FENCE_MAX:
             raise LocalError(f"highest {highest} is no fencing number")
         self.state = OPEN
         self.highest = highest
-        """The last number accepted; a refused holder is told it."""
+        """The highest fencing token accepted so far. Report it to a holder that was rejected."""
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def use(self, fence: int) -> bool:
-        """Whether a use under this number may happen now; RemoteError if it is no fencing number."""
+        """Return True if an operation with this fencing token may proceed. Raise RemoteError if invalid."""
         self._demand_number(fence)
         if fence > self.highest:
             event = "newer number"
@@ -59,7 +55,10 @@ class Resource:
         return self._step(fence, event)
 
     def done(self, fence: int) -> bool:
-        """The holder is through; False if it is not the holder (any more). RemoteError as for `use`."""
+        """Close a fencing token, so that further uses of it are rejected.
+
+        Return False if it is not the current holder's token. Raise RemoteError if it is out of range.
+        """
         self._demand_number(fence)
         return self._step(fence, "done" if fence == self.highest else "done by another")
 

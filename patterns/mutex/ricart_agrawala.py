@@ -1,29 +1,26 @@
-"""Mutual exclusion by asking everybody: Ricart and Agrawala 1981, with Lamport clocks.
-
-What lives here: one of n equal members. What must not: sockets, clocks of the wall, what
-is done while the lock is held.
+"""Mutual exclusion by permission from all members (Ricart and Agrawala 1981), using Lamport clocks.
 
 Guarantees
-  - Entry in the order of requests' stamps (Lamport time, incarnation, member), 2(n-1)
-    messages each: a REQUEST to and a REPLY from every other member. A holder, and a waiter
-    whose own stamp is lower, keeps its REPLY back until it is through.
-  - Nobody is overtaken by a request made in knowledge of its own.
-  - The stamp is the fencing number. It rises from entry to entry by itself: a member that replied
-    to a request stamps its own later ones higher. No two requests have the same one.
-  - Lost messages cost time only: REQUESTs are repeated to members that did not reply, and one that
-    keeps its REPLY back says WAIT, so that it is not taken for dead.
-What it cannot promise
-  - Entry before every other member has replied or has been silent for suspect_s: one dead
-    member holds all up for so long. Members are fixed; there are no leases.
-  - Exclusion under false suspicion: a holder paused for longer than suspect_s, or cut off,
-    is passed over, and is not told. Both parts of a divided network let members in. Only
-    the resource keeps them apart; a refused member asks again under a higher stamp.
-  - That a member that starts anew is not refused once: it has forgotten the time.
+  - The lock is granted in the order of the request stamps (Lamport time, incarnation, member). An acquisition
+    takes 2(n-1) messages: a REQUEST to and a REPLY from every other member. The holder, and any waiter with a
+    lower stamp, defers its REPLY until it releases the lock.
+  - A request is never overtaken by the later request of a member that had already seen it.
+  - The stamp is the fencing token. Stamps are unique and increase with each acquisition, because a member
+    that has replied to a request gives its own later requests a higher stamp.
+  - Lost messages only cause delay. REQUESTs are resent to members that have not replied, and a member that
+    defers its REPLY sends WAIT so that it is not presumed dead.
+Not guaranteed
+  - A grant before every other member has replied or been silent for suspect_s. One dead member blocks all
+    others for that long. Membership is fixed, and there are no leases.
+  - Exclusion under false suspicion. A holder that is partitioned, or paused for longer than suspect_s, is
+    skipped without being notified, and both sides of a partition grant the lock. Only the resource's fencing
+    check keeps holders apart. A rejected member retries with a higher stamp.
+  - That a restarted member's first grant is accepted by the resource, because its Lamport clock was reset.
 
-Messages (`fence`: the request's stamp; `number`: the sender's clock)
-  REQUEST  of a member that wants to enter
-  REPLY    to the request of that stamp: enter, as far as I am concerned
-  WAIT     to a repeated request: I am alive, and before you
+Messages (`fence` is the request's stamp, and `number` is the sender's clock)
+  REQUEST  asks for permission to take the lock
+  REPLY    gives permission to the request with that stamp
+  WAIT     answers a repeated request: the sender is alive and has priority
 """
 
 from collections import Counter, deque
@@ -47,7 +44,7 @@ from patterns.mutex.interface import (
 
 REQUEST, REPLY, WAIT = 11, 12, 13
 
-#: (state, event) → state.
+#: (state, event) → next state.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (IDLE, "request"): WAITING,
     (WAITING, "reply"): WAITING,
@@ -68,13 +65,14 @@ _CLOCK_MAX: Final = (1 << 63) - 1
 
 
 class RicartAgrawala:
-    """members: all of them, this one included.
+    """One member of a Ricart-Agrawala lock.
 
-    incarnation: how often this member was started before, kept on disk: it makes no stamp
-        twice.
-    retry_s: until a REQUEST is repeated to members that did not reply.
-    suspect_s: silence after which a member is passed over. Longer than the longest pause
-        that is to be waited out; shorter brings the others in sooner after a crash.
+    Args:
+        members: The ids of all members, including this one.
+        incarnation: The number of previous starts, persisted by the caller. It keeps stamps unique.
+        retry_s: Interval for resending a REQUEST to members that have not replied.
+        suspect_s: Silence after which a member is skipped. It should exceed any pause that a member must
+            survive. A shorter time gives faster recovery from a crash.
     """
 
     def __init__(
@@ -93,21 +91,21 @@ class RicartAgrawala:
         self._retry_s = retry_s
         self._suspect_s = suspect_s
         self._clock = 0
-        # Added to the Lamport time it makes a stamp; that of the current or last request.
+        # A stamp is the Lamport time followed by `_name`. `_stamp` is that of the latest request.
         self._name = incarnation << _INCARNATION_SHIFT | me
         self._stamp = self._name
         self._awaited: set[int] = set()
-        # Which members wait for our REPLY, and to which request.
+        # Member → stamp of its request, for each REPLY that we have deferred.
         self._deferred: dict[int, int] = {}
         self._suspects: set[int] = set()
-        # When each member was last heard, or began to be awaited.
+        # When each member last sent a message, or when we started waiting for it.
         self._heard_at = dict.fromkeys(self._others, 0.0)
         self._retry_at = 0.0
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def request(self, now: float) -> list[Effect]:
-        """LocalError unless idle."""
+        """Request the lock. Raise LocalError unless the member is idle."""
         self._step("request")
         self._clock += 1
         self._stamp = self._clock << _TIME_SHIFT | self._name
@@ -115,19 +113,19 @@ class RicartAgrawala:
         for member in self._awaited:
             self._heard_at[member] = now
         self._retry_at = now + self._retry_s
-        # Suspects are asked too: an answer ends the suspicion.
+        # Suspected members get the request too, because a response clears the suspicion.
         return [*self._ask(self._others), *self._enter_if_free()]
 
     def release(self, now: float) -> list[Effect]:
-        """LocalError if there is no request."""
+        """Release the lock or withdraw the request. Raise LocalError if no request is active."""
         self._step("release")
         self._awaited.clear()
         return self._let_in()
 
     def refused(self, highest: int, now: float) -> list[Effect]:
-        """The next request is stamped higher than `highest`.
+        """Give up a grant that the resource rejected. The next request gets a stamp above `highest`.
 
-        LocalError unless held, and for a number that is no stamp.
+        Raise LocalError if the lock is not held or `highest` is not a valid stamp.
         """
         if not 0 <= highest >> _TIME_SHIFT < _CLOCK_MAX:
             raise LocalError(f"{highest:#x} is no stamp of this group", self._history)
@@ -136,7 +134,7 @@ class RicartAgrawala:
         return [Lost(self._stamp, "the resource has seen a higher number"), *self._let_in()]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """RemoteError for a stranger's message and for an answer to what was not asked."""
+        """Handle a message and return the effects. Raise RemoteError for an unknown sender or request."""
         kind, sender, clock, stamp, *_ = message
         self._demand_legal(kind, sender, clock, stamp)
         self._clock = max(self._clock, clock)
@@ -152,7 +150,7 @@ class RicartAgrawala:
         if self.state != WAITING or now < self._retry_at:
             return []
         if now - self._retry_at > self._retry_s:
-            # We slept ourselves: what was sent meanwhile may still be on its way to us.
+            # This process was paused, so messages sent in the meantime may still be in flight.
             for member in self._awaited:
                 self._heard_at[member] = now
         self._retry_at = now + self._retry_s
@@ -171,8 +169,8 @@ class RicartAgrawala:
             return [self._send(WAIT, sender, stamp)] if repeated else []
         effects: list[Effect] = [self._send(REPLY, sender, stamp)]
         if self.state == WAITING and sender not in self._awaited:
-            # A lower stamp of one whose word we do not wait for: it was suspected, or has started
-            # anew since it replied. It may enter now, so that word counts no more.
+            # The sender has a lower stamp, but we are not waiting for it: it was suspected, or it has
+            # restarted since it replied. It may take the lock now, so we need its permission again.
             self._awaited.add(sender)
             effects += self._ask([sender])
         return effects
@@ -231,7 +229,7 @@ class RicartAgrawala:
         self.state = after
 
     def check(self) -> None:
-        """Only a waiter awaits somebody, and only holders and waiters keep anybody waiting."""
+        """Assert that only a waiting member expects replies, and only holders and waiters defer them."""
         assert bool(self._awaited) == (self.state == WAITING)
         assert self.state in (WAITING, HELD) or not self._deferred
         assert not self._awaited & self._suspects

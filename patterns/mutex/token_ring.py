@@ -1,33 +1,30 @@
-"""Mutual exclusion by a token that goes round a ring; a lost one is noticed, the ring mended.
-
-What lives here: one of n equal members. What must not: sockets, clocks of the wall, what
-is done while the lock is held.
+"""Mutual exclusion with a token passed around a ring, including recovery from a lost token.
 
 Guarantees
-  - The token's holder may enter, once a visit: so each waits for n-1 entries of others at
-    most. Messages an entry: 1 when all want to enter, n when one alone does; an idle ring
-    sends one every rest_s.
-  - The token's number rises with each pass, and is the fencing number. A member lets in
-    none that is not above all it knows of: copies and old tokens die where they are known.
-  - A token that nobody has seen for lost_s is searched for: the searcher asks all; if none
-    has seen it either, it makes a new one of a higher generation, for a ring of those that
-    answered. Also the first token comes about so.
-  - A member that was left out is called by the token's holder every lost_s, and taken in again.
-What it cannot promise
-  - Exclusion under false suspicion: a holder paused until the ring is mended without it
-    wakes with an old token, and two parts of a divided network have a token each. Only the
-    resource keeps them apart, and the lower token dies where both meet.
-  - Entry while a token is lost: up to 2 lost_s, and the search. A holder that lives and
-    never releases stops the ring: there are no leases.
+  - A member may take the lock once per visit of the token, so it waits for at most n-1 other members. An
+    acquisition takes 1 message if all members compete, and n if only one does. An idle ring sends one message
+    every rest_s.
+  - The token's number increases with each pass and is used for fencing. A member accepts only tokens above
+    the highest number it knows, which eliminates duplicate and outdated tokens.
+  - A member that has not seen the token for lost_s probes all others. If none has seen it, that member
+    creates a token of a higher generation, for a ring of those that responded. The first token is created
+    this way too.
+  - The token holder probes excluded members every lost_s, and readmits those that respond.
+Not guaranteed
+  - Exclusion under false suspicion. A paused holder may resume with an old token after the ring was rebuilt
+    without it, and each side of a partition has its own token. Only the resource's fencing check keeps
+    holders apart. The lower token is dropped when the two meet.
+  - A grant while the token is lost, which lasts up to twice lost_s plus the search. There are no leases, so a
+    live holder that never releases the lock blocks the ring.
 
-Messages (`fence`: the highest number known; in TOKEN the token's own)
-  TOKEN   members: the ring
-  PROBE   number: which search. "When did you see the token?" Also calls members left out
-  ANSWER  number: of the search; time: since I saw it, 0 while I have it, or search first
+Messages (`fence` is the highest known token number; in TOKEN it is the token's own number)
+  TOKEN   members: the current ring
+  PROBE   number: the search id. Asks when the token was last seen; also sent to excluded members
+  ANSWER  number: the search id; time: since the sender saw the token, or 0 if it has it or searches first
 
-A token's number is, from the highest bit: generation 24, maker 16, maker's incarnation 24,
-passes 40, zeros 24. No two tokens have the same. A grant's has the holder's incarnation in
-place of the zeros, so that a copy of a token in a new life of the holder grants another one.
+The bits of a token number, from the highest: generation (24), creator (16), creator's incarnation (24),
+passes (40), zeros (24). Token numbers are unique. In a grant the holder's incarnation replaces the zeros, so
+a duplicate token that reaches a restarted holder yields a different fencing number.
 """
 
 from collections import Counter, deque
@@ -54,7 +51,7 @@ TOKEN, PROBE, ANSWER = 21, 22, 23
 
 RESTING = "resting"
 
-#: (state, event) → state. The token is here in RESTING and HELD.
+#: (state, event) → next state. The member has the token in states RESTING and HELD.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (IDLE, "request"): WAITING,
     (IDLE, "token"): RESTING,
@@ -71,7 +68,7 @@ TRANSITIONS: Final[dict[tuple[str, str], str]] = {
 
 WATCHING, SEARCHING = "watching", "searching"
 
-#: (state of the watch, event) → state. The watch is kept in every state of the member.
+#: (state, event) → next state of the lost-token detector, which runs in every state of the member.
 WATCH_TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (WATCHING, "silence"): SEARCHING,
     (WATCHING, "heard of it"): WATCHING,
@@ -89,15 +86,15 @@ _PASS: Final = 1 << 24
 
 
 class TokenRing:
-    """members: all of them, this one included; the ring goes in the order of their numbers.
+    """One member of a token ring lock.
 
-    incarnation: how often this member was started before, kept on disk: it must not make
-        the same token twice.
-    rest_s: how long an unwanted token stays. Longer saves messages, shorter waits less.
-    lost_s: until a token that nobody sees is searched for. Longer than a round in which
-        all enter; shorter mends sooner.
-    answer_s: how long a searcher waits for answers. Longer than a pause that should not
-        cost a member its position in the ring.
+    Args:
+        members: The ids of all members, including this one. The ring is ordered by id.
+        incarnation: The number of previous starts, persisted by the caller. It keeps new tokens unique.
+        rest_s: How long an idle member keeps the token. Longer saves messages; shorter reduces latency.
+        lost_s: Time without the token after which a search starts. It should exceed a round in which every
+            member takes the lock. A shorter time gives faster recovery.
+        answer_s: Timeout for responses to a search. Slower members are excluded from the ring.
     """
 
     def __init__(
@@ -125,13 +122,13 @@ class TokenRing:
         self._rest_s = rest_s
         self._lost_s = lost_s
         self._answer_s = answer_s
-        # Later in the order is later to search, so that mostly one does.
+        # Stagger the timeouts by ring position, so that usually only one member searches.
         self._patience_s = lost_s + everybody.index(me) * answer_s / 4
-        # The highest number known of, and of the token that is or was here the ring.
+        # The highest known token number, and the number and ring of the last token that this member had.
         self._highest = 0
         self._token = 0
         self._ring: tuple[int, ...] = ()
-        # When anybody is known to have seen the token, and when our patience with its absence began.
+        # When any member is last known to have seen the token, and when our timeout started.
         self._seen_at = now - self._patience_s
         self._patient_from = now
         self._rest_until = 0.0
@@ -139,25 +136,26 @@ class TokenRing:
         self._search_until = 0.0
         self._search = incarnation << 32
         self._answered: set[int] = set()
-        # Heard of since they were left out of the ring.
+        # Excluded members that have sent a message since, and will be readmitted.
         self._returning: set[int] = set()
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def request(self, now: float) -> list[Effect]:
-        """LocalError unless idle or resting."""
+        """Request the lock. Raise LocalError unless the member is idle or resting."""
         self._step("request")
         return [Granted(self._fence, None)] if self.state == HELD else []
 
     def release(self, now: float) -> list[Effect]:
-        """LocalError if there is no request."""
+        """Release the lock or withdraw the request. Raise LocalError if no request is active."""
         self._step("release")
         return self._pass_on(now) if self.state == RESTING else []
 
     def refused(self, highest: int, now: float) -> list[Effect]:
-        """The token was old, or the ring began anew: this one is dropped, the next is above `highest`.
+        """Drop a token that the resource rejected, because it is outdated or the whole ring has restarted.
 
-        LocalError unless held, and for a number over 128 bits.
+        The next token will be above `highest`. Raise LocalError unless the lock is held and `highest` fits in
+        128 bits.
         """
         if not 0 <= highest <= FENCE_MAX:
             raise LocalError(f"{highest} is no fencing number", self._history)
@@ -167,7 +165,8 @@ class TokenRing:
         return [Lost(self._fence, "the resource has seen a higher number")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
-        """RemoteError for a stranger's message, a token for another, an answer to no question."""
+        """Handle a message and return the effects. Raise RemoteError for an invalid sender, ring or search.
+        """
         self._demand_legal(message)
         kind, sender, number, fence, time_s, members = message
         if sender not in self._ring:
@@ -197,8 +196,6 @@ class TokenRing:
             return self._call_at
         return self._search_until if self.watch == SEARCHING else self._patient_from + self._patience_s
 
-    # The token
-
     @property
     def _fence(self) -> int:
         return self._token | self._incarnation
@@ -213,7 +210,7 @@ class TokenRing:
         self._returning.difference_update(ring)
         self._heard_of_it(now)
         if self.state == LOST:
-            # Its user has not let go yet: the next member may enter, the resource keeps the user out.
+            # The caller has not released its lost grant yet. Pass the token on; fencing blocks the caller.
             return effects + self._send_on(now)
         self._step("token")
         effects += self._call(now)
@@ -224,7 +221,7 @@ class TokenRing:
 
     def _pass_on(self, now: float) -> list[Effect]:
         if set(self._ring) | self._returning == {self._me}:
-            # Alone: the number rises all the same, since each grant needs its own.
+            # This is the only member. Increase the number anyway, because each grant needs its own.
             self._token = self._highest = self._token + _PASS
             self._rest_until = now + max(self._rest_s, self._answer_s)
             return []
@@ -241,7 +238,7 @@ class TokenRing:
         return [Send(successor, Message(TOKEN, self._me, fence=self._token + _PASS, members=self._ring))]
 
     def _drop_if_older(self, known: int) -> list[Effect]:
-        """Somebody knows of a token above ours: ours is out of date wherever it is."""
+        """Record a token number seen by another member, and drop our token if that number is higher."""
         if known <= self._highest:
             return []
         self._highest = known
@@ -250,8 +247,6 @@ class TokenRing:
         self.counters["dropped"] += 1
         self._step("newer known")
         return [Lost(self._fence, "a newer token was made")] if self.state == LOST else []
-
-    # The watch
 
     def _heard_of_it(self, seen_at: float) -> None:
         self._step_watch("heard of it")
@@ -338,7 +333,7 @@ class TokenRing:
             self._history.append(f"{before} --{event}--> {self.watch}")
 
     def check(self) -> None:
-        """A token here is the newest known, and its ring leads through here; nobody searches for it."""
+        """Assert that a member with the token has the newest one, is in its ring, and is not searching."""
         assert self._token <= self._highest
         if self.state in (RESTING, HELD):
             assert self._token == self._highest

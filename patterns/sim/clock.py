@@ -1,12 +1,7 @@
-"""Virtual time: one heap of (time, sequence, action), executed in order.
+"""A virtual clock for discrete-event simulation: a heap of (time, sequence, action), executed in order.
 
-What lives here: the heap, the time, and the digest over all that was executed.
-What must not: what an action does. Nothing sleeps and nothing is concurrent: two
-events of one time happen in the order in which they were scheduled, so a run is
-the same each time, whatever machine it runs on.
-
-A discrete-event simulation of the textbook kind; the sequence number makes the
-order total.
+Nothing sleeps or runs concurrently. Events with the same time run in the order in which they were scheduled,
+so a run is identical every time and on every host.
 """
 
 import hashlib
@@ -20,21 +15,21 @@ Action = Callable[..., None]
 
 _DIGEST_BYTES: Final = 16
 _PENDING_EVENTS: Final = 256
-#: Of a frame only so much enters the digest: bulk data are named by digests in front of them.
+#: Only this prefix of each frame is hashed. Bulk data is already identified by a digest that precedes it.
 _FRAME_BYTES: Final = 4096
 
 
 class Clock:
-    """now: where time begins, in seconds."""
+    """Runs scheduled events in virtual time, starting at `now` seconds."""
 
     def __init__(self, now: float = 0.0) -> None:
         self.now = now
         self.executed = 0
-        """How many events were executed: the number of the one that is."""
+        """The number of events executed so far, including the one that is running."""
         self.trace: Trace | None = None
-        """Told of every event just before it is executed."""
+        """If set, records each event just before it is executed."""
         self.after_event: Callable[[], None] | None = None
-        """Called after every event: where invariants are checked."""
+        """Called after every event, typically to check invariants."""
         self._heap: list[tuple[float, int, Action, tuple[Any, ...]]] = []
         self._sequence = 0
 
@@ -42,7 +37,7 @@ class Clock:
         return len(self._heap)
 
     def at(self, when: float, action: Action, *args: Any) -> None:
-        """Execute the action at this time; if that has passed, as soon as possible."""
+        """Schedule the action for time `when`, or as soon as possible if that time has passed."""
         self._sequence += 1
         heappush(self._heap, (when if when > self.now else self.now, self._sequence, action, args))
 
@@ -51,11 +46,11 @@ class Clock:
         heappush(self._heap, (self.now + max(0.0, delay_s), self._sequence, action, args))
 
     def next_at(self) -> float:
-        """When the next event is; infinity if there is none."""
+        """Return the time of the next event, or infinity if there is none."""
         return self._heap[0][0] if self._heap else inf
 
     def run(self, until: float, stop: Callable[[], bool] | None = None) -> bool:
-        """Execute what is due until then. True as soon as `stop` holds after an event."""
+        """Execute the events due by `until`. Return True as soon as `stop()` is true after an event."""
         heap, trace, after_event = self._heap, self.trace, self.after_event
         while heap and heap[0][0] <= until:
             self.now, _, action, args = heappop(heap)
@@ -72,14 +67,14 @@ class Clock:
 
 
 class Trace:
-    """A digest over a run: each event's time and action, and each message.
+    """A running hash of a simulation: the time and action of each event, and each message.
 
-    Two runs with one digest did the same things at the same times with the same bytes.
+    Two runs with the same digest executed the same actions at the same times with the same bytes.
     """
 
     def __init__(self) -> None:
         self._hash = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-        # Not hashed yet: to hash much at once costs less than each alone.
+        # Events and frames are buffered, because hashing in batches is cheaper than hashing each item.
         self._times: list[float] = []
         self._names: list[str] = []
         self._frames: list[bytes] = []
@@ -92,14 +87,14 @@ class Trace:
             self._flush()
 
     def message(self, frames: tuple[Any, ...]) -> None:
-        """A message that is delivered: of each frame that is bytes its length, and its beginning."""
+        """Record a delivered message: the length and the first bytes of each `bytes` frame."""
         for frame in frames:
             if isinstance(frame, bytes):
                 self._lengths.append(len(frame))
                 self._frames.append(frame if len(frame) <= _FRAME_BYTES else frame[:_FRAME_BYTES])
 
     def hexdigest(self) -> str:
-        """Of all so far."""
+        """Return the digest of everything recorded so far."""
         self._flush()
         return self._hash.hexdigest()
 

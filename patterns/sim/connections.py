@@ -1,4 +1,4 @@
-"""Names of `network.py` that programs also import by this path."""
+"""Re-exports names from `network.py` for programs that import them from this module."""
 
 from patterns.sim.network import (
     DEALER,

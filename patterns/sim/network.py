@@ -1,35 +1,27 @@
-"""A network that fails as ZeroMQ over TCP does, in virtual time.
+"""A simulated network in virtual time, with the failure modes of ZeroMQ over TCP.
 
-What lives here: hosts that run, pause and die; sockets by their ZeroMQ names;
-their connections; partitions. What must not: what messages mean.
+It models hosts that run, pause and crash, their sockets and connections, and partitions. A connecting socket
+has one `Outgoing`, which holds its queue and its current `Connection`. Each direction of a connection is a
+`Way`: ordered, limited by the high-water marks of both ends, and stalled while that direction is partitioned.
 
-A connecting socket has one `Outgoing` for as long as it is open: its queue, and one
-`Connection` after the other. A connection has two directions, each a `Way`: in order, with
-a bound of both ends' high-water marks, stalled while its direction is cut.
+The behaviour matches libzmq 4.3 (tests/patterns/sim compares the two):
+  - Messages on one connection arrive in order or not at all, and never twice.
+  - A connecting socket queues messages up to its high-water mark while it is not connected. Messages in
+    flight are lost with their connection, and queued messages are lost on `close`.
+  - At the high-water mark PUB drops silently. Other sockets fail like a non-blocking send: `send` is False.
+  - PUB sends nothing to a subscriber until the subscription has arrived.
+  - ROUTER gives each connection a new routing id. Sending to a stale id raises Unreachable
+    (ROUTER_MANDATORY).
+  - A paused host reads nothing, and incoming messages queue up to the high-water marks. A connection that is
+    silent for the heartbeat timeout, due to a pause or a partition, is lost. Each end detects that
+    separately.
+  - Partitions are directional. Blocked messages wait, as with TCP retransmission, and arrive in order if the
+    partition heals before the timeout.
+  - Distance adds latency. On a slow link a large message takes longer and delays the messages behind it. A
+    frame that takes as long as the heartbeat timeout never arrives, because the connection times out first.
 
-What a message may meet, as with libzmq 4.3 (tests/patterns/sim compares the two):
-  - Messages of one connection arrive in order or not at all, none twice.
-  - A connecting socket has its queue before it is connected and keeps it over a
-    lost connection: up to its high-water mark messages wait for the next one. What
-    was on the way when a connection was lost is lost. A queue is lost with `close`.
-  - At the high-water mark PUB drops silently; the others refuse (`send` is False),
-    as a send that does not block does.
-  - PUB sends nothing to a subscriber until its subscription has come.
-  - ROUTER gives each connection a new routing id; a message to an id that is gone
-    raises Unreachable (ROUTER_MANDATORY).
-  - A host that is paused reads nothing; what comes waits, up to the high-water
-    marks of both ends. A connection that is silent for the heartbeat's timeout,
-    because of a pause or a partition, is lost; each end finds out by itself.
-  - A partition has a direction. What it stops waits, as TCP tries again, and comes
-    in order when it heals before the timeout.
-
-  - Between hosts that are far from each other a message takes longer, and over a slow
-    line the longer the larger it is; so does what is behind it on its connection. One
-    frame that takes as long as the heartbeat's timeout never comes: its receiver
-    hears nothing meanwhile, and the connection is lost.
-
-Simplified: a host's connections do not share its line, and TCP's own buffers are part of
-the receiver's high-water mark.
+Simplifications: a host's connections do not share its link bandwidth, and TCP's buffers count as part of the
+receiver's high-water mark.
 """
 
 from collections import deque
@@ -46,26 +38,29 @@ Frames = tuple[Any, ...]
 DEALER, ROUTER, PUSH, PULL, PUB, SUB = "DEALER", "ROUTER", "PUSH", "PULL", "PUB", "SUB"
 PARTNERS: Final = {DEALER: ROUTER, ROUTER: DEALER, PUSH: PULL, PULL: PUSH, PUB: SUB, SUB: PUB}
 
-#: Silence after which a connection is given up, as by ZeroMQ's own heartbeat.
+#: A connection that is silent for this long is closed, as by ZeroMQ's own heartbeat.
 HEARTBEAT_TIMEOUT_S: Final = 6.0
-#: A connection that brings something so often has no reason to be given up.
+#: A connection that delivers a message at least this often counts as healthy.
 STEADY_S: Final = 0.5
 RECONNECT_S: Final = 0.05
 RECONNECT_MAX_S: Final = 0.5
 DEFAULT_HWM: Final = 1000
-#: Every delay is between this share of the network's delay and all of it.
+#: Each delay is drawn between this fraction of the network's `delay_s` and its full value.
 _QUICKEST: Final = 0.2
-#: The share of messages that a late network delays more.
+#: The fraction of messages that get the additional `late_s` delay.
 _LATE_SHARE: Final = 0.1
 
 
 class Unreachable(Exception):
-    """A ROUTER has no connection with this routing id."""
+    """Raised when a ROUTER sends to a routing id that has no connection."""
 
 
 class Network:
-    """delay_s: the longest time that a message takes, on a good day; late_s: the longest
-    additional one, of one message in ten. Both may change at any time."""
+    """A simulated network of hosts, with random message delays and partitions.
+
+    `delay_s` is the maximum normal delay of a message. One message in ten is delayed by up to `late_s` more.
+    Both can be changed at any time.
+    """
 
     def __init__(self, clock: Clock, rng: Random, delay_s: float = 0.002, late_s: float = 0.0) -> None:
         self.clock = clock
@@ -75,18 +70,18 @@ class Network:
         self.hosts: dict[str, Host] = {}
         self.bound: dict[str, Socket] = {}
         self.loses: Callable[[Host, Host, Frames], bool] | None = None
-        """For directed scenarios: whether a message from one host to another vanishes."""
+        """A hook for scripted scenarios. It gets (source, target, frames) and returns True to drop them."""
         self.watch: Callable[[Way, Frames], None] | None = None
-        """Told of every message just before its receiver is."""
+        """A hook called with every message just before it is delivered."""
         self._cut: dict[tuple[str, str], int] = {}
-        """Directions that are partitioned, and since which cut."""
+        """Maps each partitioned (source, target) direction to the sequence number of its cut."""
         self._cuts = 0
         self._connections: dict[Connection, None] = {}
         self._ended: dict[Connection, None] = {}
-        """Those of whose end only the heartbeat tells, or the end of a partition."""
+        """Connections that ended during a partition. Their ends notice by timeout, or when it heals."""
 
     def host(self, name: str) -> "Host":
-        """A new host, which is not up yet."""
+        """Add a host to the network and return it. The host is down until it is started."""
         if name in self.hosts:
             raise LocalError(f"there is a host {name!r} already")
         self.hosts[name] = Host(self, name)
@@ -99,13 +94,11 @@ class Network:
             delay_s += random() * self.late_s
         return delay_s
 
-    # -- partitions ------------------------------------------------------------------------
-
     def is_cut(self, source: "Host", target: "Host") -> bool:
         return bool(self._cut) and (source.name, target.name) in self._cut
 
     def cut(self, source: str, target: str) -> None:
-        """From now on nothing comes through from one host to the other; a full partition is two cuts."""
+        """Block all traffic from `source` to `target`. A full partition needs a cut in each direction."""
         if (source, target) in self._cut:
             return
         self._cuts += 1
@@ -127,14 +120,12 @@ class Network:
             self.heal(source, target)
 
     def _silent(self, source: str, target: str, number: int) -> None:
-        """The partition lasted until the heartbeat's timeout: its connections are given up."""
+        """Drop the partitioned connections if this cut has lasted for the whole heartbeat timeout."""
         if self._cut.get((source, target)) != number:
             return
         for connection in list(self._connections):
             if any(self.is_cut(way.source.host, way.target.host) for way in connection.ways):
                 connection.lose()
-
-    # -- connections ------------------------------------------------------------------------
 
     def opened(self, connection: "Connection") -> None:
         self._connections[connection] = None
@@ -143,20 +134,21 @@ class Network:
         self._connections.pop(connection, None)
         if self._cut:
             self._ended[connection] = None
-            # By then both ends have found out.
+            # By then both ends have detected the loss.
             self.clock.after(2 * HEARTBEAT_TIMEOUT_S, self._ended.pop, connection, None)
 
     def connections(self) -> "list[Connection]":
-        """All that are up, for a scenario that breaks one."""
+        """Return all established connections, for example so that a scenario can break one."""
         return list(self._connections)
 
 
 class Host:
-    """A machine with one process. Its life ends with a crash; no timer of one life fires in the next.
+    """A simulated host that runs one process. Timers set before a crash never fire after a restart.
 
-    away_s: what its distance adds to each message, one way. bytes_s: the rate of its line, for each
-    connection by itself; inf: no message is slower for its size. Both are to be set before it starts.
-    uplink_bytes_s: the rate that all it sends shares, first come first served.
+    Attributes:
+        away_s: One-way latency added to each of its messages. Set it before starting the host.
+        bytes_s: Bandwidth of each connection in bytes per second, or inf. Set it before starting the host.
+        uplink_bytes_s: Bandwidth shared by all outgoing messages, in FIFO order.
     """
 
     def __init__(self, network: Network, name: str) -> None:
@@ -176,7 +168,7 @@ class Host:
         self._uplink_free_at = 0.0
 
     def pass_uplink(self, frames: Frames) -> float:
-        """When a message that is sent now has left."""
+        """Queue a message on the host's uplink and return the time at which it has been fully sent."""
         if self.uplink_bytes_s == inf:
             return self.clock.now
         begins_at = max(self.clock.now, self._uplink_free_at)
@@ -185,7 +177,7 @@ class Host:
 
     @property
     def unread(self) -> int:
-        """Messages that came while it was paused; their connections may be gone."""
+        """The number of messages that arrived during a pause and are unread, even from closed connections."""
         return len(self._backlog)
 
     def start(self) -> None:
@@ -195,7 +187,7 @@ class Host:
         self.life += 1
 
     def crash(self) -> None:
-        """The process is gone: sockets, queues, timers."""
+        """Kill the host's process, discarding its sockets, queues and timers."""
         self.up = self.paused = False
         self.life += 1
         self._timers.clear()
@@ -204,14 +196,14 @@ class Host:
             socket.close()
 
     def pause(self) -> None:
-        """Stopped as by SIGSTOP: it does nothing, and notices nothing, until `resume`."""
+        """Suspend the host's process, like SIGSTOP, until `resume` is called."""
         if self.up and not self.paused:
             self.paused = True
             self._pauses += 1
             self.clock.after(HEARTBEAT_TIMEOUT_S, self._silent, self.life, self._pauses)
 
     def resume(self) -> None:
-        """What came meanwhile is taken first, then what its clock says."""
+        """Resume a paused host. It handles the queued messages first, and then its overdue timers."""
         if not self.paused:
             return
         self.paused = False
@@ -221,7 +213,7 @@ class Host:
             self._fire_timers()
 
     def after(self, delay_s: float, action: Action, *args: Any) -> None:
-        """In this life only; later if the host is paused then."""
+        """Schedule an action on this host. A pause postpones the action, and a crash cancels it."""
         self.at(self.clock.now + delay_s, action, *args)
 
     def at(self, when: float, action: Action, *args: Any) -> None:
@@ -229,14 +221,14 @@ class Host:
             self.clock.at(when, self._fire, self.life, action, args)
 
     def take(self, way: "Way", frames: Frames) -> None:
-        """A message has come: it is handled at once, or when all that came before is."""
+        """Deliver an arriving message now, or queue it if the host is paused or has a backlog."""
         if self.paused or self._backlog:
             self._backlog.append((way, frames))
         else:
             way.deliver(frames)
 
     def _drain(self, life: int) -> None:
-        # One at a time, so that each is an event of its own.
+        # Deliver one message at a time, so that each is a separate event.
         if life != self.life or self.paused or not self._backlog:
             return
         way, frames = self._backlog.popleft()
@@ -267,10 +259,10 @@ class Host:
 
 
 class Socket:
-    """One of a host's sockets. Callbacks are set by its owner before it binds or connects.
+    """A simulated ZeroMQ socket. Set its callbacks before calling `bind` or `connect`.
 
-    on_message(peer, frames): peer is the connection's routing id, which only a ROUTER needs.
-    on_link(came_up): what a monitor of a connecting socket tells.
+    `on_message(peer, frames)` receives each message with its routing id, which only a ROUTER needs.
+    `on_link(came_up)` reports the connects and disconnects of a connecting socket, like a socket monitor.
     """
 
     def __init__(self, host: Host, kind: str, hwm: int = DEFAULT_HWM) -> None:
@@ -292,7 +284,7 @@ class Socket:
         host.sockets[self] = None
 
     def bind(self, endpoint: str) -> None:
-        """Raises LocalError if the endpoint is taken."""
+        """Bind the socket to an endpoint. Raise LocalError if the endpoint is in use."""
         bound = self.host.network.bound
         if endpoint in bound:
             raise LocalError(f"{endpoint} is in use by {bound[endpoint].host.name}")
@@ -300,14 +292,17 @@ class Socket:
         self.endpoint = endpoint
 
     def connect(self, endpoint: str) -> None:
-        """To one endpoint, whether it is bound or not: the connection is tried until `close`."""
+        """Connect to one endpoint, which need not be bound yet. The socket retries until it is closed."""
         if self._outgoing is not None:
             raise LocalError("this socket has its connection already")
         self.endpoint = endpoint
         self._outgoing = Outgoing(self, endpoint)
 
     def send(self, frames: Frames, peer: int = 0) -> bool:
-        """False if it was refused at the high-water mark. A ROUTER names the peer: Unreachable if it left."""
+        """Send a message, or return False at the high-water mark.
+
+        A ROUTER sends to the routing id `peer`, and raises Unreachable if that peer has disconnected.
+        """
         if self.closed:
             raise LocalError("the socket is closed")
         if self.kind == ROUTER:
@@ -325,18 +320,17 @@ class Socket:
         return self._outgoing.send(frames) or self.kind == PUB
 
     def way_to(self, peer: int) -> "Way | None":
-        """By which a ROUTER answers; None if the peer has left."""
+        """Return the channel from this ROUTER to a peer, or None if the peer has disconnected."""
         connection = self._peers.get(peer)
         return None if connection is None else connection.back
 
     @property
     def unread(self) -> int:
-        """Messages that were sent to what it connects to, by a connection that is still there, and may yet be
-        read."""
+        """The number of messages sent by this connecting socket that are still queued or in flight."""
         return 0 if self._outgoing is None else self._outgoing.unread
 
     def close(self) -> None:
-        """Linger 0: what is queued is lost."""
+        """Close the socket and discard its queued messages, as with LINGER 0."""
         if self.closed:
             return
         self.closed = True
@@ -349,7 +343,7 @@ class Socket:
             connection.lose(by=self)
 
     def joined(self, connection: "Connection") -> int:
-        """A peer's connection is up at the end that is bound: its routing id."""
+        """Register a new connection on this bound socket and return its routing id."""
         self.connections[connection] = None
         self._next_peer += 1
         self._peers[self._next_peer] = connection
@@ -361,14 +355,15 @@ class Socket:
 
 
 class Outgoing:
-    """The connecting end: its queue, and one connection after the other."""
+    """The connecting side of a socket: its send queue and its current connection, which it reopens if lost.
+    """
 
     def __init__(self, socket: Socket, endpoint: str) -> None:
         self.socket = socket
         self.endpoint = endpoint
         self.connection: Connection | None = None
         self.up = False
-        """Whether the connection's handshake is over: until then messages wait."""
+        """True once the handshake has completed. Until then, messages are queued."""
         self.subscribed = socket.kind != PUB
         self._network = socket.host.network
         self._queue: deque[Frames] = deque()
@@ -387,7 +382,7 @@ class Outgoing:
 
     @property
     def unread(self) -> int:
-        """Messages that wait here, or are on their way by a connection that is still there."""
+        """The number of messages that are queued here or in flight on a live connection."""
         connection = self.connection
         on_the_way = 0 if connection is None or connection.lost else connection.there.unread
         return len(self._queue) + on_the_way
@@ -418,7 +413,7 @@ class Outgoing:
         network.clock.after(network.draw_delay_s(), self._up, self.connection)
 
     def _up(self, connection: "Connection") -> None:
-        """The handshake is over at this end; what waited goes out."""
+        """Complete the handshake on the connecting side and send the queued messages."""
         if self.connection is not connection or connection.lost:
             return
         self.up = True
@@ -433,7 +428,7 @@ class Outgoing:
             self.socket.on_link(came_up)
 
     def lost(self, connection: "Connection") -> None:
-        """This end has found out."""
+        """Handle the connecting side's detection of a lost connection, and schedule a reconnect."""
         if self.connection is not connection or self.socket.closed:
             return
         self.connection = None
@@ -445,7 +440,7 @@ class Outgoing:
 
 
 class Connection:
-    """One TCP connection, from its handshake to its end."""
+    """One simulated TCP connection between a connecting socket and a bound socket."""
 
     def __init__(self, outgoing: Outgoing, bound: Socket) -> None:
         network = bound.host.network
@@ -463,7 +458,7 @@ class Connection:
             network.clock.after(2 * network.draw_delay_s(), self._subscribe)
 
     def _subscribe(self) -> None:
-        """The subscriber's wish has come to the publisher: from now on it is sent to."""
+        """Deliver the subscription to the publisher, which then starts sending to the subscriber."""
         subscriber = self.bound if self.bound.kind == SUB else self.outgoing.socket
         if self.lost:
             return
@@ -473,9 +468,9 @@ class Connection:
         self.subscribed = self.outgoing.subscribed = True
 
     def lose(self, by: Socket | None = None) -> None:
-        """It is gone, with all that is on the way; each end finds out in its own time.
+        """Break the connection and drop all messages in flight. Each end detects the loss after a delay.
 
-        by: the socket whose close it is: that end knows.
+        If closing a socket caused the loss, pass that socket as `by`; its end knows immediately.
         """
         if self.lost:
             return
@@ -491,8 +486,10 @@ class Connection:
         self.tell_ends()
 
     def tell_ends(self) -> None:
-        """Each end finds out, unless it has; again when a partition ends: whatever is sent then is answered
-        by a reset."""
+        """Schedule each end's detection of the lost connection.
+
+        This is called again when a partition heals, because TCP then answers any packet with a reset.
+        """
         near, far = self.outgoing.socket, self.bound
         clock = self.bound.host.network.clock
         clock.after(self._finds_out_s(far, near), self.outgoing.lost, self)
@@ -501,7 +498,7 @@ class Connection:
     def _finds_out_s(self, other: Socket, finder: Socket) -> float:
         network = self.bound.host.network
         delay_s = network.draw_delay_s()
-        # No FIN or RST comes through: only the heartbeat tells.
+        # A partition blocks FIN and RST, so only the heartbeat timeout reveals the loss.
         return delay_s + HEARTBEAT_TIMEOUT_S if network.is_cut(other.host, finder.host) else delay_s
 
 
@@ -517,10 +514,10 @@ class Way:
         self._away_s = source.host.away_s + target.host.away_s
         self._bytes_s = min(source.host.bytes_s, target.host.bytes_s)
         self.unread = 0
-        """Messages that were sent and not delivered yet."""
+        """The number of messages sent but not yet delivered."""
         self.delivered = 0
         self.steady_since = self._delivered_at = -inf
-        """From then on it has brought something at least every STEADY_S."""
+        """The time since which a message has been delivered at least every STEADY_S."""
         self._free_at = self._last_at = 0.0
 
     def send(self, frames: Frames) -> bool:
@@ -528,7 +525,7 @@ class Way:
         if self.is_full:
             return False
         if self.connection.lost:
-            # This end has not found out yet: it goes into the void.
+            # The sender has not detected the loss yet, so the message is dropped silently.
             return True
         if network.loses is not None and network.loses(self.source.host, self.target.host, frames):
             return True
@@ -553,16 +550,16 @@ class Way:
 
     @property
     def is_full(self) -> bool:
-        """What is sent now is refused."""
+        """True if the high-water marks are reached, so that `send` would fail."""
         return self.unread >= self.source.hwm + self.target.hwm
 
     def is_steady(self, since: float) -> bool:
-        """Whether it has brought something all the time since then, and still does."""
+        """Return True if messages have been delivered regularly from time `since` until now."""
         steady = self.steady_since <= since and self._delivered_at + STEADY_S >= self._network.clock.now
         return steady and not (self.connection.lost or self.stalled)
 
     def go_on(self) -> None:
-        """The partition is healed: what TCP has tried to send all the time comes through soon."""
+        """Schedule delivery of the stalled messages after a partition heals, like TCP retransmission."""
         if self.stalled:
             self._network.clock.after(self._network.draw_delay_s(), self._release)
 
@@ -574,7 +571,7 @@ class Way:
             self.target.host.take(self, frames)
 
     def deliver(self, frames: Frames) -> None:
-        """To the socket's reader; what has come before a connection is lost can still be read."""
+        """Pass a message to the target socket, even if the connection was lost after the message arrived."""
         self.unread -= 1
         self.delivered += 1
         now = self._network.clock.now

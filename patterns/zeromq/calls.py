@@ -1,9 +1,6 @@
-"""The DEALER side of request/reply: one DEALER for each endpoint, one table of calls.
+"""The client side of request/reply over ZeroMQ. Retries are left to the caller.
 
-What lives here: connecting, sending a call, taking replies off the sockets.
-What must not: what they mean, and when to try again. A DEALER is made for each
-endpoint because one DEALER with several connections would deal its requests
-round.
+Each endpoint gets its own DEALER, because a DEALER with several connections distributes requests round robin.
 """
 
 from collections import Counter
@@ -19,24 +16,26 @@ from patterns.zeromq.readiness import nobody_to_tell
 from patterns.zeromq.rotation import RekeyingMonitor, Rotating
 from patterns.zeromq.sockets import COPIED_MAX_BYTES, make_socket
 
-#: Replies that nobody awaits, taken off a socket in a row: a flood of them must not hold the loop.
+#: Maximum number of unexpected replies discarded per `receive` call, so that a flood cannot block the loop.
 UNAWAITED_MAX: Final = 64
 
-#: Made once: to put two flags together costs as much as to send a small frame.
+#: The send flags are precomputed, because combining two flags costs as much as sending a small frame.
 _MORE: Final = zmq.SNDMORE | zmq.NOBLOCK
 
 Tag = TypeVar("Tag")
 
 
 class Calls(Generic[Tag]):
-    """on_socket(socket, added): told when a DEALER comes and goes, for the poller.
+    """Sends requests and receives their replies, with one DEALER socket per endpoint.
 
-    links_max: connections kept; over it the one least recently used is closed,
-        and what it owes expires.
-    used: told of each socket that a call was sent on (Readiness.used); not of receives.
-    secure: gives each new DEALER its keys. If it is `Rotating`, a DEALER that loses its connection after a
-        key change is closed, and the next call makes a new one. For this each DEALER has a monitor, whose
-        socket is passed to `on_socket` as well and is served by `receive`.
+    Args:
+        on_socket: Called with (socket, added) when a socket is opened or closed, to update the poller.
+        links_max: Maximum number of connections. At the limit the least recently used connection is closed,
+            and its pending requests expire.
+        used: Called with the socket on each send, but not on receives. See `Readiness.used`.
+        secure: Sets the CURVE keys of each new DEALER. If it is `Rotating`, a DEALER that loses its
+            connection after a key change is closed, and the next call creates a new one. For this each DEALER
+            has a monitor, whose socket is also passed to `on_socket` and is served by `receive`.
     """
 
     def __init__(
@@ -66,8 +65,10 @@ class Calls(Generic[Tag]):
     def call(
         self, endpoint: str, body: bytes, tag: Tag, deadline: float, data: "bytes | memoryview | None" = None
     ) -> int:
-        """Send a request; its reply or its expiry comes back with `tag`. Never blocks: on a full
-        queue the request simply expires."""
+        """Send a request without blocking, and return its id. `tag` is returned with its reply or expiry.
+
+        If the send queue is full, the request is not sent and expires at its deadline.
+        """
         socket = self.link(endpoint)
         request_id, frame = self.requester.request(body, tag, deadline)
         self._used(socket)
@@ -84,10 +85,10 @@ class Calls(Generic[Tag]):
     def link(
         self, endpoint: str, prepare: "Callable[[zmq.Socket[bytes]], None] | None" = None
     ) -> "zmq.Socket[bytes]":
-        """The DEALER to an endpoint, connected on first use; ZMQError if it is no endpoint.
+        """Return the DEALER for an endpoint, connecting on first use. Raise ZMQError for a bad endpoint.
 
-        prepare: called with a new one before it is connected, for instance to watch it from the beginning.
-            A socket can have only one monitor, so a prepared DEALER gets no `RekeyingMonitor` here.
+        `prepare` is called with a new socket before it connects, for example to attach a monitor. A socket
+        can have only one monitor, so a prepared DEALER gets no `RekeyingMonitor` here.
         """
         socket = self._links.pop(endpoint, None)
         if socket is None:
@@ -111,7 +112,7 @@ class Calls(Generic[Tag]):
         return socket
 
     def drop(self, endpoint: str) -> None:
-        """Close the connection; calls on it expire."""
+        """Close the connection to an endpoint. Its pending requests expire at their deadlines."""
         socket = self._links.pop(endpoint, None)
         if socket is not None:
             self._remove_monitor(endpoint)
@@ -145,13 +146,15 @@ class Calls(Generic[Tag]):
             monitor.close()
 
     def receive(self, socket: "zmq.Socket[bytes]") -> "tuple[Tag, memoryview, zmq.Frame | None] | None":
-        """The next awaited reply on this socket; None when there is none left, or only after many
-        that nobody awaits: then the socket stays readable."""
+        """Return (tag, body, data frame) for the next expected reply on the socket, or None if there is none.
+
+        Also return None after discarding UNAWAITED_MAX unexpected replies. The socket then stays readable.
+        """
         if socket in self._monitored:
             self._drain_monitor(self._monitored[socket])
             return None
         if socket.closed:
-            # It was dropped after the caller had found it readable.
+            # The connection was dropped after the caller's poll reported it as readable.
             return None
         for _ in range(UNAWAITED_MAX):
             try:

@@ -1,7 +1,6 @@
-"""CURVE: the keys by which sockets know each other, and encrypt all that they send.
+"""CURVE key pairs and socket options, for authenticated and encrypted connections.
 
-What lives here: key pairs, and what a socket is told of them. What must not: who may do what, and whose key
-is whose: a server's context has a handler for that (zap.py), up before the socket is bound.
+Authorization is done by the context's ZAP handler (zap.py), which must exist before a server socket is bound.
 """
 
 from collections.abc import Callable
@@ -11,38 +10,38 @@ from typing import Final, Self
 import zmq
 from zmq.utils import z85
 
-#: Gives a socket its keys, before it connects or binds.
+#: A function that sets a socket's CURVE keys before the socket connects or binds.
 Secure = Callable[["zmq.Socket[bytes]"], None]
 
-#: pyzmq names it only where libzmq has drafts.
+#: pyzmq defines this option only if libzmq was built with its draft API.
 _ZAP_ENFORCE_DOMAIN: Final = 93
 
 
 @dataclass(frozen=True)
 class KeyPair:
-    """Both as ZeroMQ takes them, in Z85."""
+    """A CURVE public key and secret key, both Z85-encoded as ZeroMQ expects."""
 
     public: bytes
     secret: bytes = field(repr=False)
 
     @classmethod
     def of(cls, secret: bytes) -> Self:
-        """The pair that belongs to 32 secret bytes, always the same one."""
+        """Derive the key pair deterministically from a 32-byte secret."""
         text = z85.encode(secret)
         return cls(zmq.curve_public(text), text)
 
 
 def dial(socket: "zmq.Socket[bytes]", server: bytes, own: KeyPair) -> None:
-    """Connections made from now on are to the peer with the secret key of `server`, and to no other."""
+    """Configure a CURVE client socket. New connections succeed only to the owner of the key `server`."""
     socket.setsockopt(zmq.CURVE_SERVERKEY, server)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, own.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, own.secret)
 
 
 def listen(socket: "zmq.Socket[bytes]", own: KeyPair, domain: str) -> None:
-    """Take connections only from peers that the context's handler admits to this domain."""
+    """Configure a CURVE server socket that accepts only the peers that the ZAP handler admits to `domain`."""
     socket.setsockopt(zmq.CURVE_SECRETKEY, own.secret)
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.ZAP_DOMAIN, domain.encode())
-    # Without it, a context that has no handler would let everybody in.
+    # Without this option, a context with no ZAP handler would accept every peer.
     socket.setsockopt(_ZAP_ENFORCE_DOMAIN, 1)

@@ -1,10 +1,6 @@
-"""Why a peer that is there does not talk to us: a look at how its side of a connection begins.
+"""Diagnoses a failing ZeroMQ connection by trying a separate handshake with the peer.
 
-What lives here: one connection of its own to the peer, and what follows from how it goes. What must not: what
-is done about it, and when to look: the caller waits for up to `timeout_s`.
-
-Sockets say nothing of a connection that was refused, and a peer that wants no keys, or other ones, looks like
-one that is not there.
+Sockets do not report a rejected handshake, so a peer with other security settings appears to be down.
 """
 
 import socket
@@ -24,20 +20,20 @@ from patterns.zeromq.zap import NOBODY
 
 class Handshake(Enum):
     SILENT = auto()
-    """Nothing is there, or nothing that speaks ZeroMQ, or not in time."""
+    """No ZeroMQ peer responded before the timeout."""
     GOOD = auto()
     WANTS_KEY = auto()
-    """It has keys, and we have none."""
+    """The peer requires CURVE, but the client has no key."""
     HAS_NO_KEYS = auto()
-    """We have a key, and it has none."""
+    """The client has a CURVE key, but the peer does not use CURVE."""
     OTHER_SERVER = auto()
-    """It is not the server whose public key we have."""
+    """The peer's public key is not the server key that the client expects."""
     UNKNOWN_KEY = auto()
-    """It is, and does not take our own key."""
+    """The peer is the expected server, but it rejects the client's key."""
 
 
-#: A greeting of ZMTP 3 (RFC 23) up to its version. With more of it a peer that wants another mechanism would
-#: hang up before it says which.
+#: A ZMTP 3 greeting (RFC 23), cut off after the version. Given the full greeting, a peer that requires
+#: another security mechanism would disconnect before naming its own.
 GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x00"
 GREETING_BYTES: Final = 64
 _MECHANISM: Final = slice(12, 32)
@@ -48,15 +44,18 @@ _EVENTS: Final = (
 
 
 def mechanism(greeting: bytes) -> str:
-    """What a peer's greeting names, as NULL or CURVE; empty if it is none."""
+    """Return the security mechanism in a ZMTP greeting, such as NULL or CURVE, or "" if it is malformed."""
     if len(greeting) < GREETING_BYTES or greeting[:1] != b"\xff" or greeting[9] != 0x7F:
         return ""
     return greeting[_MECHANISM].rstrip(b"\0").decode("ascii", "replace")
 
 
 def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: float) -> Handshake:
-    """How a connection to this peer goes. server: the public key that it should have; secure: gives a socket
-    that key and our own. None: we have no keys."""
+    """Try a handshake with a peer and return the diagnosis. This blocks for up to `timeout_s`.
+
+    `server` is the peer's expected public key. `secure` sets that key and the client's key pair on a socket,
+    and is None if the client has no keys.
+    """
     until = time.monotonic() + timeout_s
     named = mechanism(_greeting(host, port, until))
     if not named:
@@ -70,7 +69,7 @@ def look(host: str, port: int, server: bytes, secure: Secure | None, timeout_s: 
     event = _event(endpoint, secure, until)
     if event in (0, zmq.EVENT_HANDSHAKE_SUCCEEDED):
         return Handshake.GOOD if event else Handshake.SILENT
-    # The server that we mean refuses this one in words.
+    # The right server rejects the NOBODY key with an explicit error, which a wrong server cannot do.
     event = _event(endpoint, lambda socket: dial(socket, server, NOBODY), until)
     if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return Handshake.UNKNOWN_KEY
@@ -119,7 +118,7 @@ def _greeting(host: str, port: int, until: float) -> bytes:
 
 
 def _event(endpoint: str, secure: Secure, until: float) -> int:
-    """How the first handshake ended; 0: it did not."""
+    """Connect and return the monitor event that ended the first handshake, or 0 on timeout."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.LINGER, 0)
         secure(dealer)

@@ -1,22 +1,17 @@
-"""How a program ends when it is told to: by SIGINT, SIGTERM or SIGHUP, at any moment, once or again.
+"""Shutdown on SIGINT, SIGTERM or SIGHUP, at any point in a program and also on repeated signals.
 
-What lives here: what a signal does to a program, and the last resort. What must not: what a program does
-when it has heard it. Only a program takes signals, by `begin`, its first line; a library never does.
+A program calls `begin` first to install the handlers. Libraries must not call it. There are three modes:
 
-A signal finds a program in one of three states:
+- By default the process kills its descendants, runs the `leftovers` callbacks and exits immediately.
+- Inside `raised`, the main thread gets a KeyboardInterrupt wherever it is. Use this for commands that cannot
+  leave anything half finished. Python discards exceptions raised in `__del__` or in a garbage collector
+  callback; in that case the watchdog ends the process.
+- Inside `noted`, a signal only sets a flag. The program tests the flag at safe points with `check`, `sleep`
+  or `wait`, and then shuts down gracefully. No other code is interrupted.
 
-- since `begin`: it ends there and then. What it has started is killed, `leftovers` are undone.
-- within `raised`: a KeyboardInterrupt in the main thread, wherever that is. For commands that hold nothing
-  which could be left half made. Python drops an exception that comes in a `__del__` or a callback of the
-  garbage collector's; then the last resort ends them.
-- within `noted`: nothing but a note. The program looks at it, by `check`, `sleep` or `wait`, where nothing
-  is half made, and ends in order. No other line of it can be interrupted.
-
-The last resort: a program that has not ended in time, or is signalled again, ends there and then as well. A
-thread sees to that. It hears of signals by a pipe (signal.set_wakeup_fd), so it needs nothing of the main
-thread, which may wait for a lock, a disk or a peer for ever.
-
-The exit code is always INTERRUPTED.
+A watchdog thread forces an immediate exit if the shutdown takes too long or another signal arrives. It learns
+of signals through a pipe (signal.set_wakeup_fd), so it works even if the main thread is blocked forever on a
+lock, a disk or a peer. The exit code is always INTERRUPTED.
 """
 
 import os
@@ -31,28 +26,28 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 if TYPE_CHECKING:
-    from pathlib import Path  # the less is loaded before `begin`, the better
+    from pathlib import Path  # keep imports before `begin` to a minimum
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 INTERRUPTED: Final = 130
 
-#: What `noted` gives a program to end in order: longer than it waits for processes that do not stop.
+#: Grace period for shutdown inside `noted`. It exceeds the time that programs wait for their child processes.
 IN_ORDER_S: Final = 40.0
-#: … and `raised`.
+#: Grace period for shutdown inside `raised`.
 RAISED_S: Final = 5.0
-#: Signals that come together are one: timeout(1), a shell and a closed terminal send them twice.
+#: Signals within this interval count as one: timeout(1), shells and closing terminals send a signal twice.
 _TOGETHER_S: Final = 0.5
 _KILLED_WITHIN_S: Final = 5.0
 _ROUNDS: Final = 3
 _LOOK_EVERY_S: Final = 0.05
-#: Written to the last resort's pipe, beside the numbers of signals.
+#: Written to the watchdog's pipe to cancel the watchdog. No signal has this number.
 _NOT_NEEDED: Final = 0
 
 _Handlers = dict[signal.Signals, Any]
 
 
 class _Program:
-    """This process. says: its line when it is ended; None: signals are not ours to take."""
+    """The signal-handling state of this process. `says` is the exit message, or None before `begin`."""
 
     def __init__(self) -> None:
         self.says: str | None = None
@@ -63,40 +58,40 @@ class _Program:
 
 _program: Final = _Program()
 
-#: Called when the program is ended there and then, the last one first. What is undone in order is taken out.
-#: These may be called at any moment, from any thread, and must wait for nobody: no locks.
+#: Cleanup callbacks for a forced exit, run in reverse order. Remove a callback once its cleanup has been done
+#: normally. Callbacks may run at any time and in any thread, so they must not block or take locks.
 leftovers: Final[list[Callable[[], object]]] = []
 
 
 def begin(says: str = "") -> None:
-    """Take signals, from now on. says: what standard error gets when one ends the program."""
+    """Install signal handlers that exit immediately and print `says` to standard error."""
     _program.says = says
     take(lambda _number, _frame: end_now())
 
 
 def take(handler: Callable[[int, FrameType | None], object]) -> None:
-    """Have this called, in the main thread, for each signal that is to end the program."""
+    """Install `handler` for SIGINT, SIGTERM and SIGHUP. Python calls it in the main thread."""
     for number in SIGNALS:
-        # nohup(1) has a program outlive its terminal. But a shell's background job ignores SIGINT, too, and
-        # whoever sends one wants it to end.
+        # Leave SIGHUP ignored under nohup(1). A shell's background jobs also start with SIGINT ignored, but
+        # an explicit SIGINT should still stop them.
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, handler)
 
 
 def leave(code: int) -> NoReturn:
-    """A program's last line. One that was interrupted does not wait for threads that it had to leave."""
+    """Exit with `code`. If the program was interrupted, do not wait for threads that are still running."""
     if code != INTERRUPTED:
         sys.exit(code)
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
         except (OSError, ValueError):
-            pass  # nobody reads it any more
+            pass  # the stream is closed or has no reader
     os._exit(code)
 
 
 def end_now() -> NoReturn:
-    """End this process and all below it, whatever they do."""
+    """Kill all descendant processes, run the cleanup callbacks and exit immediately."""
     _program.is_ending = True
     _hush()
     for _ in range(_ROUNDS):
@@ -104,9 +99,9 @@ def end_now() -> NoReturn:
         for undo in reversed(leftovers.copy()):
             try:
                 undo()
-            except Exception as error:  # the others are to be undone all the same
+            except Exception as error:  # the remaining callbacks must still run
                 os.write(2, f"{error!r}\n".encode())
-        # Other threads of ours go on meanwhile, and one may have been about to start a process.
+        # Other threads are still running, and one of them may just have started a process.
         if not _below(os.getpid()):
             break
     if _program.says:
@@ -115,18 +110,18 @@ def end_now() -> NoReturn:
 
 
 def is_ending() -> bool:
-    """Whether `end_now` is at work: a supervisor then restarts nothing."""
+    """Return True during a forced exit (`end_now`). A supervisor must not restart processes then."""
     return _program.is_ending
 
 
-# -- noted ------------------------------------------------------------------------------------
 
 
 @contextmanager
 def noted(in_order_s: float = IN_ORDER_S) -> Iterator[None]:
-    """Within, signals are only noted. Where nobody did `begin`, a second one does what it did before.
+    """Make signals only set a flag inside this context, so that the program can shut down gracefully.
 
-    Does nothing within itself, and in other threads: signals are the main thread's.
+    If `begin` was not called, a second signal goes to the previous handler. The context has no effect when
+    nested or outside the main thread.
     """
     if _program.is_noting or threading.current_thread() is not threading.main_thread():
         yield
@@ -150,12 +145,12 @@ def noted(in_order_s: float = IN_ORDER_S) -> Iterator[None]:
 
 
 def is_noted() -> bool:
-    """Whether a signal has come within `noted`."""
+    """Return True if a signal has arrived inside the current `noted` context."""
     return _program.is_noted
 
 
 def wait(seconds: float) -> bool:
-    """Sleep, until a signal is noted; whether one is."""
+    """Sleep for `seconds` or until a signal arrives inside `noted`. Return True if a signal has arrived."""
     until = time.monotonic() + seconds
     while not _program.is_noted and (left_s := until - time.monotonic()) > 0:
         time.sleep(min(left_s, _LOOK_EVERY_S))
@@ -163,24 +158,24 @@ def wait(seconds: float) -> bool:
 
 
 def check() -> None:
-    """A point where the main thread may be interrupted: KeyboardInterrupt within `noted`, if one is noted."""
+    """Raise KeyboardInterrupt if a signal has arrived inside `noted` and this is the main thread."""
     if _program.is_noted and threading.current_thread() is threading.main_thread():
         raise KeyboardInterrupt
 
 
 def sleep(seconds: float) -> None:
-    """As time.sleep, with a `check` before it and after."""
+    """Sleep like time.sleep, but raise KeyboardInterrupt as `check` does if a signal arrives."""
     check()
     wait(seconds)
     check()
 
 
-# -- raised -----------------------------------------------------------------------------------
 
 
 @contextmanager
 def raised(in_order_s: float = RAISED_S) -> Iterator[None]:
-    """Within, the first signal raises KeyboardInterrupt. Where nobody did `begin` nothing is changed."""
+    """Make the first signal raise KeyboardInterrupt inside this context. This has no effect before `begin`.
+    """
     if _program.says is None:
         yield
         return
@@ -202,17 +197,16 @@ def raised(in_order_s: float = RAISED_S) -> Iterator[None]:
             _give_back(before)
 
 
-# -- directories --------------------------------------------------------------------------------
 
 
 @contextmanager
 def scratch(prefix: str, parent: "Path | None" = None) -> "Iterator[Path]":
-    """A temporary directory that is gone at the end, whichever end that is."""
+    """Yield a temporary directory that is removed afterwards, even on a forced exit."""
     import shutil
     from pathlib import Path
     from tempfile import gettempdir
 
-    # Known before it is made: between the two may be a signal.
+    # Register the cleanup before creating the directory, because a signal may arrive in between.
     path = Path(parent or gettempdir()) / f"{prefix}{os.urandom(4).hex()}"
 
     def remove() -> None:
@@ -227,12 +221,14 @@ def scratch(prefix: str, parent: "Path | None" = None) -> "Iterator[Path]":
         leftovers.remove(remove)
 
 
-# -- the last resort ------------------------------------------------------------------------------
 
 
 @contextmanager
 def _last_resort(in_order_s: float) -> Iterator[None]:
-    """Within, and once there was a signal also after it: end the program if it does not end by itself."""
+    """Run a watchdog thread that forces an exit if the program does not stop in time after a signal.
+
+    Once a signal has arrived, the watchdog stays active after the context exits.
+    """
     if _program.says is None:
         yield
         return
@@ -248,7 +244,7 @@ def _last_resort(in_order_s: float) -> Iterator[None]:
 
 
 def _see_to_the_end(read: int, write: int, in_order_s: float) -> None:
-    """The thread. Once it was told of a signal nothing but the end of the process ends it."""
+    """Wait for a signal, then force an exit after the grace period or on a second signal."""
     if os.read(read, 1) == bytes([_NOT_NEEDED]):
         os.close(read)
         os.close(write)
@@ -268,12 +264,12 @@ def _handlers() -> _Handlers:
 
 
 def _hush() -> None:
-    """What is said from now on to a terminal that was closed goes nowhere: it would be an error in the midst
-    of the end."""
+    """Redirect stdout and stderr to /dev/null if they have hung up, so that writes cannot fail during exit.
+    """
     poll = select.poll()
     for fd in (1, 2):
         poll.register(fd, 0)
-    for fd, _ in poll.poll(0):  # of no event but that nobody is there
+    for fd, _ in poll.poll(0):  # an empty event mask reports only hangups and errors
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, fd)
         os.close(nowhere)
@@ -285,19 +281,19 @@ def _give_back(before: _Handlers) -> None:
 
 
 def _kill_below() -> None:
-    """SIGKILL to all that this process has started, and what those have, until none is left."""
+    """Send SIGKILL to all descendant processes, repeating until none is left or the timeout passes."""
     give_up = time.monotonic() + _KILLED_WITHIN_S
     while (found := _below(os.getpid())) and time.monotonic() < give_up:
         for pid in found:
             try:
                 os.kill(pid, signal.SIGKILL)
             except OSError:
-                pass  # it has ended, or is another user's
+                pass  # the process has exited, or belongs to another user
         time.sleep(0.005)
 
 
 def _below(root: int) -> list[int]:
-    """Descendants that live, parents first: none is started again by one that was to live on."""
+    """Return the pids of live descendants, parents first, so that no parent can restart a killed child."""
     children: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):
         if name.isdigit():
@@ -305,11 +301,11 @@ def _below(root: int) -> list[int]:
                 with open(f"/proc/{name}/stat", "rb") as file:
                     status = file.read()
             except OSError:
-                continue  # it has ended
+                continue  # the process has exited
             state, parent = status[status.rindex(b")") + 1 :].split(maxsplit=2)[:2]
             if state not in b"ZX":
                 children.setdefault(int(parent), []).append(int(name))
     found = list(children.get(root, []))
-    for pid in found:  # which grows meanwhile
+    for pid in found:  # breadth first: the list grows during the loop
         found += children.get(pid, [])
     return found

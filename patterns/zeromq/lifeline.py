@@ -1,13 +1,10 @@
-"""A process that must not outlive the one that started it.
+"""Makes the kernel kill a child process when its parent exits.
 
-What lives here: both ends of a pipe. The starter holds the write end and passes
-the read end on; when the starter ends, however it ends, the kernel closes the
-write end and kills the process that tied itself to the other. That needs no
-thread, and works on a process that hangs or is stopped; it is for processes that
-a SIGKILL costs nothing.
+The parent keeps the write end of a pipe and passes the read end to the child. However the parent exits, the
+kernel closes the write end and sends SIGKILL to the child. This needs no thread and also works on a hung or
+stopped child. Use it only for processes that can safely be killed.
 
-Not PR_SET_PDEATHSIG: it fires when the *thread* that started the process ends,
-and needs code between fork and exec.
+PR_SET_PDEATHSIG is unsuitable: it fires when the parent *thread* exits, and needs code between fork and exec.
 """
 
 import fcntl
@@ -17,11 +14,11 @@ import signal
 
 
 def tie(fd: int) -> None:
-    """Die by SIGKILL when the other end of this pipe is closed. Linux only."""
+    """Have this process killed with SIGKILL when the other end of the pipe `fd` is closed. Linux only."""
     fcntl.fcntl(fd, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_ASYNC | os.O_NONBLOCK)
-    # If it was closed before this process got here, there is no event to come.
+    # If the other end is already closed, the kernel will not send a signal.
     poll = select.poll()
     poll.register(fd, select.POLLIN)
     if poll.poll(0):

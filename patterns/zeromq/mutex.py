@@ -1,10 +1,7 @@
-"""A machine of mutual exclusion over real sockets: one PULL to receive, one PUSH to each other member.
+"""Runs a mutual exclusion algorithm over ZeroMQ, with one PULL socket and one PUSH socket per peer.
 
-What lives here: frames on and off sockets, effects carried out, errors of peers counted.
-What must not: the algorithm (`patterns/mutex/`), and what is done while the lock is held.
-
-Sends never block: on a full queue the message is a counted drop, which the machines bear.
-PUSH keeps messages for a member that is away; what comes late the machines drop.
+Sends never block. If a queue is full, the message is counted and dropped, which the algorithms tolerate. PUSH
+queues messages for a disconnected member, and the algorithms discard those that arrive too late.
 """
 
 from collections import Counter
@@ -30,17 +27,17 @@ from patterns.mutex.interface import (
 from patterns.zeromq.sockets import make_socket
 
 FRAME_MAX_BYTES: Final = HEADER_BYTES + 2 * MEMBERS_MAX
-#: Messages that wait for one member; the machines send again what they need.
+#: Maximum number of messages queued per member. The algorithms resend important messages.
 HWM: Final = 100
-#: Messages taken before time is let pass: a node that slept hears first what was said meanwhile.
+#: Maximum number of queued messages handled before timeouts, so that a paused node catches up first.
 _CATCH_UP_MAX: Final = 1000
 
 
 class MutexNode:
-    """machine: a member, or the coordinator. realm: 16 bytes that name the lock.
+    """Connects a lock member or coordinator to ZeroMQ sockets. `realm` is the lock's 16-byte id.
 
-    on_granted(fence, until), on_lost(fence, reason): called from within `request`,
-    `refused`, `drain` and `tick`.
+    The callbacks `on_granted(fence, until)` and `on_lost(fence, reason)` run inside `request`, `refused`,
+    `drain` and `tick`.
     """
 
     def __init__(
@@ -57,7 +54,7 @@ class MutexNode:
         self._mutex = None if isinstance(machine, Coordinator) else machine
         self.counters: Counter[str] = Counter()
         self.last_error: RemoteError | None = None
-        """What a peer did wrong last, with the machine's history."""
+        """The latest protocol violation by a peer, including the state machine's recent events."""
         self._context = context
         self._realm = demand_id("a lock's realm", realm)
         self._clock = clock
@@ -73,7 +70,7 @@ class MutexNode:
         self.endpoint = self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def connect(self, peers: Mapping[int, str]) -> None:
-        """Member → endpoint of all that the machine may send to; a member anew, if it has moved."""
+        """Connect to peers, given as member id → endpoint. An existing connection to a member is replaced."""
         for member, endpoint in peers.items():
             if member in self._links:
                 self._links.pop(member).close(0)
@@ -86,19 +83,19 @@ class MutexNode:
             self._links[member] = link
 
     def request(self) -> None:
-        """Ask for entry; LocalError if a request is under way."""
+        """Request the lock. Raise LocalError if a request is already active."""
         self._carry_out(self._member().request(self._clock()))
 
     def release(self) -> None:
-        """End the request; LocalError if there is none."""
+        """Release the lock or withdraw the request. Raise LocalError if no request is active."""
         self._carry_out(self._member().release(self._clock()))
 
     def refused(self, highest: int) -> None:
-        """The resource refused our number: it has seen `highest`."""
+        """Report that the resource rejected our fencing token because it has already seen `highest`."""
         self._carry_out(self._member().refused(highest, self._clock()))
 
     def drain(self, limit: int) -> int:
-        """Handle at most `limit` waiting messages; how many there were."""
+        """Handle up to `limit` queued messages and return how many were handled."""
         for handled in range(limit):
             try:
                 frame = self.socket.recv(zmq.NOBLOCK)
@@ -118,7 +115,7 @@ class MutexNode:
         return limit
 
     def tick(self, now: float) -> None:
-        """Let time pass, after every message that waits."""
+        """If a timeout is due, handle the queued messages first and then the timeout."""
         wake_at = self.machine.wake_at()
         if wake_at is not None and now >= wake_at:
             self.drain(_CATCH_UP_MAX)

@@ -1,24 +1,19 @@
-"""What the system does for a process that moves many messages, or large ones.
+"""Process-wide tuning for programs that handle many messages or large ones.
 
-What lives here: settings of the whole process: its scheduling, what becomes of the
-memory of frames that were freed, and how many files it may open. What must not: anything that schedules or
-allocates. A library does not call this, a program does, once, before its threads.
+A program applies these settings once, before starting threads. Libraries must not apply them.
 
-Scheduling: each message wakes somebody, here its socket's I/O thread, there another
-process, and the scheduler lets a woken thread preempt the one that woke it: on
-full processors a switch for nearly every message, with cold caches on both sides.
-Under SCHED_BATCH a woken thread waits until the processor is free or a time slice, a
-few milliseconds, is over; work piles up meanwhile and is done in one go. On a processor
-that has nothing else to do nothing changes.
+Scheduling: each message wakes an I/O thread or another process, which by default preempts the sender. On busy
+CPUs that causes a context switch, with cold caches, for nearly every message. Under SCHED_BATCH the woken
+thread waits for a free CPU or the end of the time slice (a few milliseconds), and then handles the
+accumulated work in one batch. Nothing changes on an idle CPU.
 
-Memory: glibc gives each freed block of megabytes back to the kernel, which maps and
-clears it anew for the next frame: for a stream of 1 MiB chunks that costs more than
-the copying. Told to keep it, each heap, of which there is about one a thread, keeps up
-to KEPT_BYTES that it does not use.
+Memory: glibc returns large freed blocks to the kernel, which must map and zero them again for the next frame.
+For a stream of 1 MiB chunks, that costs more than copying the data. With these settings each heap (about one
+per thread) keeps up to KEPT_BYTES of free memory.
 
-Files: each connection is one. Processes are started with a soft limit of 1,024, for the
-sake of programs that call select(2), and may raise it themselves to the hard one. libzmq
-ends the whole process when there is none left for a socket of its own.
+Open files: each connection uses a file descriptor. The default soft limit of 1,024 exists for programs that
+call select(2), and a process may raise it to the hard limit. libzmq aborts the whole process if it cannot get
+a descriptor for one of its internal sockets.
 """
 
 import ctypes
@@ -26,9 +21,9 @@ import os
 import resource
 from typing import Final
 
-#: Blocks below this come out of the heap, which keeps them; mallopt's own most is 32 MiB.
+#: Smaller blocks are allocated from the heap, which reuses them. mallopt allows at most 32 MiB.
 IN_HEAP_BYTES: Final = 4 << 20
-#: The heap's free end is given back beyond this: some windows of credit.
+#: Free memory that a heap keeps, enough for a few transfer windows. Any excess is returned to the kernel.
 KEPT_BYTES: Final = 64 << 20
 
 # From malloc.h.
@@ -37,15 +32,17 @@ _M_MMAP_THRESHOLD: Final = -3
 
 
 def prepare_process() -> None:
-    """All of this module's settings, as far as the system has them."""
+    """Tune this process's scheduling, memory allocator and open file limit, where the system allows it."""
     be_scheduled_in_batches()
     keep_freed_memory()
     open_many_files()
 
 
 def be_scheduled_in_batches() -> bool:
-    """Whether it was done: False where another policy than the usual one was chosen for this process (by
-    chrt, say), and where it is forbidden."""
+    """Switch this process to SCHED_BATCH, and return True on success.
+
+    Return False if that is not permitted, or if a non-default policy was already set, for example with chrt.
+    """
     if os.sched_getscheduler(0) != os.SCHED_OTHER:
         return False
     try:
@@ -56,7 +53,7 @@ def be_scheduled_in_batches() -> bool:
 
 
 def keep_freed_memory() -> bool:
-    """Whether it was done: False where the C library is not glibc, and then nothing is different."""
+    """Make malloc keep freed memory for reuse. Return False and change nothing if libc is not glibc."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False
@@ -64,7 +61,7 @@ def keep_freed_memory() -> bool:
 
 
 def open_many_files() -> int:
-    """Raise the soft limit of open files to the hard one, which it returns."""
+    """Raise the soft limit on open files to the hard limit, and return that limit."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     return most

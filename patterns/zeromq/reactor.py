@@ -1,8 +1,6 @@
-"""One thread's loop: poll, give every ready socket its share, then let time pass.
+"""A single-threaded event loop that polls sockets, calls their handlers and then runs timers.
 
-What lives here: polling and fairness between sockets. What must not: any
-protocol. A handler gets a bound on the messages it may take in one round, so
-that a flood on one socket starves no other.
+Each handler reads a limited number of messages per iteration, so one flooded socket cannot starve the others.
 """
 
 import time
@@ -10,17 +8,18 @@ from collections.abc import Callable
 
 from patterns.zeromq.readiness import Readiness, Source
 
-#: handler(limit): how many messages it took. Fewer than the limit means that none was left when it looked
-#: last, and that it did not use the socket since; None, that it did not look.
+#: handler(limit) returns the number of messages it read. A number below the limit means that the handler
+#: found the socket empty and has not used it since. None means that the handler did not check.
 Handler = Callable[[int], int | None]
 
 
 class Reactor:
-    """wake_at: the machine's next deadline, or None. on_round: called after each
-    round with the time; effects that came up in the round are carried out there.
+    """An event loop for ZeroMQ sockets and file descriptors.
 
-    longest_wait_s bounds a poll, so that a forgotten deadline costs a second, not
-    for ever.
+    Args:
+        wake_at: Returns the next deadline, or None.
+        on_round: Called with the current time after each iteration, to run timers and apply pending effects.
+        longest_wait_s: Maximum poll time, so that a forgotten deadline causes a delay instead of a hang.
     """
 
     def __init__(
@@ -36,13 +35,15 @@ class Reactor:
         self._longest_wait_s = longest_wait_s
         self._readiness = Readiness()
         self.used = self._readiness.used
-        """To be told of each use, outside its handler, of a socket that was added as told."""
+        """Call this whenever a socket added with `is_told=True` is used outside its handler."""
         self._handlers: dict[Source, tuple[Handler, int]] = {}
         self._stopped = False
 
     def add(self, source: Source, handler: Handler, quantum: int, *, is_told: bool = False) -> None:
-        """Call handler(quantum) whenever the socket (or descriptor that epoll takes: no file) is readable.
-        is_told: see Readiness; the handler of such a socket may find nothing to read."""
+        """Call `handler(quantum)` whenever the socket or file descriptor (not a regular file) is readable.
+
+        With `is_told=True` (see `Readiness.add`), the handler may be called with nothing to read.
+        """
         self._readiness.add(source, is_told=is_told)
         self._handlers[source] = (handler, quantum)
 
@@ -54,7 +55,7 @@ class Reactor:
         self._stopped = True
 
     def close(self) -> None:
-        """The sockets are not touched."""
+        """Release the poller. The registered sockets stay open."""
         self._readiness.close()
 
     def run(self) -> None:
@@ -70,7 +71,7 @@ class Reactor:
         for source in readiness.wait(wait_s):
             entry = self._handlers.get(source)
             if entry is None:
-                # Removed by a handler before it.
+                # An earlier handler in this iteration removed it.
                 continue
             handler, quantum = entry
             taken = handler(quantum)

@@ -1,13 +1,9 @@
-"""Which sockets are readable, at a cost that does not grow with those that are not.
+"""An epoll-based poller for ZeroMQ sockets whose cost does not grow with the number of idle sockets.
 
-What lives here: waiting. What must not: what is done with a readable socket, and how
-often (reactor.py).
-
-zmq.Poller asks every socket each time, 0.6 µs apiece. Here epoll waits on the
-sockets' descriptors, and a socket is asked only where there may be news of it. A
-descriptor tells of news once, and a send or receive on its socket takes the
-news along. So a socket that was used must be asked before the
-next wait, and code that uses one has to tell it.
+zmq.Poller checks every socket on each call, at 0.6 µs per socket. This poller waits on the sockets' file
+descriptors and checks only sockets that may have new messages. The descriptors are edge-triggered, and any
+send or receive on a socket can consume its notification. A socket that was used must therefore be checked
+before the next wait, and the code that uses it must report the use.
 """
 
 import os
@@ -24,18 +20,19 @@ from patterns.zeromq.sockets import is_readable
 Source = zmq.Socket[bytes] | int
 
 _READABLE: Final = int(zmq.POLLIN)
-#: How long a use that nobody told of can stay unseen.
+#: Interval between checks of all sockets. It limits the delay caused by an unreported use.
 _ASK_ALL_S: Final = 1.0
 
 
 def nobody_to_tell(_: "zmq.Socket[bytes]") -> None:
-    """For code that uses sockets that no Readiness waits on, or that it asks each time."""
+    """Do nothing. This is the default `used` callback, for sockets whose use need not be reported."""
 
 
 class Readiness:
-    """used(socket): to be called after each send or receive on a socket that was added as told.
-    seen_empty(socket): by code that saw that no message was left, and has not used it since.
-    clock: monotonic seconds.
+    """Waits until ZeroMQ sockets or file descriptors are readable. `clock` returns monotonic seconds.
+
+    Call `used(socket)` after each send or receive on a socket added with `is_told=True`. Call
+    `seen_empty(socket)` if you found the socket empty and have not used it since.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -52,41 +49,45 @@ class Readiness:
         self.seen_empty = self._ask.discard
 
     def add(self, source: Source, *, is_told: bool = False) -> None:
-        """A socket, or a file descriptor. is_told: all users of the socket call `used`. Sockets of others are
-        asked each time."""
+        """Register a socket or a file descriptor.
+
+        Set `is_told` if every user of the socket calls `used`. Other sockets are checked before every wait.
+        """
         descriptor = source if isinstance(source, int) else int(source.getsockopt(zmq.FD))
         self._epoll.register(descriptor, select.EPOLLIN)
         self._by_descriptor[descriptor] = source
         self._descriptors[source] = descriptor
         if not isinstance(source, int):
             (self._told if is_told else self._untold).add(source)
-            # What came before may have been told of already.
+            # Notifications for earlier messages may already have been consumed.
             self._ask.add(source)
 
     def remove(self, source: Source) -> None:
-        """Before it is closed."""
+        """Unregister a socket or file descriptor. Call this before closing it."""
         descriptor = self._descriptors.pop(source)
         del self._by_descriptor[descriptor]
         if os.getpid() == self._pid:
-            # A process that was forked shares the parent's epoll.
+            # A forked child shares its parent's epoll instance and must not modify it.
             self._epoll.unregister(descriptor)
         self._told.discard(source)
         self._untold.discard(source)
 
     def wait(self, timeout_s: float) -> list[Source]:
-        """Sources that are readable. Of a socket added as told there may just be other news: that it is
-        readable shows when it is read."""
+        """Wait up to `timeout_s` and return the readable sources.
+
+        A socket added with `is_told=True` may be returned for another event and have nothing to read.
+        """
         return self.listen(self.ask(), timeout_s)
 
     def ask(self) -> list[Source]:
-        """The first half of `wait`: those that are readable though their descriptors may not tell."""
+        """Return the sockets that are readable but may not signal it. This is the first half of `wait`."""
         ask = self._ask
-        # What was used and is not waited on is nobody's business.
+        # Ignore sockets that were reported as used but are not registered.
         ask &= self._told
         ask |= self._untold
         now = self._clock()
         if now >= self._ask_all_at:
-            # A use that nobody told of, which would be a bug, costs a second and not for ever.
+            # An unreported use is a bug. This turns the resulting hang into a delay of one second.
             ask |= self._told
             self._ask_all_at = now + _ASK_ALL_S
         found: list[Any] = [socket for socket, _ in zmq_poll([(socket, _READABLE) for socket in ask], 0)]
@@ -94,10 +95,12 @@ class Readiness:
         return found
 
     def listen(self, found: list[Source], timeout_s: float) -> list[Source]:
-        """The second half, with what the first found. It touches no socket that was added as told: other
-        threads may use and remove those meanwhile."""
+        """Wait on epoll and add the ready sources to `found`. This is the second half of `wait`.
+
+        Other threads may meanwhile use or remove sockets added with `is_told=True`; it does not touch them.
+        """
         asked = {None, *found}
-        # All that have news, or a time-out might be judged before an answer that is here.
+        # Fetch all events, or a request could time out although its reply has already arrived.
         at_most = len(self._by_descriptor) or 1
         for descriptor, _ in self._epoll.poll(0 if found else timeout_s, at_most):
             source: Any = self._by_descriptor.get(descriptor)
@@ -106,5 +109,5 @@ class Readiness:
         return found
 
     def close(self) -> None:
-        """The sockets are not touched."""
+        """Close the epoll instance. The registered sockets stay open."""
         self._epoll.close()

@@ -1,9 +1,7 @@
-"""The ROUTER side of request/reply: receives requests, sends each its reply.
+"""The server side of request/reply over a ZeroMQ ROUTER socket.
 
-What lives here: taking messages off a ROUTER and putting replies on it. What
-must not: what they mean. Hostile multiparts are counted and dropped; a reply to
-a peer that left is counted; a send never blocks. A REQ socket, which nothing here
-can serve, is told so instead of waiting for ever.
+Sends never block. Messages with too many frames, and replies to disconnected peers, are counted and dropped.
+REQ sockets are not supported, and get an error text so that they do not wait forever.
 """
 
 from collections import Counter
@@ -17,10 +15,10 @@ from patterns.request_reply import Replier
 from patterns.zeromq.readiness import nobody_to_tell
 from patterns.zeromq.sockets import COPIED_MAX_BYTES, is_readable
 
-#: Made once: to put two flags together costs as much as to send a small frame.
+#: The send flags are precomputed, because combining two flags costs as much as sending a small frame.
 _MORE: Final = zmq.SNDMORE | zmq.NOBLOCK
 _USER_ID: Final = b"User-Id"
-#: What a REQ socket is told, unless the service has another text.
+#: The default error text for a client that uses a REQ socket.
 TO_REQ: Final = (
     b"this service takes no requests of REQ sockets, which send an empty frame first: connect a DEALER, "
     b"and send the frame that patterns/request_reply.py describes"
@@ -28,14 +26,19 @@ TO_REQ: Final = (
 
 #: answer(peer, request frame, body, data frame or None)
 Answer = Callable[[bytes, bytes, memoryview, "zmq.Frame | None"], None]
-#: refuse(peer, request frame, reason): the frame is no request of this version or realm
+#: refuse(peer, request frame, reason): called for a frame with the wrong protocol version or realm
 Refuse = Callable[[bytes, bytes, str], None]
 
 
 class Service:
-    """used: told of the socket's use (Readiness.used). knows_users: the socket has keys; `user` is then whom
-    its context's ZapHandler admitted, for the request that is being answered. to_req: what a REQ socket gets
-    for its reply; b"": none."""
+    """Reads requests from a ROUTER socket, passes them to `answer`, and sends the replies.
+
+    Args:
+        used: Called with the socket on each send. See `Readiness.used`.
+        knows_users: Set this if the socket uses CURVE. The `user` attribute then holds the user id that the
+            ZAP handler assigned to the sender of the current request.
+        to_req: The error text sent to REQ sockets, or b"" to send nothing.
+    """
 
     def __init__(
         self, socket: "zmq.Socket[bytes]", replier: Replier[bytes], answer: Answer, refuse: Refuse,
@@ -53,11 +56,11 @@ class Service:
         self.user = ""
 
     def drain(self, limit: int) -> int:
-        """Handle at most `limit` waiting messages; how many there were. Fewer: none was left at the end."""
+        """Handle up to `limit` messages and return their count. A lower count means the socket is empty."""
         socket, replier, answer = self.socket, self.replier, self._answer
         receive, knows_users = socket.recv, self._knows_users
         for handled in range(limit):
-            # After the first: to ask costs a third of a recv that finds nothing, and a lone client sends one.
+            # A single client sends one request at a time, and this check costs a third of a failed recv.
             if handled == 1 and not is_readable(socket):
                 return handled
             try:
@@ -67,7 +70,7 @@ class Service:
             first = receive(copy=False)
             frame, data = first.bytes, None
             if knows_users:
-                # From the connection itself: a routing id is whatever the peer likes.
+                # Use the connection's authenticated id, because a peer can choose any routing id.
                 self.user = first.get(_USER_ID)
             if first.more:
                 data = receive(copy=False)
@@ -92,11 +95,11 @@ class Service:
     def reply(
         self, peer: bytes, request: bytes, body: bytes, data: "bytes | memoryview | None" = None
     ) -> None:
-        """Answer a request at once."""
+        """Send an immediate reply to a request."""
         self.send(peer, self.replier.reply(request, body), data)
 
     def send(self, peer: bytes, frame: bytes, data: "bytes | memoryview | None" = None) -> None:
-        """Send a reply frame. `data` must not change afterwards: large data is not copied."""
+        """Send a reply frame. Do not modify `data` afterwards, because large buffers are not copied."""
         self._used(self.socket)
         try:
             self.socket.send(peer, _MORE)
@@ -106,7 +109,7 @@ class Service:
                 self.socket.send(frame, _MORE)
                 self.socket.send(data, zmq.NOBLOCK, copy=len(data) <= COPIED_MAX_BYTES)
         except zmq.Again:
-            # The peer does not read its replies; its queue is full.
+            # The peer is not reading its replies, so its queue is full.
             self.counters["reply-dropped-full"] += 1
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
@@ -114,7 +117,7 @@ class Service:
             self.counters["reply-dropped-gone"] += 1
 
     def _tell_req(self, peer: bytes) -> None:
-        """A REQ takes nothing for its reply that does not begin with an empty frame."""
+        """Send the error text to a REQ socket, which accepts only replies that start with an empty frame."""
         if self._to_req:
             self.send(peer, b"", self._to_req)
 

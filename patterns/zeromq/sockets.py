@@ -1,7 +1,6 @@
-"""The one module in which sockets get their options.
+"""The socket factory, which sets all common socket options, and a connection monitor.
 
-What lives here: the factory, and connection monitors. What must not: any
-protocol. One thread owns a socket; the code that makes it closes it.
+Each socket belongs to one thread, and the code that creates a socket must close it.
 """
 
 import sys
@@ -12,25 +11,26 @@ from zmq import zmq_poll
 
 from patterns.zeromq.curve import Secure
 
-#: Messages queued for one peer before a send is refused (or, on PUB, dropped).
+#: Messages queued per peer. Beyond this a send fails (PUB drops silently), and the pattern resends later.
 DEFAULT_HWM: Final = 1000
 HANDSHAKE_MS: Final = 5_000
-#: An attempt to connect is given up after this, and made again. The kernel would repeat it by itself after 1,
-#: 2, 4 … 32 s: where packets had been dropped silently, the next one may come long after they pass again.
+#: Timeout for one connection attempt, after which a new attempt starts. The kernel's own retries back off
+#: from 1 to 32 s, which would delay reconnection long after a network outage has ended.
 CONNECT_MS: Final = 2_000
-#: ZMTP pings: a vanished host (no FIN, no RST) is noticed after the timeout.
+#: ZMTP pings. A connection that is silent for the timeout, such as to a vanished host (no FIN or RST), is
+#: closed and reopened.
 HEARTBEAT_MS: Final = 2_000
 HEARTBEAT_TIMEOUT_MS: Final = 6_000
 RECONNECT_MS: Final = 50
 RECONNECT_MAX_MS: Final = 500
-#: Larger data frames are sent from where they lie. Up to here a copy is cheaper: pyzmq has a thread that lets
-#: go of what was not copied, and it is woken for each.
+#: Larger data frames are sent zero-copy. Up to this size copying is cheaper, because each zero-copy frame
+#: wakes pyzmq's garbage collector thread.
 COPIED_MAX_BYTES: Final = 256 * 1024
 
 #: Sockets in one context. libzmq's default is 1,023, and a monitored socket counts as three.
 SOCKETS_MAX: Final = 8192
 
-#: As a plain int: an enum costs as much again as the question.
+#: POLLIN as a plain int, because using the enum would double the cost of the poll.
 _READABLE: Final = int(zmq.POLLIN)
 
 
@@ -45,10 +45,10 @@ def make_socket(
     context: "zmq.Context[zmq.Socket[bytes]]", kind: int, *, frame_max_bytes: int, hwm: int = DEFAULT_HWM,
     secure: Secure | None = None,
 ) -> "zmq.Socket[bytes]":  # fmt: skip
-    """A socket that bounds its queues and frames and never blocks at close.
+    """Create a socket with limits on its queue length and frame size.
 
-    LINGER is 0: what must survive is sent again by its pattern, not by a queue. secure: gives it keys; one
-    without any speaks to everybody, in the clear.
+    LINGER is 0, so closing never blocks; the patterns resend important messages. `secure` sets the socket's
+    CURVE keys. Without it, connections are neither authenticated nor encrypted.
     """
     socket = context.socket(kind)
     socket.setsockopt(zmq.LINGER, 0)
@@ -62,7 +62,7 @@ def make_socket(
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     if kind == zmq.ROUTER:
-        # Without it a reply to a peer that left vanishes unnoticed.
+        # Without this option, replies to a disconnected peer are dropped silently.
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
     if secure is not None:
         secure(socket)
@@ -70,19 +70,19 @@ def make_socket(
 
 
 def is_readable(socket: "zmq.Socket[bytes]") -> bool:
-    """Whether a message waits. Raises ZMQError of a closed socket.
+    """Return True if a message is waiting on the socket. Raise ZMQError if the socket is closed.
 
-    A third of what a receive in vain costs, which makes an exception; to get the option EVENTS costs half as
-    much again, most of it in Python's enums.
+    This costs a third of a failed receive, which raises an exception. Reading the EVENTS option costs 50 %
+    more than this check, mostly in Python's enums.
     """
     if socket.closed:
-        # Without a handle zmq_poll would ask the file descriptor 0 instead.
+        # A closed socket has no handle, so zmq_poll would poll file descriptor 0 instead.
         raise zmq.ZMQError(zmq.ENOTSOCK)
     return bool(zmq_poll([(socket, _READABLE)], 0))
 
 
 class Monitor:
-    """Tells when a socket's connection came up or went down. also: further events, for `events`."""
+    """Reports when a socket connects or disconnects. `also` is a mask of extra events for `events`."""
 
     def __init__(self, socket: "zmq.Socket[bytes]", also: int = 0) -> None:
         self._watched = socket
@@ -91,19 +91,19 @@ class Monitor:
         )
 
     def drain(self) -> list[bool]:
-        """Events since the last call, in order: True came up, False went down."""
+        """Return the events since the last call, in order: True for a connect, False for a disconnect."""
         return [event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event in self.events()]
 
     def events(self) -> list[int]:
-        """The same by ZeroMQ's numbers."""
+        """Return the events since the last call as ZeroMQ event numbers, in order."""
         events = []
         while is_readable(self.socket):
-            # As zmq_socket_monitor(3) has it. zmq.utils.monitor would load all of asyncio to read it.
+            # See zmq_socket_monitor(3) for the format. zmq.utils.monitor would import all of asyncio.
             told, _endpoint = self.socket.recv_multipart(zmq.NOBLOCK)
             events.append(int.from_bytes(told[:2], sys.byteorder))
         return events
 
     def close(self) -> None:
-        """Before the watched socket is closed."""
+        """Stop monitoring. Call this before closing the monitored socket."""
         self._watched.disable_monitor()
         self.socket.close(0)

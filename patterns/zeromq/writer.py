@@ -1,12 +1,8 @@
-"""A thread that executes jobs in batches, for a loop that must not wait.
+"""A background thread that executes jobs in batches (group commit), so that the event loop never blocks.
 
-What lives here: the thread, its queue, and the inproc doorbells between it and
-the loop. What must not: what a job does. Jobs that wait together are executed
-together (group commit); classes of jobs share the thread fairly.
-
-The loop calls `submit` and, when `socket` is readable, `results`. An exception
-in `execute` ends the thread and is raised in the loop by `results`, or at the
-latest by `close`: a failed fsync must end the process, not be hidden in a thread.
+Classes of jobs share the thread fairly. The loop calls `submit`, and calls `results` when `socket` is
+readable. An exception in `execute` stops the thread and is re-raised in the loop by `results` or `close`,
+because a failed fsync must stop the process instead of going unnoticed in a thread.
 """
 
 import threading
@@ -28,12 +24,15 @@ _STOP = b"stop"
 
 
 class Writer(Generic[Job, Result]):
-    """execute: takes a batch of jobs, returns a result for each, in order.
+    """Executes queued jobs in batches on a background thread.
 
-    classes: as in FairQueue, in bytes. batch_bytes: the most that one batch takes.
-    used: told of the loop's socket when the loop has sent on it (Readiness.used).
-    rest: called in the thread when no job waits; returns after how many seconds to call it again if none
-        comes, None: not before the next job is done.
+    Args:
+        execute: Takes a batch of jobs and returns one result per job, in order.
+        classes: The job classes, as for `FairQueue`, with costs in bytes.
+        batch_bytes: A batch is closed once its jobs reach this size.
+        used: Called with `socket` whenever the loop sends on it. See `Readiness.used`.
+        rest: Called in the thread when idle. Returns the seconds until it should be called again, or None to
+            wait until after the next job.
     """
 
     def __init__(
@@ -50,8 +49,8 @@ class Writer(Generic[Job, Result]):
         self.socket: zmq.Socket[bytes] = context.socket(zmq.PAIR)
         self._inner: zmq.Socket[bytes] = context.socket(zmq.PAIR)
         for pair in (self.socket, self._inner):
-            # Unbounded, which is safe: one ring at most is under way to the thread, and one to
-            # the loop for each batch whose results it has not fetched.
+            # Unlimited queues are safe here: at most one wake-up is in flight to the thread, and one to the
+            # loop per batch whose results have not been fetched.
             pair.set_hwm(0)
             pair.setsockopt(zmq.LINGER, 0)
         self.socket.bind(endpoint)
@@ -63,7 +62,7 @@ class Writer(Generic[Job, Result]):
         self._lock = threading.Lock()
         self._queue: FairQueue[Job] = FairQueue(classes)
         self._rung = False
-        """Whether the thread is awake, or is to be woken."""
+        """True if the thread is awake or about to be woken."""
         self._ring_due = False
         self._done: deque[tuple[Job, Result]] = deque()
         self._failure: BaseException | None = None
@@ -72,8 +71,10 @@ class Writer(Generic[Job, Result]):
         self._thread.start()
 
     def submit(self, name: str, job: Job, cost_bytes: int, *, ring: bool = True) -> bool:
-        """Queue a job; False if its class is at its bound. ring: False if `ring` follows, after several jobs
-        that are to be executed together."""
+        """Queue a job and return True, or return False if the queue of its class is full.
+
+        To batch several jobs together, pass `ring=False` for each and then call `ring`.
+        """
         with self._lock:
             accepted = self._queue.offer(name, job, cost_bytes)
             self._ring_due = self._ring_due or (accepted and not self._rung)
@@ -83,14 +84,14 @@ class Writer(Generic[Job, Result]):
         return accepted
 
     def ring(self) -> None:
-        """Wake the thread, if jobs wait that it was not told of."""
+        """Wake the thread if there are queued jobs that it has not been notified of."""
         if self._ring_due:
             self._ring_due = False
             self._used(self.socket)
             self.socket.send(_RING)
 
     def results(self) -> list[tuple[Job, Result]]:
-        """Jobs executed since the last call. Raises what `execute` raised."""
+        """Return the (job, result) pairs finished since the last call. Re-raise errors from `execute`."""
         while is_readable(self.socket):
             self.socket.recv()
         finished = []
@@ -102,9 +103,9 @@ class Writer(Generic[Job, Result]):
         return finished
 
     def close(self) -> None:
-        """Execute what is queued, join the thread. Results not fetched are lost.
+        """Execute the queued jobs and join the thread. Results that were not fetched are discarded.
 
-        Raises what `execute` raised, if `results` has not.
+        Re-raise an exception from `execute`, unless `results` has already raised it.
         """
         if self._thread.is_alive():
             self.socket.send(_STOP)
@@ -121,7 +122,7 @@ class Writer(Generic[Job, Result]):
             while not stopping:
                 stopping = self._next_ring() == _STOP
                 self._work_off()
-        except BaseException as failure:  # handed to the loop, which raises it
+        except BaseException as failure:  # re-raised in the event loop's thread
             self._failure = failure
             self._inner.send(_RING)
 
@@ -132,7 +133,7 @@ class Writer(Generic[Job, Result]):
             try:
                 return self._inner.recv()
             except zmq.Again:
-                pass  # nobody wants anything yet
+                pass  # still idle
 
     def _work_off(self) -> None:
         while True:

@@ -1,12 +1,9 @@
-"""Which peers may connect: ZAP, by which libzmq asks about each peer that shows a CURVE key (ZeroMQ RFC 27).
+"""A ZAP handler (ZeroMQ RFC 27), which libzmq asks whether a peer with a given CURVE key may connect.
 
-What lives here: the protocol's frames, and the socket on which a context's questions come in. What must not:
-whose key is whose.
-
-A socket that listens with keys takes nobody while its context has no such handler: it comes first, and there
-is one for each context. A refused peer is not told: its socket tries again by itself, and gets in once
-its key is known. The one exception is NOBODY, by whose key anybody can find out whether a server is the one
-that was meant (handshake.py).
+Each context needs one handler, created before any CURVE socket binds; without it all peers are rejected. A
+rejected peer gets no error. Its socket keeps reconnecting, and succeeds once its key is authorized. Only the
+well-known key NOBODY gets an explicit error, so that any client can verify a server's identity
+(handshake.py).
 """
 
 from collections.abc import Callable, Sequence
@@ -17,8 +14,7 @@ from zmq.utils import z85
 
 from patterns.zeromq.curve import KeyPair
 
-#: admit(domain, public key in Z85, address): what this peer's messages will have as their User-Id. Empty: it
-#: may not connect.
+#: admit(domain, Z85 public key, address) returns the User-Id for the peer's messages, or "" to reject it.
 Admit = Callable[[str, bytes, str], str]
 
 NOBODY: Final = KeyPair.of(bytes(31) + b"\x01")
@@ -27,15 +23,15 @@ _ENDPOINT: Final = "inproc://zeromq.zap.01"
 _VERSION: Final = b"1.0"
 _CURVE: Final = b"CURVE"
 _GOOD: Final = b"200"
-#: No status of the protocol: libzmq hangs up at once, and the peer's makes another connection. "300" is meant
-#: for that, and mostly leaves both waiting until the time for a handshake is over.
+#: Not a valid ZAP status, so libzmq disconnects at once and the peer reconnects. The standard status for a
+#: temporary error, "300", usually leaves both sides waiting for the handshake timeout.
 _HANG_UP: Final = b"000"
-#: libzmq passes it on to the peer, whose socket never tries again.
+#: libzmq forwards this status to the peer, whose socket then never reconnects.
 _REFUSED: Final = b"400"
 
 
 def answered(request: Sequence[bytes], admit: Admit) -> list[bytes]:
-    """The frames that answer a question's frames."""
+    """Return the ZAP reply frames for a ZAP request."""
     _, number, domain, address, _, mechanism, *credentials = request
     user, status = "", _HANG_UP
     if mechanism == _CURVE and credentials:
@@ -48,7 +44,7 @@ def answered(request: Sequence[bytes], admit: Admit) -> list[bytes]:
 
 
 class ZapHandler:
-    """For a Reactor, or any loop: `drain` when `socket` is readable. Made before anything is bound."""
+    """Answers a context's ZAP requests. Create it before binding; call `drain` when `socket` is readable."""
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", admit: Admit) -> None:
         self._admit = admit
