@@ -26,12 +26,12 @@ def main(arguments: list[str] | None = None) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    commands.add_parser("list", help="every pattern, what it guarantees, and where it is")
-    demo = commands.add_parser("demo", help="run a pattern with several processes, and narrate")
+    commands.add_parser("list", help="list the patterns with their guarantees and source files")
+    demo = commands.add_parser("demo", help="run a pattern in several processes and explain each step")
     demo.add_argument("name", metavar="NAME", choices=index.NAMES, help=", ".join(index.NAMES))
-    demo.add_argument("--fault", action="store_true", help="break something, and watch it mended")
-    bench = commands.add_parser("bench", help="measure a pattern beside the bare sockets that it uses")
-    bench.add_argument("name", metavar="NAME", nargs="?", choices=index.NAMES, help="one of them alone")
+    demo.add_argument("--fault", action="store_true", help="inject a failure and show the recovery")
+    bench = commands.add_parser("bench", help="benchmark a pattern against plain ZeroMQ sockets")
+    bench.add_argument("name", metavar="NAME", nargs="?", choices=index.NAMES, help="default: all patterns")
     diagrams = commands.add_parser("diagrams", help="print the state and sequence diagrams, as Markdown")
     diagrams.add_argument("--write", action="store_true", help="update the table of patterns/README.md")
     chosen = parser.parse_args(arguments)
@@ -53,4 +53,4 @@ if __name__ == "__main__":
     try:
         sys.exit(main())
     except DemoStuck as stuck:
-        sys.exit(f"python -m patterns: {stuck}; on a busy machine run it again")
+        sys.exit(f"python -m patterns: {stuck}; if the host is under heavy load, run it again")

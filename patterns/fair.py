@@ -37,11 +37,11 @@ Item = TypeVar("Item")
 
 
 class _Class(Generic[Item]):
-    __slots__ = ("bound", "cost", "deficit", "items", "quantum", "state")
+    __slots__ = ("cost", "deficit", "items", "limit", "quantum", "state")
 
-    def __init__(self, quantum: int, bound: int) -> None:
+    def __init__(self, quantum: int, limit: int) -> None:
         self.quantum = quantum
-        self.bound = bound
+        self.limit = limit
         self.items: deque[tuple[Item, int]] = deque()
         self.cost = 0
         self.deficit = 0
@@ -57,11 +57,11 @@ class FairQueue(Generic[Item]):
     """
 
     def __init__(self, classes: dict[str, tuple[int, int]]) -> None:
-        if not classes or any(quantum < 1 or bound < 1 for quantum, bound in classes.values()):
-            raise LocalError("wanted: at least one class, quanta and bounds of at least 1")
+        if not classes or any(quantum < 1 or limit < 1 for quantum, limit in classes.values()):
+            raise LocalError("at least one class is required, and each quantum and limit must be at least 1")
         self._classes: dict[str, _Class[Item]] = {name: _Class(*sizes) for name, sizes in classes.items()}
         # The classes that have work, in the order in which they will be served.
-        self._turn: deque[str] = deque()
+        self._active: deque[str] = deque()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def __len__(self) -> int:
@@ -78,25 +78,25 @@ class FairQueue(Generic[Item]):
         """
         each = self._class(name)
         if cost < 0:
-            raise LocalError(f"an item of cost {cost}", self._history)
+            raise LocalError(f"item cost must not be negative, got {cost}", self._history)
         cost = max(cost, 1)
-        if each.items and each.cost + cost > each.bound:
+        if each.items and each.cost + cost > each.limit:
             return False
         if not each.items:
-            self._turn.append(name)
+            self._active.append(name)
             each.deficit = min(each.deficit, 0)
         each.items.append((item, cost))
         each.cost += cost
-        self._step(name, each, "offer" if each.cost < each.bound else "offer up to the bound")
+        self._step(name, each, "offer" if each.cost < each.limit else "offer up to the bound")
         return True
 
     def take(self, budget: int) -> list[Item]:
         """Remove and return items until their total cost reaches `budget` or the queue is empty."""
         if budget < 1:
-            raise LocalError(f"a budget of {budget} serves nothing", self._history)
+            raise LocalError(f"budget must be at least 1, got {budget}", self._history)
         taken: list[Item] = []
-        while self._turn and budget > 0:
-            name = self._turn[0]
+        while self._active and budget > 0:
+            name = self._active[0]
             each = self._classes[name]
             if each.deficit <= 0:
                 each.deficit += each.quantum
@@ -108,15 +108,15 @@ class FairQueue(Generic[Item]):
                 taken.append(item)
                 self._step(name, each, "take" if each.items else "take last")
             if not each.items:
-                self._turn.popleft()
+                self._active.popleft()
             elif each.deficit <= 0:
-                self._turn.rotate(-1)
+                self._active.rotate(-1)
         return taken
 
     def _class(self, name: str) -> _Class[Item]:
         each = self._classes.get(name)
         if each is None:
-            raise LocalError(f"no class {name!r}", self._history)
+            raise LocalError(f"unknown queue class {name!r}", self._history)
         return each
 
     def _step(self, name: str, each: _Class[Item], event: str) -> None:
@@ -128,7 +128,7 @@ class FairQueue(Generic[Item]):
         """Assert that costs and states match the queues, and that only classes with work are scheduled."""
         for each in self._classes.values():
             assert each.cost == sum(cost for _, cost in each.items)
-            assert len(each.items) <= 1 or each.cost <= each.bound
+            assert len(each.items) <= 1 or each.cost <= each.limit
             assert (each.state == IDLE) == (not each.items)
-            assert (each.state == REFUSING) == (each.cost >= each.bound)
-        assert sorted(self._turn) == sorted(name for name, each in self._classes.items() if each.items)
+            assert (each.state == REFUSING) == (each.cost >= each.limit)
+        assert sorted(self._active) == sorted(name for name, each in self._classes.items() if each.items)

@@ -25,7 +25,7 @@ incarnations distinguish a restart from a short outage.
 
 import struct
 from collections import Counter, deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from patterns.errors import LocalError, RemoteError
 from patterns.ids import InRealm, demand_id
@@ -56,7 +56,7 @@ class Beater(InRealm):
 
     def __init__(self, realm: bytes, peer: bytes, incarnation: int) -> None:
         self.realm = realm
-        self._peer = demand_id("a peer's id", peer)
+        self._peer = demand_id("peer id", peer)
         self._incarnation = incarnation
         self._sequence = 0
 
@@ -68,14 +68,22 @@ class Beater(InRealm):
         return header + body
 
 
-def parse(frame: bytes) -> tuple[bytes, bytes, int, int, memoryview]:
+class ParsedBeat(NamedTuple):
+    realm: bytes
+    peer: bytes
+    incarnation: int
+    sequence: int
+    body: memoryview
+
+
+def parse(frame: bytes) -> ParsedBeat:
     """Decode a heartbeat frame. Raise RemoteError if it is malformed."""
     if len(frame) < HEADER_BYTES:
-        raise RemoteError(f"a beat of {len(frame)} bytes is too short")
+        raise RemoteError(f"heartbeat frame is too short: {len(frame)} bytes, minimum {HEADER_BYTES}")
     signature, version, _, realm, peer, incarnation, sequence = HEADER.unpack_from(frame)
     if (signature, version) != (SIGNATURE, VERSION):
-        raise RemoteError(f"not a beat: {frame[:4].hex()}")
-    return realm, peer, incarnation, sequence, memoryview(frame)[HEADER_BYTES:]
+        raise RemoteError(f"not a heartbeat frame: it starts with {frame[:4].hex()}")
+    return ParsedBeat(realm, peer, incarnation, sequence, memoryview(frame)[HEADER_BYTES:])
 
 
 class _Peer:
@@ -104,7 +112,7 @@ class Watcher:
 
     def __init__(self, suspect_s: float, down_dead_s: float, dead_s: float, asleep_s: float = 0.5) -> None:
         if not 0 < suspect_s < dead_s or not 0 < down_dead_s <= dead_s:
-            raise LocalError("wanted: 0 < suspect_s < dead_s and 0 < down_dead_s <= dead_s")
+            raise LocalError("timeouts must satisfy 0 < suspect_s < dead_s and 0 < down_dead_s <= dead_s")
         self._suspect_s = suspect_s
         self._down_dead_s = down_dead_s
         self._dead_s = dead_s
@@ -129,10 +137,10 @@ class Watcher:
 
         Raise RemoteError if a later incarnation is already known.
         """
-        known = self._peers.get(demand_id("a peer's id", peer))
+        known = self._peers.get(demand_id("peer id", peer))
         if known is not None and incarnation < known.incarnation:
             self.counters["stale-incarnation"] += 1
-            raise RemoteError(f"incarnation {incarnation} came after {known.incarnation}", self._history)
+            raise RemoteError(f"stale incarnation {incarnation}, latest: {known.incarnation}", self._history)
         if not self._peers:
             self._polled = now
         if known is None or incarnation > known.incarnation:
@@ -184,7 +192,7 @@ class Watcher:
     def poll(self, now: float) -> list[tuple[bytes, str]]:
         """Return the state changes caused by timeouts. Pass in all queued heartbeats before calling this."""
         if self._peers and now - self._polled > self._asleep_s:
-            self._excuse(now)
+            self._discount_pause(now)
         self._polled = now
         changes: list[tuple[bytes, str]] = []
         for peer, known in self._peers.items():
@@ -217,7 +225,7 @@ class Watcher:
         # A heartbeat sent before the disconnect may be read after the disconnect was reported.
         return min(silent, max(known.heard, known.down_since) + self._down_dead_s)
 
-    def _excuse(self, now: float) -> None:
+    def _discount_pause(self, now: float) -> None:
         slept_s = now - self._polled
         self.counters["asleep"] += 1
         self._history.append(f"slept {slept_s:.3f} s")

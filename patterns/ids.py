@@ -17,10 +17,10 @@ def demand_id(what: str, given: object) -> bytes:
     """Return `given` if it is a 16-byte id. Otherwise raise LocalError, naming the value as `what`."""
     if isinstance(given, bytes) and len(given) == ID_BYTES:
         return given
-    has = f"{given!r}, which has {len(given)}" if isinstance(given, bytes) else repr(given)
+    got = f"{given!r} ({len(given)} bytes)" if isinstance(given, bytes) else repr(given)
     raise LocalError(
-        f"wanted: {ID_BYTES} bytes as {what}, not {has}; "
-        f"hashlib.blake2b(name, digest_size={ID_BYTES}).digest() makes them of any name"
+        f"{what} must be exactly {ID_BYTES} bytes, got {got}; "
+        f"derive it from a name with hashlib.blake2b(name, digest_size={ID_BYTES}).digest()"
     )
 
 
@@ -38,4 +38,4 @@ class InRealm:
 
     @realm.setter
     def realm(self, realm: bytes) -> None:
-        self._realm = demand_id("a realm", realm)
+        self._realm = demand_id("realm", realm)

@@ -68,8 +68,8 @@ class Dispatcher(Generic[Key]):
 
     def __init__(self, realm: bytes, epoch: int, window: int, backlog_max: int, reissue_s: float) -> None:
         if window < 1 or backlog_max < window or reissue_s <= 0:
-            raise LocalError("wanted: 1 <= window <= backlog_max and reissue_s > 0")
-        self._realm = demand_id("a realm", realm)
+            raise LocalError("arguments must satisfy 1 <= window <= backlog_max and reissue_s > 0")
+        self._realm = demand_id("realm", realm)
         self._epoch = epoch
         self._window = window
         self._backlog_max = backlog_max
@@ -98,7 +98,7 @@ class Dispatcher(Generic[Key]):
         if key in self:
             return
         if not self.has_room():
-            raise LocalError(f"backlog of {self._backlog_max} jobs is full", self._history)
+            raise LocalError(f"job backlog is full (limit: {self._backlog_max} jobs)", self._history)
         self._waiting[key] = _Job(body)
 
     def done(self, key: Key) -> bool:
@@ -124,7 +124,7 @@ class Dispatcher(Generic[Key]):
         """Return the job frames to send now, including reissues of overdue jobs."""
         if self._incarnation is None:
             return []
-        self._take_back_overdue(now)
+        self._requeue_overdue(now)
         frames = []
         while self._waiting and len(self._issued) < self._window:
             job = self._step(next(iter(self._waiting)), "issue")
@@ -149,7 +149,7 @@ class Dispatcher(Generic[Key]):
             self._by_state[after][key] = job
         return job
 
-    def _take_back_overdue(self, now: float) -> None:
+    def _requeue_overdue(self, now: float) -> None:
         overdue = []
         for key, job in self._issued.items():
             if job.overdue_at > now:
@@ -183,7 +183,7 @@ class Gate(InRealm):
         self.realm = realm
         self._incarnation = incarnation
         self._epoch: int | None = None
-        self._passed = 0
+        self._last_accepted = 0
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
@@ -192,7 +192,7 @@ class Gate(InRealm):
         self.realm = realm
         if epoch != self._epoch:
             self._epoch = epoch
-            self._passed = 0
+            self._last_accepted = 0
             self._history.append(f"epoch {epoch}")
 
     def accept(self, frame: bytes) -> memoryview | None:
@@ -201,18 +201,18 @@ class Gate(InRealm):
         Return None for a late or duplicate frame, or one for another realm, epoch or incarnation.
         """
         if len(frame) < HEADER_BYTES:
-            raise RemoteError(f"a job of {len(frame)} bytes is too short", self._history)
+            raise RemoteError(f"job frame is too short: {len(frame)} bytes", self._history)
         signature, version, _, realm, epoch, incarnation, number = HEADER.unpack_from(frame)
         if (signature, version) != (SIGNATURE, VERSION):
-            raise RemoteError(f"not a job: {frame[:4].hex()}", self._history)
+            raise RemoteError(f"not a job frame: it starts with {frame[:4].hex()}", self._history)
         if realm != self._realm or epoch != self._epoch or incarnation != self._incarnation:
             self.counters["not-for-us"] += 1
             self._history.append(f"not for us: epoch {epoch} incarnation {incarnation} number {number}")
             return None
-        if number <= self._passed:
+        if number <= self._last_accepted:
             self.counters["passed"] += 1
             self._history.append(f"passed before: {number}")
             return None
-        self._passed = number
+        self._last_accepted = number
         self._history.append(f"let through {number}")
         return memoryview(frame)[HEADER_BYTES:]

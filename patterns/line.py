@@ -33,12 +33,12 @@ _FAR_S: Final = 0.1
 #: Target queueing delay on top of the link's latency: how long a small request waits behind bulk data.
 QUEUE_S: Final = 0.2
 #: Upper limit for the base latency. Any delay beyond it is treated as queueing.
-_LONGEST_S: Final = 0.7
+_LATENCY_MAX_S: Final = 0.7
 #: During slow start, each round trip grows the window to this fraction of the link's capacity, estimated from
 #: the spacing of responses. The growth factor is clamped between the next two values.
-_FIRST_SHARE: Final = 0.5
-_FIRST_LEAST: Final = 2.0
-_FIRST_MOST: Final = 32.0
+_SLOW_START_SHARE: Final = 0.5
+_GROWTH_MIN: Final = 2.0
+_GROWTH_MAX: Final = 32.0
 #: A response within this factor and margin of the fastest one does not indicate queueing.
 _JITTER: Final = 1.25
 _JITTER_S: Final = 0.005
@@ -46,9 +46,9 @@ _JITTER_S: Final = 0.005
 #: One adjustment shrinks the window to no less than _SHRINK_MIN of its size. A cut by a factor between
 #: _SHRINK_MIN and _SHRINK_CLEAR should remove our own queueing. If more than _SHRINKS_MAX such cuts are
 #: needed in a row, the link's latency must have increased.
-_LEAST: Final = 0.25
-_LESS: Final = 0.8
-_TIMES_LESS: Final = 2
+_SHRINK_MIN: Final = 0.25
+_SHRINK_CLEAR: Final = 0.8
+_SHRINKS_MAX: Final = 2
 
 #: Timeout for the first response. Connecting to a distant host takes four round trips.
 FIRST_PATIENCE_S: Final = 2.0
@@ -78,11 +78,11 @@ class Line:
         self.wanting: set[Share] = set()
         """The transfers that are waiting for space in the window."""
         self._patience_min_s = patience_min_s
-        self._least_s = inf  # fastest response seen: the link's latency plus the time for one piece
+        self._base_s = inf  # fastest response seen: the link's latency plus the time for one piece
         self._heard_at = -inf
         self._newest_at = -inf  # send time of the newest request that has been answered
         self._is_full = False
-        self._times_less = 0
+        self._shrinks = 0
         """The number of consecutive window cuts that should have removed the queueing delay."""
         # Statistics since the last window adjustment: the bytes, total latency and count of responses to
         # requests sent after it, and the peak bytes in flight.
@@ -90,7 +90,7 @@ class Line:
         self._since_bytes = 0
         self._since_s = 0.0
         self._since_answers = 0
-        self._since_most_bytes = 0
+        self._since_peak_bytes = 0
         self._since_first = 0, 0.0  # size and arrival time of the first response
 
     @property
@@ -104,14 +104,14 @@ class Line:
     @property
     def far_bytes(self) -> int:
         """The part of the window that covers the link's latency, as opposed to queueing."""
-        if self._least_s == inf:
+        if self._base_s == inf:
             return 0
-        least_s = min(self._least_s, _LONGEST_S)
-        return int(self.window_bytes * least_s / (least_s + QUEUE_S))
+        base_s = min(self._base_s, _LATENCY_MAX_S)
+        return int(self.window_bytes * base_s / (base_s + QUEUE_S))
 
     def ask(self, size_bytes: int) -> None:
         self.in_flight_bytes += size_bytes
-        self._since_most_bytes = max(self._since_most_bytes, self.in_flight_bytes)
+        self._since_peak_bytes = max(self._since_peak_bytes, self.in_flight_bytes)
 
     def came(self, size_bytes: int, asked_at: float, now: float) -> None:
         """Record the response to a request sent at `asked_at`, and update the window and the timeout."""
@@ -119,7 +119,7 @@ class Line:
         self.in_flight_bytes -= size_bytes
         self._heard_at = now
         self._newest_at = max(self._newest_at, asked_at)
-        self._least_s = min(self._least_s, took_s)
+        self._base_s = min(self._base_s, took_s)
         self.patience_s = min(PATIENCE_MAX_S, max(self._patience_min_s, PATIENCE_MIN_S + 3 * took_s))
         if asked_at >= self._changed_at:
             if not self._since_answers:
@@ -138,7 +138,7 @@ class Line:
         """Reset the link estimates after a timeout, because the network path may differ next time."""
         self.window_bytes = START_BYTES
         self.patience_s = FIRST_PATIENCE_S
-        self._least_s = inf
+        self._base_s = inf
         self._is_full = False
 
     def silent_at(self, asked_at: float) -> float:
@@ -150,35 +150,35 @@ class Line:
     def _adapt(self, last_s: float, now: float) -> None:
         """Adjust the window from the latency and utilization seen since the last adjustment."""
         took_s = self._since_s / self._since_answers
-        is_used = 2 * self._since_most_bytes >= self.window_bytes
-        change = (min(self._least_s, _LONGEST_S) + QUEUE_S) / max(took_s, 1e-6)
-        self._times_less = self._times_less + 1 if _LEAST < change < _LESS else 0
-        if self._times_less > _TIMES_LESS or (change < 1.0 and self.window_bytes <= 2 * PIECE_MIN_BYTES):
+        is_used = 2 * self._since_peak_bytes >= self.window_bytes
+        change = (min(self._base_s, _LATENCY_MAX_S) + QUEUE_S) / max(took_s, 1e-6)
+        self._shrinks = self._shrinks + 1 if _SHRINK_MIN < change < _SHRINK_CLEAR else 0
+        if self._shrinks > _SHRINKS_MAX or (change < 1.0 and self.window_bytes <= 2 * PIECE_MIN_BYTES):
             # The delay is not caused by our own queueing, so use it as the new base latency.
-            self._least_s = took_s
-            self._times_less = 0
+            self._base_s = took_s
+            self._shrinks = 0
             self._is_full = False
-        elif is_used and not self._is_full and last_s <= self._least_s * _JITTER + _JITTER_S:
-            self._resize(self._first_growth(now))
+        elif is_used and not self._is_full and last_s <= self._base_s * _JITTER + _JITTER_S:
+            self._resize(self._slow_start_growth(now))
         elif is_used or change < 1.0:
             self._is_full |= is_used
-            self._resize(min(2.0, max(_LEAST, change)))
+            self._resize(min(2.0, max(_SHRINK_MIN, change)))
         self._changed_at = now
         self._since_bytes = self._since_answers = 0
         self._since_s = 0.0
-        self._since_most_bytes = self.in_flight_bytes
+        self._since_peak_bytes = self.in_flight_bytes
 
-    def _first_growth(self, now: float) -> float:
+    def _slow_start_growth(self, now: float) -> float:
         first_bytes, first_at = self._since_first
         rate = (self._since_bytes - first_bytes) / max(now - first_at, 1e-6)
-        wanted_bytes = rate * (self._least_s + QUEUE_S) * _FIRST_SHARE
-        return min(_FIRST_MOST, max(_FIRST_LEAST, wanted_bytes / self.window_bytes))
+        wanted_bytes = rate * (self._base_s + QUEUE_S) * _SLOW_START_SHARE
+        return min(_GROWTH_MAX, max(_GROWTH_MIN, wanted_bytes / self.window_bytes))
 
     def _resize(self, change: float) -> None:
-        far = min(1.0, self._least_s / _FAR_S)
-        most_bytes = NEAR_BYTES + int((FAR_BYTES - NEAR_BYTES) * far)
+        far = min(1.0, self._base_s / _FAR_S)
+        max_bytes = NEAR_BYTES + int((FAR_BYTES - NEAR_BYTES) * far)
         wanted_bytes = int(self.window_bytes * change)
-        self.window_bytes = max(2 * PIECE_MIN_BYTES, min(most_bytes, wanted_bytes))
+        self.window_bytes = max(2 * PIECE_MIN_BYTES, min(max_bytes, wanted_bytes))
 
 
 class Share:
@@ -228,7 +228,7 @@ class Share:
     def came(self, size_bytes: int, asked_at: float, now: float) -> None:
         """Record the response to a request sent at `asked_at`."""
         if self._requests:
-            self._less(size_bytes)
+            self._release(size_bytes)
             self.line.came(size_bytes, asked_at, now)
 
     def end(self) -> None:
@@ -237,9 +237,9 @@ class Share:
         if self._requests:
             self.line.lost(self.in_flight_bytes)
             self._requests = 1
-            self._less(self.in_flight_bytes)
+            self._release(self.in_flight_bytes)
 
-    def _less(self, size_bytes: int) -> None:
+    def _release(self, size_bytes: int) -> None:
         self.in_flight_bytes -= size_bytes
         self._requests -= 1
         if not self._requests:

@@ -68,7 +68,7 @@ class Pieces:
             chunk = self._chunk_of(offset)
             partial = self._partials.get(chunk)
             # Skip a range that was reported lost but has arrived since.
-            if partial is not None and partial.missing & _grains(offset - chunk, piece_bytes):
+            if partial is not None and partial.missing & _block_mask(offset - chunk, piece_bytes):
                 return offset, piece_bytes
 
     def came(self, offset: int, data: Chunk, source: int = 0) -> tuple[int, Chunk, set[int]] | None:
@@ -88,7 +88,7 @@ class Pieces:
             partial.data = bytearray(partial.length)
         begin = offset - chunk
         partial.data[begin : begin + len(data)] = data
-        partial.missing &= ~_grains(begin, len(data))
+        partial.missing &= ~_block_mask(begin, len(data))
         if partial.missing:
             return None
         del self._partials[chunk]
@@ -111,10 +111,10 @@ class Pieces:
             covered = 0
             for offset, length in spans:
                 if self._chunk_of(offset) == chunk:
-                    covered |= _grains(offset - chunk, length)
+                    covered |= _block_mask(offset - chunk, length)
             assert partial.missing & ~covered == 0
 
 
-def _grains(begin: int, length: int) -> int:
+def _block_mask(begin: int, length: int) -> int:
     """Return the bit mask of the blocks that this byte range covers within a chunk."""
     return (1 << -(-(begin + length) // PIECE_MIN_BYTES)) - (1 << begin // PIECE_MIN_BYTES)

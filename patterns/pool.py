@@ -114,12 +114,12 @@ class _Worker(Generic[Worker]):
         self.heard = now
         self.probe_at = self.lost_at = self.again_at = now
 
-    def weigh(self) -> None:
+    def update_load(self) -> None:
         self.load = (self.own + self.others) / self.room
 
 
 class _Request(Generic[Request, Worker]):
-    __slots__ = ("deadline", "had_by", "name", "state", "tries", "worker")
+    __slots__ = ("deadline", "name", "state", "tried", "tries", "worker")
 
     def __init__(self, name: Request, deadline: float) -> None:
         self.name = name
@@ -127,7 +127,7 @@ class _Request(Generic[Request, Worker]):
         self.state: str | None = WAITING
         self.worker: _Worker[Worker] | None = None
         self.tries = 0
-        self.had_by: tuple[Worker, ...] = ()
+        self.tried: tuple[Worker, ...] = ()
 
 
 class Pool(Generic[Request, Worker]):
@@ -152,7 +152,9 @@ class Pool(Generic[Request, Worker]):
         tries_max: int = 5,
     ) -> None:
         if waiting_max < 0 or not 0 < probe_after_s <= lost_after_s or tries_max < 1:
-            raise LocalError("wanted: waiting_max >= 0, 0 < probe_after_s <= lost_after_s, tries_max >= 1")
+            raise LocalError(
+                "arguments must satisfy waiting_max >= 0, 0 < probe_after_s <= lost_after_s, tries_max >= 1"
+            )
         self._waiting_max = waiting_max
         self._probe_after_s = probe_after_s
         self._lost_after_s = lost_after_s
@@ -160,14 +162,14 @@ class Pool(Generic[Request, Worker]):
         self._workers: dict[Worker, _Worker[Worker]] = {}
         # Workers, least recently used first, for round robin among equal loads. This is a separate list
         # because reordering the dict would make Python rebuild it every few requests.
-        self._turns: list[_Worker[Worker]] = []
+        self._rotation: list[_Worker[Worker]] = []
         self._requests: dict[Request, _Request[Request, Worker]] = {}
         self._waiting: OrderedDict[Request, _Request[Request, Worker]] = OrderedDict()
         # A heap of (deadline, unique tie-breaker, request). It may contain requests that no longer wait.
         self._deadlines: list[tuple[float, int, _Request[Request, Worker]]] = []
         self._number = 0
         # The time of the next worker health check.
-        self._look_at = inf
+        self._check_at = inf
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
@@ -201,19 +203,19 @@ class Pool(Generic[Request, Worker]):
         count as evidence that the worker is alive.
         """
         if room < 1:
-            raise LocalError(f"a worker with room for {room} requests", self._history)
+            raise LocalError(f"worker capacity (room) must be at least 1, got {room}", self._history)
         each = self._workers.get(worker)
         if each is None:
             each = self._workers[worker] = _Worker(worker, now)
-            self._turns.append(each)
+            self._rotation.append(each)
         elif each.room == room and not each.drains:
             return []
         each.room = room
         each.drains = False
         each.limit = 0 if each.state == LOST else room
-        each.weigh()
+        each.update_load()
         effects: list[Effect[Request, Worker]] = []
-        self._serve(now, effects)
+        self._dispatch(now, effects)
         return effects
 
     def drain(self, worker: Worker) -> None:
@@ -228,9 +230,9 @@ class Pool(Generic[Request, Worker]):
         effects: list[Effect[Request, Worker]] = []
         each = self._workers.pop(worker, None)
         if each is not None:
-            self._turns.remove(each)
-            self._take_all_back(each, effects)
-            self._serve(now, effects)
+            self._rotation.remove(each)
+            self._unassign_all(each, effects)
+            self._dispatch(now, effects)
         return effects
 
     def told(self, worker: Worker, others: int) -> None:
@@ -238,7 +240,7 @@ class Pool(Generic[Request, Worker]):
         each = self._workers.get(worker)
         if each is not None:
             each.others = others
-            each.weigh()
+            each.update_load()
 
     def heard(self, worker: Worker, now: float) -> None:
         """Record a message from the worker. A lost worker is restored, and a `tick` becomes due at once."""
@@ -250,13 +252,13 @@ class Pool(Generic[Request, Worker]):
             return
         if each.state == LOST:
             each.limit = 0 if each.drains else each.room
-            self._look_at = min(self._look_at, now)
+            self._check_at = min(self._check_at, now)
         self._step(each, "heard")
 
     def submit(self, request: Request, deadline: float, now: float) -> list[Effect[Request, Worker]]:
         """Send a request to a worker, or queue it until a worker has capacity or the deadline passes."""
         if request in self._requests:
-            raise LocalError(f"request {request!r} was submitted before, and has not ended", self._history)
+            raise LocalError(f"request {request!r} was already submitted and has not ended", self._history)
         each: _Request[Request, Worker] = _Request(request, deadline)
         if not self._waiting and now < deadline:
             worker = self._choose(())
@@ -284,12 +286,12 @@ class Pool(Generic[Request, Worker]):
         worker = each.worker
         self.counters["refused"] += 1
         effects: list[Effect[Request, Worker]] = []
-        self._take_back(each, "refused", effects)
+        self._unassign(each, "refused", effects)
         # The worker is full, whatever capacity it announced.
         worker.limit = min(worker.limit, worker.own)
         worker.again_at = now + _REFUSED_S
-        self._look_at = min(self._look_at, worker.again_at)
-        self._serve(now, effects)
+        self._check_at = min(self._check_at, worker.again_at)
+        self._dispatch(now, effects)
         return effects
 
     def ended(self, request: Request, now: float) -> list[Effect[Request, Worker]]:
@@ -304,20 +306,20 @@ class Pool(Generic[Request, Worker]):
             del self._waiting[request]
             return []
         worker.own -= 1
-        worker.weigh()
+        worker.update_load()
         if 0 < worker.limit < worker.room:
             # The limit was lowered by a rejection. Raise it gradually as requests complete.
             worker.limit += 1
         effects: list[Effect[Request, Worker]] = []
         if self._waiting:
-            self._serve(now, effects)
+            self._dispatch(now, effects)
         return effects
 
     def tick(self, now: float) -> list[Effect[Request, Worker]]:
         """Run the health checks and expire the queued requests that are due. This is cheap if none are."""
         effects: list[Effect[Request, Worker]] = []
-        if now >= self._look_at:
-            self._look(now, effects)
+        if now >= self._check_at:
+            self._check_workers(now, effects)
         deadlines = self._deadlines
         while deadlines and deadlines[0][0] <= now:
             each = heapq.heappop(deadlines)[2]
@@ -330,21 +332,21 @@ class Pool(Generic[Request, Worker]):
         deadlines = self._deadlines
         while deadlines and deadlines[0][2].state != WAITING:
             heapq.heappop(deadlines)
-        at = min(self._look_at, deadlines[0][0]) if deadlines else self._look_at
+        at = min(self._check_at, deadlines[0][0]) if deadlines else self._check_at
         return None if at == inf else at
 
-    def _look(self, now: float, effects: list[Effect[Request, Worker]]) -> None:
+    def _check_workers(self, now: float, effects: list[Effect[Request, Worker]]) -> None:
         # A check this late means that our process was paused. A worker on the same host may have been too.
-        slept = now - self._look_at > self._probe_after_s
+        slept = now - self._check_at > self._probe_after_s
         if slept:
             self.counters["asleep"] += 1
-        self._look_at = inf
+        self._check_at = inf
         for each in self._workers.values():
-            again_at = min(self._watch(each, slept, now, effects), self._reopen(each, now))
-            self._look_at = min(self._look_at, again_at)
-        self._serve(now, effects)
+            again_at = min(self._check_health(each, slept, now, effects), self._raise_limit(each, now))
+            self._check_at = min(self._check_at, again_at)
+        self._dispatch(now, effects)
 
-    def _watch(
+    def _check_health(
         self, each: _Worker[Worker], slept: bool, now: float, effects: list[Effect[Request, Worker]]
     ) -> float:
         """Probe a silent worker, and mark it lost on timeout. Return the time of its next check."""
@@ -365,13 +367,13 @@ class Pool(Generic[Request, Worker]):
             self.counters["lost"] += 1
             each.limit = 0
             each.probe_at = now + _LOST_PROBE_S
-            self._take_all_back(each, effects)
+            self._unassign_all(each, effects)
         if now >= each.probe_at:
             effects.append(Probe(each.name))
             each.probe_at = now + (self._probe_after_s if each.state == ASKED else _LOST_PROBE_S)
         return min(each.probe_at, each.lost_at) if each.state == ASKED else each.probe_at
 
-    def _reopen(self, each: _Worker[Worker], now: float) -> float:
+    def _raise_limit(self, each: _Worker[Worker], now: float) -> float:
         """Raise the limit of a worker that rejected a request, and return when to raise it again.
 
         The limit rises by one, or to full capacity if there are no queued requests to flood the worker.
@@ -383,24 +385,24 @@ class Pool(Generic[Request, Worker]):
             each.again_at = now + _REFUSED_S
         return inf if each.limit == each.room else each.again_at
 
-    def _choose(self, had_by: tuple[Worker, ...]) -> _Worker[Worker] | None:
+    def _choose(self, tried: tuple[Worker, ...]) -> _Worker[Worker] | None:
         """Return the least loaded worker with free capacity, preferring workers not in `tried`."""
         best = None
         least = inf
-        for each in self._turns:
-            if each.own < each.limit and each.load < least and each.name not in had_by:
+        for each in self._rotation:
+            if each.own < each.limit and each.load < least and each.name not in tried:
                 best = each
                 least = each.load
-        return self._choose(()) if best is None and had_by else best
+        return self._choose(()) if best is None and tried else best
 
-    def _serve(self, now: float, effects: list[Effect[Request, Worker]]) -> None:
+    def _dispatch(self, now: float, effects: list[Effect[Request, Worker]]) -> None:
         """Send queued requests while workers have free capacity."""
         while self._waiting:
             each = next(iter(self._waiting.values()))
             if now >= each.deadline:
                 self._fail_late(each, effects)
                 continue
-            worker = self._choose(each.had_by)
+            worker = self._choose(each.tried)
             if worker is None:
                 return
             del self._waiting[each.name]
@@ -413,11 +415,11 @@ class Pool(Generic[Request, Worker]):
         each.worker = worker
         if not worker.own and worker.state == ALIVE:
             worker.heard = now
-            self._look_at = min(self._look_at, now + self._probe_after_s)
+            self._check_at = min(self._check_at, now + self._probe_after_s)
         worker.own += 1
-        worker.weigh()
-        self._turns.remove(worker)
-        self._turns.append(worker)
+        worker.update_load()
+        self._rotation.remove(worker)
+        self._rotation.append(worker)
         return Send(each.name, worker.name)
 
     def _wait(self, each: _Request[Request, Worker]) -> None:
@@ -430,29 +432,29 @@ class Pool(Generic[Request, Worker]):
             ]
             heapq.heapify(self._deadlines)
 
-    def _take_all_back(self, worker: _Worker[Worker], effects: list[Effect[Request, Worker]]) -> None:
+    def _unassign_all(self, worker: _Worker[Worker], effects: list[Effect[Request, Worker]]) -> None:
         # Iterate in reverse, because each request is moved to the front of the queue.
         for each in [each for each in reversed(self._requests.values()) if each.worker is worker]:
-            self._take_back(each, "worker lost", effects)
+            self._unassign(each, "worker lost", effects)
 
-    def _take_back(
+    def _unassign(
         self, each: _Request[Request, Worker], event: str, effects: list[Effect[Request, Worker]]
     ) -> None:
         """Take a request away from its worker, and either requeue it at the front or fail it."""
         worker = each.worker
         assert worker is not None
         worker.own -= 1
-        worker.weigh()
+        worker.update_load()
         each.worker = None
-        had_it_before = worker.name in each.had_by
-        if event == "worker lost" or not had_it_before:
+        was_tried = worker.name in each.tried
+        if event == "worker lost" or not was_tried:
             each.tries += 1
         if each.state == SENT and each.tries >= self._tries_max:
             event = "tried too often"
         each.state = TRANSITIONS[each.state or "", event]
         if each.state == WAITING:
-            if not had_it_before:
-                each.had_by += (worker.name,)
+            if not was_tried:
+                each.tried += (worker.name,)
             self._wait(each)
             self._waiting.move_to_end(each.name, last=False)
         else:
@@ -478,9 +480,9 @@ class Pool(Generic[Request, Worker]):
         assert self._waiting.keys() == {n for n, each in self._requests.items() if each.state == WAITING}
         assert all((each.worker is None) == (each.state == WAITING) for each in self._requests.values())
         assert sum(not each.tries for each in self._waiting.values()) <= self._waiting_max
-        assert all(len(each.had_by) <= each.tries < self._tries_max for each in self._requests.values())
+        assert all(len(each.tried) <= each.tries < self._tries_max for each in self._requests.values())
         assert {id(each) for each in self._waiting.values()} <= {id(each) for _, _, each in self._deadlines}
-        assert Counter(map(id, self._turns)) == Counter(map(id, self._workers.values()))
+        assert Counter(map(id, self._rotation)) == Counter(map(id, self._workers.values()))
         for each in self._workers.values():
             assert each.load == (each.own + each.others) / each.room
             assert each.limit <= each.room

@@ -53,7 +53,7 @@ class Rendezvous:
     def set_weight(self, group: str, weight: float) -> None:
         """Add a group or change its weight. Raise LocalError unless the weight is finite and positive."""
         if not isfinite(weight) or weight <= 0:
-            raise LocalError(f"group {group!r} of weight {weight}: wanted above 0", self._history)
+            raise LocalError(f"weight of group {group!r} must be finite and > 0, got {weight}", self._history)
         self._seeds.setdefault(group, _seed(group))
         self._weights[group] = weight
         self._history.append(f"{group} weighs {weight:g}")
@@ -61,7 +61,7 @@ class Rendezvous:
     def remove(self, group: str) -> None:
         """Remove a group, so that it owns no keys. Raise LocalError if the group is unknown."""
         if group not in self._weights:
-            raise LocalError(f"no group {group!r}", self._history)
+            raise LocalError(f"unknown group {group!r}", self._history)
         del self._weights[group], self._seeds[group]
         self._history.append(f"{group} removed")
 
@@ -72,7 +72,7 @@ class Rendezvous:
     def owners(self, key: bytes, count: int) -> list[str]:
         """Return up to `count` owners of the key, best first. Raise LocalError if there are no groups."""
         if count < 1 or not self._weights:
-            raise LocalError(f"{count} owners of {len(self._weights)} groups", self._history)
+            raise LocalError(f"cannot choose {count} owners from {len(self._weights)} groups", self._history)
         if count == 1:
             return [max(self._weights, key=lambda group: (self.score(group, key), group))]
         return heapq.nlargest(count, self._weights, key=lambda group: (self.score(group, key), group))

@@ -79,7 +79,7 @@ class Requester(InRealm, Generic[Tag]):
         self, first_id: int, realm: bytes = NO_REALM, pending_max: int = 65_536, *, learn_realm: bool = False
     ) -> None:
         if not 0 <= first_id <= _ID_MAX:
-            raise LocalError(f"first_id {first_id} has more than 64 bits")
+            raise LocalError(f"first_id must be an unsigned 64-bit integer, got {first_id}")
         self.realm = realm
         self.counters: Counter[str] = Counter()
         self._learns = learn_realm and realm == NO_REALM
@@ -96,7 +96,7 @@ class Requester(InRealm, Generic[Tag]):
     def request(self, body: bytes, tag: Tag, deadline: float) -> tuple[int, bytes]:
         """Register a request and return (id, frame to send). `tag` is returned with its reply or expiry."""
         if len(self._pending) >= self._pending_max:
-            raise LocalError(f"more than {self._pending_max} requests pending", self._history())
+            raise LocalError(f"too many pending requests (limit: {self._pending_max})", self._history())
         request_id = self._next_id
         self._next_id = (request_id + 1) & _ID_MAX
         self._pending[request_id] = (deadline, tag)
@@ -113,7 +113,7 @@ class Requester(InRealm, Generic[Tag]):
         """
         if len(frame) < HEADER_BYTES or frame[:4] != _REPLY_PREFIX:
             self.counters["malformed"] += 1
-            raise RemoteError(f"not a reply: {frame[:HEADER_BYTES].hex()}", self._history())
+            raise RemoteError(f"not a reply frame: header is {frame[:HEADER_BYTES].hex()}", self._history())
         request_id = int.from_bytes(frame[4:12], "big")
         pending = self._end(request_id, "reply")
         if pending is None:
@@ -202,19 +202,19 @@ class Replier(InRealm, Generic[Peer]):
         self.counters: Counter[str] = Counter()
         self._owed_max = owed_max
         self._owed_max_peer = owed_max_peer
-        self._owed: dict[int, tuple[Peer, bytes]] = {}
-        self._owed_by: Counter[Peer] = Counter()
+        self._deferred: dict[int, tuple[Peer, bytes]] = {}
+        self._count_by_peer: Counter[Peer] = Counter()
         self._next_token = 1
         self._history: deque[str] = deque(maxlen=_HISTORY)
 
     def __len__(self) -> int:
-        return len(self._owed)
+        return len(self._deferred)
 
     def receive(self, frame: bytes) -> memoryview:
         """Return the body of a request. Raise RemoteError if the frame is malformed or of another version."""
         if len(frame) < HEADER_BYTES or frame[:4] != _REQUEST_PREFIX:
             self.counters["malformed"] += 1
-            raise RemoteError(f"not a request: {frame[:HEADER_BYTES].hex()}", self._history)
+            raise RemoteError(f"not a request frame: header is {frame[:HEADER_BYTES].hex()}", self._history)
         return memoryview(frame)[HEADER_BYTES:]
 
     def realm_matches(self, frame: bytes) -> bool:
@@ -228,33 +228,33 @@ class Replier(InRealm, Generic[Peer]):
 
     def defer(self, peer: Peer, request: bytes) -> int:
         """Save a request for a later reply and return a token for `resolve`. Raise RemoteError if full."""
-        if len(self._owed) >= self._owed_max or self._owed_by[peer] >= self._owed_max_peer:
+        if len(self._deferred) >= self._owed_max or self._count_by_peer[peer] >= self._owed_max_peer:
             self.counters["over-bound"] += 1
             raise RemoteError("too many requests await an answer", self._history)
         token = self._next_token
         self._next_token += 1
-        self._owed[token] = (peer, request[4:12])
-        self._owed_by[peer] += 1
+        self._deferred[token] = (peer, request[4:12])
+        self._count_by_peer[peer] += 1
         self._history.append(f"deferred {token}")
         return token
 
     def resolve(self, token: int, body: bytes) -> tuple[Peer, bytes]:
         """Return (peer, reply frame) for a deferred request. Raise LocalError if it is not pending."""
-        owed = self._owed.pop(token, None)
-        if owed is None:
-            raise LocalError(f"token {token} is not owed an answer", self._history)
-        peer, request_id = owed
-        self._owed_by[peer] -= 1
-        if not self._owed_by[peer]:
-            del self._owed_by[peer]
+        deferred = self._deferred.pop(token, None)
+        if deferred is None:
+            raise LocalError(f"reply token {token} is unknown or already resolved", self._history)
+        peer, request_id = deferred
+        self._count_by_peer[peer] -= 1
+        if not self._count_by_peer[peer]:
+            del self._count_by_peer[peer]
         self._history.append(f"resolved {token}")
         return peer, _REPLY_PREFIX + request_id + self._realm + body
 
     def check(self) -> None:
         """Assert that the per-peer counts match the deferred requests and that the total limit holds."""
-        assert len(self._owed) <= self._owed_max
-        by_peer: Counter[Any] = Counter(peer for peer, _ in self._owed.values())
-        assert by_peer == +self._owed_by
+        assert len(self._deferred) <= self._owed_max
+        by_peer: Counter[Any] = Counter(peer for peer, _ in self._deferred.values())
+        assert by_peer == +self._count_by_peer
 
 
 def request_id_of(frame: bytes) -> int | None:

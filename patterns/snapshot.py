@@ -94,7 +94,7 @@ class Follower:
         Raise RemoteError if `number` is negative.
         """
         if number < 0:
-            raise RemoteError(f"summaries that stand for number {number}", self._history)
+            raise RemoteError(f"summaries have a negative update number: {number}", self._history)
         parts = deque(differing)
         self._step("summaries differ" if parts else "summaries agree")
         self._parts = parts
@@ -110,7 +110,7 @@ class Follower:
     def loaded(self) -> None:
         """Record that the current snapshot part has been loaded completely."""
         if not self._parts:
-            raise LocalError("no part is being loaded", self._history)
+            raise LocalError("loaded() was called, but no snapshot part is being loaded", self._history)
         self._parts.popleft()
         self.counters["parts loaded"] += 1
         if not self._parts:
@@ -155,7 +155,7 @@ class Follower:
     def _step(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))
         if after is None:
-            raise LocalError(f"{event!r} in state {self.state!r}", self._history)
+            raise LocalError(f"event {event!r} is not allowed in state {self.state!r}", self._history)
         self._history.append(f"{self.state} --{event}--> {after}")
         self.state = after
 

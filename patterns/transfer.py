@@ -47,9 +47,11 @@ class Transfer:
 
     def __init__(self, size: int | None, chunk_bytes: int, credit_bytes: int, start: int = 0) -> None:
         if chunk_bytes < 1 or credit_bytes < chunk_bytes or start < 0 or start % chunk_bytes:
-            raise LocalError("wanted: 1 <= chunk_bytes <= credit_bytes and start at a chunk's edge")
+            raise LocalError(
+                "chunk_bytes must be in [1, credit_bytes], and start a non-negative multiple of chunk_bytes"
+            )
         if size is not None and size < start:
-            raise LocalError(f"size {size} is below the start {start}")
+            raise LocalError(f"size {size} is less than the start offset {start}")
         self.size = size
         self.position = start
         """The offset up to which all data has been delivered to the consumer."""
@@ -108,9 +110,9 @@ class Transfer:
         Raise LocalError if more data was already delivered, or if a different size is already known.
         """
         if size < self.position:
-            raise LocalError(f"size {size} is below the position {self.position}", self._history)
+            raise LocalError(f"size {size} is less than the current offset {self.position}", self._history)
         if self.size not in (None, size):
-            raise LocalError(f"size {size}, but it was {self.size} before", self._history)
+            raise LocalError(f"size {size} differs from the known size {self.size}", self._history)
         for offset in [offset for chunks in self._by_state.values() for offset in chunks if offset >= size]:
             self._step(offset, "end before it")
         self.size = size
@@ -119,7 +121,7 @@ class Transfer:
         """Discard all outstanding chunks and continue from `offset`, a chunk boundary or the object's end."""
         at_edge = offset >= 0 and not offset % self.chunk_bytes
         if offset != self.size and not (at_edge and (self.size is None or offset < self.size)):
-            raise RemoteError(f"offset {offset} is no chunk's edge", self._history)
+            raise RemoteError(f"cannot resume at offset {offset}: not a chunk boundary", self._history)
         self.position = self._next = offset
         for chunks in self._by_state.values():
             chunks.clear()
@@ -149,7 +151,7 @@ class Transfer:
         before = self._state(offset)
         after = TRANSITIONS.get((before, event))
         if after is None:
-            raise RemoteError(f"{event} of the chunk at {offset}, which is {before}", self._history)
+            raise RemoteError(f"unexpected {event!r} for chunk at {offset} (state: {before})", self._history)
         self._history.append(f"{offset} {before} --{event}--> {after}")
         if before in self._by_state:
             self._by_state[before].pop(offset, None)

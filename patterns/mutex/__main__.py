@@ -17,9 +17,9 @@ def sizes_of(text: str) -> tuple[int, ...]:
     try:
         sizes = tuple(int(word) for word in text.split(","))
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is no list of numbers such as 2,4,8") from None
+        raise argparse.ArgumentTypeError(f"expected a list of numbers such as 2,4,8, got {text!r}") from None
     if not all(2 <= size <= SIZE_MAX for size in sizes):
-        raise argparse.ArgumentTypeError(f"a group has 2 to {SIZE_MAX} members, not {text}")
+        raise argparse.ArgumentTypeError(f"each group must have 2 to {SIZE_MAX} members, got {text}")
     return sizes
 
 
@@ -27,9 +27,9 @@ def seconds_of(text: str) -> float:
     try:
         seconds = float(text)
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds") from None
+        raise argparse.ArgumentTypeError(f"expected a number of seconds, got {text!r}") from None
     if not 0.1 <= seconds <= 60:
-        raise argparse.ArgumentTypeError(f"a run takes 0.1 to 60 seconds, not {text}")
+        raise argparse.ArgumentTypeError(f"duration must be 0.1 to 60 seconds, got {text}")
     return seconds
 
 
@@ -40,10 +40,10 @@ def main(arguments: list[str] | None = None) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    bench = commands.add_parser("bench", help="messages an entry beside the theory, waits, entries a second")
-    bench.add_argument("--sizes", type=sizes_of, help="members of the groups, 2,4,8,16,32,64 unless given")
-    bench.add_argument("--seconds", type=seconds_of, help="of each run over sockets, 1 unless given")
-    bench.add_argument("--virtual", action="store_true", help="in virtual time alone")
+    bench = commands.add_parser("bench", help="measure messages per lock acquisition, latency and throughput")
+    bench.add_argument("--sizes", type=sizes_of, help="group sizes to measure (default: 2,4,8,16,32,64)")
+    bench.add_argument("--seconds", type=seconds_of, help="duration of each run over sockets (default: 1)")
+    bench.add_argument("--virtual", action="store_true", help="run only the simulation, without sockets")
     chosen = parser.parse_args(arguments)
     from patterns.bench import mutex
 

@@ -90,9 +90,11 @@ class Coordinator:
         queue_max: int = 4096,
     ) -> None:
         if not 0 <= me <= MEMBER_MAX or epoch < 0 or queue_max < 1:
-            raise LocalError(f"wanted: a member's number, epoch >= 0 and queue_max >= 1, not {me, epoch}")
+            raise LocalError(
+                f"me must be in [0, {MEMBER_MAX}], epoch >= 0 and queue_max >= 1; got me={me}, epoch={epoch}"
+            )
         if not 0 < lease_s <= held_max_s or margin_s < 0:
-            raise LocalError("wanted: 0 < lease_s <= held_max_s and margin_s >= 0")
+            raise LocalError("arguments must satisfy 0 < lease_s <= held_max_s and margin_s >= 0")
         self._me = me
         self._lease_s = lease_s
         self._margin_s = margin_s
@@ -114,10 +116,10 @@ class Coordinator:
     def receive(self, message: Message, now: float) -> list[Effect]:
         """Handle a member's message and return the effects. Raise RemoteError on a protocol violation."""
         if message.kind == REQUEST:
-            return self._asked(message, now)
+            return self._on_request(message, now)
         if message.kind == RELEASE:
-            return self._released(message, now)
-        raise RemoteError(f"the coordinator takes no message of kind {message.kind}", self._history)
+            return self._on_release(message, now)
+        raise RemoteError(f"coordinator received unknown message kind {message.kind}", self._history)
 
     def poll(self, now: float) -> list[Effect]:
         if self.state != FREE and now >= self._until:
@@ -129,10 +131,10 @@ class Coordinator:
     def wake_at(self) -> float | None:
         return None if self.state == FREE else self._until
 
-    def _asked(self, message: Message, now: float) -> list[Effect]:
+    def _on_request(self, message: Message, now: float) -> list[Effect]:
         _, member, number, fence, *_ = message
         if fence > FENCE_MAX >> 1:
-            raise RemoteError(f"member {member} claims to know of number {fence:#x}", self._history)
+            raise RemoteError(f"member {member} sent out-of-range fencing token {fence:#x}", self._history)
         # Adopt the member's token, so that new tokens are valid even if our epoch is wrong.
         self._fence = max(self._fence, fence)
         holds = self.state == TAKEN and member == self._holder
@@ -152,14 +154,14 @@ class Coordinator:
             self._queue[member] = number
         return self._grant_next(now)
 
-    def _released(self, message: Message, now: float) -> list[Effect]:
+    def _on_release(self, message: Message, now: float) -> list[Effect]:
         _, member, number, fence, *_ = message
         if fence > self._fence:
-            raise RemoteError(f"member {member} releases {fence:#x}, never granted", self._history)
+            raise RemoteError(f"member {member} released token {fence:#x}, never granted", self._history)
         if self.state == TAKEN and member == self._holder and number == self._number:
             self._step("release")
         elif self.state == TAKEN and fence == self._granted:
-            raise RemoteError(f"member {member} releases what {self._holder} holds", self._history)
+            raise RemoteError(f"member {member} released a lock held by member {self._holder}", self._history)
         elif self._queue.get(member) == number:
             del self._queue[member]
             self.counters["withdrawn"] += 1
@@ -214,7 +216,7 @@ class Member:
         numbers = me != coordinator and all(0 <= each <= MEMBER_MAX for each in (me, coordinator))
         if not numbers or incarnation < 0 or retry_s <= 0:
             raise LocalError(
-                "wanted: a member's number, not the coordinator's, incarnation >= 0, retry_s > 0"
+                f"me and coordinator must be distinct ids in [0, {MEMBER_MAX}], incarnation >= 0, retry_s > 0"
             )
         self.state = IDLE
         self._me = me
@@ -224,9 +226,9 @@ class Member:
         self._fence = 0
         # The highest fencing token that this member has seen, including those of other members.
         self._highest = 0
-        self._ask_at = 0.0
+        self._retry_at = 0.0
         # The send time of the oldest REQUEST that no GRANT has answered yet.
-        self._asked_at: float | None = None
+        self._requested_at: float | None = None
         self._until = 0.0
         self.counters: Counter[str] = Counter()
         self._history: deque[str] = deque(maxlen=_HISTORY)
@@ -236,13 +238,13 @@ class Member:
         self._step("request")
         self._number += 1
         self._fence = 0
-        self._asked_at = None
-        return self._ask(now)
+        self._requested_at = None
+        return self._send_request(now)
 
     def release(self, now: float) -> list[Effect]:
         """Release the lock or withdraw the request. Raise LocalError if no request is active."""
         self._step("release")
-        return [self._give_back(self._number, self._fence)]
+        return [self._release_message(self._number, self._fence)]
 
     def refused(self, highest: int, now: float) -> list[Effect]:
         """Give up a grant that the resource rejected. Raise LocalError unless the lock is held.
@@ -257,30 +259,31 @@ class Member:
         """Handle a GRANT from the coordinator and return the effects. Raise RemoteError if it is invalid."""
         if message.kind != GRANT or message.sender != self._coordinator:
             raise RemoteError(
-                f"no grant of the coordinator: kind {message.kind} of {message.sender}", self._history
+                f"expected a GRANT from the coordinator, got kind {message.kind} from {message.sender}",
+                self._history,
             )
         if message.number > self._number:
-            raise RemoteError(f"a grant for request {message.number}, never made", self._history)
+            raise RemoteError(f"received a grant for unknown request {message.number}", self._history)
         if not 0 < message.fence <= FENCE_MAX:
-            raise RemoteError(f"a grant without a fencing number: {message.fence}", self._history)
+            raise RemoteError(f"received a grant with invalid fencing token {message.fence}", self._history)
         if message.number < self._number or self.state == IDLE:
             # The request was withdrawn. Release now, so that the coordinator need not wait for the lease.
             self.counters["late grants"] += 1
-            return [self._give_back(message.number, message.fence)]
+            return [self._release_message(message.number, message.fence)]
         return self._granted(message, now)
 
     def poll(self, now: float) -> list[Effect]:
         if self.state == HELD and now >= self._until:
             self._step("lease over")
             return [Lost(self._fence, "the lease is over")]
-        if self.state in (WAITING, HELD) and now >= self._ask_at:
-            return self._ask(now)
+        if self.state in (WAITING, HELD) and now >= self._retry_at:
+            return self._send_request(now)
         return []
 
     def wake_at(self) -> float | None:
         if self.state == HELD:
-            return min(self._until, self._ask_at)
-        return self._ask_at if self.state == WAITING else None
+            return min(self._until, self._retry_at)
+        return self._retry_at if self.state == WAITING else None
 
     def _granted(self, message: Message, now: float) -> list[Effect]:
         _, _, _, fence, lease_s, _ = message
@@ -288,33 +291,33 @@ class Member:
             self._step("grant")
             self._fence = self._highest = fence
             self._until = now + lease_s
-            self._ask_at = now + lease_s / 2
-            self._asked_at = None
+            self._retry_at = now + lease_s / 2
+            self._requested_at = None
             return [Granted(fence, self._until)]
         if self.state == HELD and fence == self._fence:
             self._step("renewal")
-            if self._asked_at is not None:
+            if self._requested_at is not None:
                 # Count from the time of our request, because the coordinator cannot have started earlier.
-                self._until = max(self._until, self._asked_at + lease_s)
-                self._ask_at = max(self._ask_at, self._asked_at + lease_s / 2)
-                self._asked_at = None
+                self._until = max(self._until, self._requested_at + lease_s)
+                self._retry_at = max(self._retry_at, self._requested_at + lease_s / 2)
+                self._requested_at = None
             return []
         self.counters["stale"] += 1
         return []
 
-    def _ask(self, now: float) -> list[Effect]:
-        if self._asked_at is None:
-            self._asked_at = now
-        self._ask_at = now + self._retry_s
+    def _send_request(self, now: float) -> list[Effect]:
+        if self._requested_at is None:
+            self._requested_at = now
+        self._retry_at = now + self._retry_s
         return [Send(self._coordinator, Message(REQUEST, self._me, self._number, self._highest))]
 
-    def _give_back(self, number: int, fence: int) -> Send:
+    def _release_message(self, number: int, fence: int) -> Send:
         return Send(self._coordinator, Message(RELEASE, self._me, number, fence))
 
     def _step(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))
         if after is None:
-            raise LocalError(f"{event!r} in state {self.state!r}", self._history)
+            raise LocalError(f"event {event!r} is not allowed in state {self.state!r}", self._history)
         self._history.append(f"{self.state} --{event}--> {after}, request {self._number} {self._fence:#x}")
         self.state = after
 

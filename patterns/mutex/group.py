@@ -200,7 +200,7 @@ class Node:
 
     def _use(self, fence: int, is_last: bool) -> None:
         """Use the resource without checking the grant, as a member that was paused would."""
-        self.group.clock.after(self._way_s(), self._used, fence, is_last, self.host.life)
+        self.group.clock.after(self._travel_s(), self._used, fence, is_last, self.host.life)
 
     def _used(self, fence: int, is_last: bool, life: int) -> None:
         group = self.group
@@ -212,7 +212,7 @@ class Node:
             group.outcomes["refused"] += 1
         if life == self.host.life:
             highest = group.resource.highest
-            self.host.after(self._way_s(), self._answered, fence, is_last, accepted, highest)
+            self.host.after(self._travel_s(), self._answered, fence, is_last, accepted, highest)
 
     def _answered(self, fence: int, is_last: bool, accepted: bool, highest: int) -> None:
         if accepted and not is_last:
@@ -225,5 +225,5 @@ class Node:
         self._carry_out(self.mutex.release(now))
         self.host.after(self.group.think_s(self.group.rng), self._ask)
 
-    def _way_s(self) -> float:
+    def _travel_s(self) -> float:
         return self.group.network.draw_delay_s() if self.group.use_travels else 0.0

@@ -108,26 +108,26 @@ def pack(realm: bytes, message: Message) -> bytes:
         # floating-point error could turn a whole number of milliseconds into one less.
         time_ms = min(int(round(time_s * 1000, 3)), TIME_MAX_MS)
         header = HEADER.pack(
-            SIGNATURE, VERSION, kind, 0, demand_id("a lock's realm", realm), sender, number,
+            SIGNATURE, VERSION, kind, 0, demand_id("lock realm", realm), sender, number,
             fence.to_bytes(16, "big"), time_ms,
         )  # fmt: skip
         return header + struct.pack(f">{len(members)}H", *members)
     except (struct.error, OverflowError) as error:
-        raise LocalError(f"{message} does not fit its frame: {error}") from error
+        raise LocalError(f"cannot encode {message} as a frame: {error}") from error
 
 
 def parse(realm: bytes, frame: bytes) -> Message:
     """Decode a frame into a message. Raise RemoteError if it is malformed or belongs to another lock."""
     members_bytes = len(frame) - HEADER_BYTES
     if members_bytes < 0 or members_bytes % 2 or members_bytes > 2 * MEMBERS_MAX:
-        raise RemoteError(f"a frame of {len(frame)} bytes is no message")
+        raise RemoteError(f"invalid length for a lock message: {len(frame)} bytes")
     signature, version, kind, _, its_realm, sender, number, fence, time_ms = HEADER.unpack_from(frame)
     if (signature, version) != (SIGNATURE, VERSION):
-        raise RemoteError(f"no message of mutual exclusion: {frame[:4].hex()}")
+        raise RemoteError(f"not a lock message: it starts with {frame[:4].hex()}")
     if its_realm != realm:
-        demand_id("a lock's realm", realm)
-        raise RemoteError(f"a message for another lock: {its_realm.hex()}")
+        demand_id("lock realm", realm)
+        raise RemoteError(f"received a message for another lock (realm {its_realm.hex()})")
     if sender > MEMBER_MAX:
-        raise RemoteError(f"a sender numbered {sender}")
+        raise RemoteError(f"sender id {sender} exceeds the maximum of {MEMBER_MAX}")
     members = struct.unpack_from(f">{members_bytes // 2}H", frame, HEADER_BYTES)
     return Message(kind, sender, number, int.from_bytes(fence, "big"), time_ms / 1000, members)

@@ -43,7 +43,7 @@ def measure(algorithm: str, size: int, load: str, entries: int, seed: int) -> Fi
         size,
         Random(seed),
         _UNDISTURBED,
-        _thinking(load, size),
+        _think_time(load, size),
         hold_s=0.0,
         delay_s=DELAY_S / 0.6,
         askers=1 if load == ALONE else size,
@@ -78,7 +78,7 @@ def theory(algorithm: str, size: int, load: str, entries_a_second: float) -> flo
     return 1 if load == ALL else size
 
 
-def _thinking(load: str, size: int) -> Callable[[Random], float]:
+def _think_time(load: str, size: int) -> Callable[[Random], float]:
     if load == RARELY:
         return lambda rng: rng.expovariate(1 / (RARELY_EVERY * size * DELAY_S))
     return lambda _rng: 0.0

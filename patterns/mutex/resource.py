@@ -36,7 +36,7 @@ class Resource:
 
     def __init__(self, highest: int = 0) -> None:
         if not 0 <= highest <= _FENCE_MAX:
-            raise LocalError(f"highest {highest} is no fencing number")
+            raise LocalError(f"highest must be an unsigned 128-bit fencing token, got {highest}")
         self.state = OPEN
         self.highest = highest
         """The highest fencing token accepted so far. Report it to a holder that was rejected."""
@@ -45,7 +45,7 @@ class Resource:
 
     def use(self, fence: int) -> bool:
         """Return True if an operation with this fencing token may proceed. Raise RemoteError if invalid."""
-        self._demand_number(fence)
+        self._validate_token(fence)
         if fence > self.highest:
             event = "newer number"
         elif fence == self.highest:
@@ -59,12 +59,12 @@ class Resource:
 
         Return False if it is not the current holder's token. Raise RemoteError if it is out of range.
         """
-        self._demand_number(fence)
+        self._validate_token(fence)
         return self._step(fence, "done" if fence == self.highest else "done by another")
 
-    def _demand_number(self, fence: int) -> None:
+    def _validate_token(self, fence: int) -> None:
         if not 0 < fence <= _FENCE_MAX:
-            raise RemoteError(f"{fence} is no fencing number", self._history)
+            raise RemoteError(f"fencing token must be in [1, 2^128), got {fence}", self._history)
 
     def _step(self, fence: int, event: str) -> bool:
         after = TRANSITIONS.get((self.state, event))

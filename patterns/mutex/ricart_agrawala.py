@@ -80,11 +80,11 @@ class RicartAgrawala:
     ) -> None:
         everybody = set(members)
         if me not in everybody or not all(0 <= each <= MEMBER_MAX for each in everybody):
-            raise LocalError(f"member {me} is not among the members {sorted(everybody)}")
+            raise LocalError(f"members {sorted(everybody)} must include {me} and be in [0, {MEMBER_MAX}]")
         if len(everybody) > MEMBERS_MAX or not 0 <= incarnation <= _INCARNATION_MAX:
-            raise LocalError(f"wanted: at most {MEMBERS_MAX} members and 0 <= incarnation < 2^32")
+            raise LocalError(f"at most {MEMBERS_MAX} members are allowed; incarnation must be in [0, 2^32)")
         if not 0 < retry_s < suspect_s:
-            raise LocalError("wanted: 0 < retry_s < suspect_s")
+            raise LocalError("arguments must satisfy 0 < retry_s < suspect_s")
         self.state = IDLE
         self._me = me
         self._others = tuple(sorted(everybody - {me}))
@@ -114,13 +114,13 @@ class RicartAgrawala:
             self._heard_at[member] = now
         self._retry_at = now + self._retry_s
         # Suspected members get the request too, because a response clears the suspicion.
-        return [*self._ask(self._others), *self._enter_if_free()]
+        return [*self._send_requests(self._others), *self._enter_if_free()]
 
     def release(self, now: float) -> list[Effect]:
         """Release the lock or withdraw the request. Raise LocalError if no request is active."""
         self._step("release")
         self._awaited.clear()
-        return self._let_in()
+        return self._send_deferred()
 
     def refused(self, highest: int, now: float) -> list[Effect]:
         """Give up a grant that the resource rejected. The next request gets a stamp above `highest`.
@@ -128,22 +128,22 @@ class RicartAgrawala:
         Raise LocalError if the lock is not held or `highest` is not a valid stamp.
         """
         if not 0 <= highest >> _TIME_SHIFT < _CLOCK_MAX:
-            raise LocalError(f"{highest:#x} is no stamp of this group", self._history)
+            raise LocalError(f"{highest:#x} is not a valid request stamp for this lock", self._history)
         self._step("refused")
         self._clock = max(self._clock, highest >> _TIME_SHIFT)
-        return [Lost(self._stamp, "the resource has seen a higher number"), *self._let_in()]
+        return [Lost(self._stamp, "the resource has seen a higher number"), *self._send_deferred()]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
         """Handle a message and return the effects. Raise RemoteError for an unknown sender or request."""
         kind, sender, clock, stamp, *_ = message
-        self._demand_legal(kind, sender, clock, stamp)
+        self._validate(kind, sender, clock, stamp)
         self._clock = max(self._clock, clock)
         self._heard_at[sender] = now
         self._suspects.discard(sender)
         if kind == REQUEST:
-            return self._asked(sender, stamp)
+            return self._on_request(sender, stamp)
         if kind == REPLY:
-            return self._replied(sender, stamp)
+            return self._on_reply(sender, stamp)
         return []
 
     def poll(self, now: float) -> list[Effect]:
@@ -157,12 +157,12 @@ class RicartAgrawala:
         for member in sorted(self._awaited):
             if now - self._heard_at[member] >= self._suspect_s:
                 self._suspect(member)
-        return self._enter_if_free() or self._ask(sorted(self._awaited))
+        return self._enter_if_free() or self._send_requests(sorted(self._awaited))
 
     def wake_at(self) -> float | None:
         return self._retry_at if self.state == WAITING else None
 
-    def _asked(self, sender: int, stamp: int) -> list[Effect]:
+    def _on_request(self, sender: int, stamp: int) -> list[Effect]:
         if self.state == HELD or (self.state == WAITING and self._stamp < stamp):
             repeated = self._deferred.get(sender) == stamp
             self._deferred[sender] = stamp
@@ -172,10 +172,10 @@ class RicartAgrawala:
             # The sender has a lower stamp, but we are not waiting for it: it was suspected, or it has
             # restarted since it replied. It may take the lock now, so we need its permission again.
             self._awaited.add(sender)
-            effects += self._ask([sender])
+            effects += self._send_requests([sender])
         return effects
 
-    def _replied(self, sender: int, stamp: int) -> list[Effect]:
+    def _on_reply(self, sender: int, stamp: int) -> list[Effect]:
         if self.state != WAITING or stamp != self._stamp:
             self.counters["stale"] += 1
             return []
@@ -195,36 +195,36 @@ class RicartAgrawala:
         self._step("nobody left to wait for")
         return [Granted(self._stamp, None)]
 
-    def _let_in(self) -> list[Effect]:
+    def _send_deferred(self) -> list[Effect]:
         deferred, self._deferred = self._deferred, {}
         return [self._send(REPLY, member, stamp) for member, stamp in deferred.items()]
 
-    def _ask(self, members: Iterable[int]) -> list[Effect]:
+    def _send_requests(self, members: Iterable[int]) -> list[Effect]:
         return [self._send(REQUEST, member, self._stamp) for member in members]
 
     def _send(self, kind: int, to: int, stamp: int) -> Send:
         return Send(to, Message(kind, self._me, self._clock, stamp))
 
-    def _demand_legal(self, kind: int, sender: int, clock: int, stamp: int) -> None:
+    def _validate(self, kind: int, sender: int, clock: int, stamp: int) -> None:
         if sender not in self._heard_at:
-            raise RemoteError(f"{sender} is no other member", self._history)
+            raise RemoteError(f"sender {sender} is not one of the other members of this lock", self._history)
         if kind not in (REQUEST, REPLY, WAIT):
-            raise RemoteError(f"member {sender} sends a message of kind {kind}", self._history)
+            raise RemoteError(f"member {sender} sent unknown message kind {kind}", self._history)
         if not 0 < stamp >> _TIME_SHIFT <= clock <= _CLOCK_MAX:
-            raise RemoteError(f"member {sender} sends stamp {stamp:#x} at time {clock}", self._history)
+            raise RemoteError(f"member {sender} sent invalid stamp {stamp:#x} (clock {clock})", self._history)
         its_name, name = stamp & _NAME_MASK, self._name
         if kind == REQUEST:
             if its_name & MEMBER_MAX != sender:
-                raise RemoteError(f"member {sender} asks under stamp {stamp:#x}", self._history)
+                raise RemoteError(f"member {sender} used another member's stamp {stamp:#x}", self._history)
         elif (
             its_name & MEMBER_MAX != self._me or its_name > name or (its_name == name and stamp > self._stamp)
         ):
-            raise RemoteError(f"member {sender} answers request {stamp:#x}, never made", self._history)
+            raise RemoteError(f"member {sender} replied to unknown request {stamp:#x}", self._history)
 
     def _step(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))
         if after is None:
-            raise LocalError(f"{event!r} in state {self.state!r}", self._history)
+            raise LocalError(f"event {event!r} is not allowed in state {self.state!r}", self._history)
         self._history.append(f"{self.state} --{event}--> {after}, stamp {self._stamp:#x}")
         self.state = after
 

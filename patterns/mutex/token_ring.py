@@ -109,11 +109,11 @@ class TokenRing:
     ) -> None:
         everybody = sorted(set(members))
         if me not in everybody or not all(0 <= each <= MEMBER_MAX for each in everybody):
-            raise LocalError(f"member {me} is not among the members {everybody}")
+            raise LocalError(f"members {everybody} must include {me} and be in [0, {MEMBER_MAX}]")
         if len(everybody) > MEMBERS_MAX or not 0 <= incarnation <= _INCARNATION_MAX:
-            raise LocalError(f"wanted: at most {MEMBERS_MAX} members and 0 <= incarnation < 2^24")
+            raise LocalError(f"at most {MEMBERS_MAX} members are allowed; incarnation must be in [0, 2^24)")
         if rest_s < 0 or not 0 < answer_s <= lost_s or rest_s >= lost_s:
-            raise LocalError("wanted: 0 <= rest_s < lost_s and 0 < answer_s <= lost_s")
+            raise LocalError("arguments must satisfy 0 <= rest_s < lost_s and 0 < answer_s <= lost_s")
         self.state = IDLE
         self.watch = WATCHING
         self._me = me
@@ -123,16 +123,16 @@ class TokenRing:
         self._lost_s = lost_s
         self._answer_s = answer_s
         # Stagger the timeouts by ring position, so that usually only one member searches.
-        self._patience_s = lost_s + everybody.index(me) * answer_s / 4
+        self._timeout_s = lost_s + everybody.index(me) * answer_s / 4
         # The highest known token number, and the number and ring of the last token that this member had.
         self._highest = 0
         self._token = 0
         self._ring: tuple[int, ...] = ()
         # When any member is last known to have seen the token, and when our timeout started.
-        self._seen_at = now - self._patience_s
-        self._patient_from = now
+        self._seen_at = now - self._timeout_s
+        self._timeout_from = now
         self._rest_until = 0.0
-        self._call_at = now
+        self._probe_at = now
         self._search_until = 0.0
         self._search = incarnation << 32
         self._answered: set[int] = set()
@@ -158,49 +158,49 @@ class TokenRing:
         128 bits.
         """
         if not 0 <= highest <= FENCE_MAX:
-            raise LocalError(f"{highest} is no fencing number", self._history)
+            raise LocalError(f"highest must be an unsigned 128-bit integer, got {highest}", self._history)
         self._step("refused")
         self._highest = max(self._highest, highest - highest % _PASS)
-        self._patient_from = now
+        self._timeout_from = now
         return [Lost(self._fence, "the resource has seen a higher number")]
 
     def receive(self, message: Message, now: float) -> list[Effect]:
         """Handle a message and return the effects. Raise RemoteError for an invalid sender, ring or search.
         """
-        self._demand_legal(message)
+        self._validate(message)
         kind, sender, number, fence, time_s, members = message
         if sender not in self._ring:
             self._returning.add(sender)
         if kind == TOKEN:
-            return self._token_came(fence, members, now)
+            return self._on_token(fence, members, now)
         if kind == PROBE:
-            return self._probed(sender, number, fence, now)
-        return self._answer_came(sender, number, fence, time_s, now)
+            return self._on_probe(sender, number, fence, now)
+        return self._on_answer(sender, number, fence, time_s, now)
 
     def poll(self, now: float) -> list[Effect]:
         if self.state in (RESTING, HELD):
-            effects = self._call(now)
+            effects = self._probe_excluded(now)
             if self.state == RESTING and now >= self._rest_until:
                 effects += self._pass_on(now)
             return effects
         if self.watch == SEARCHING:
             return self._make_token(now) if now >= self._search_until else []
-        if now >= self._patient_from + self._patience_s:
+        if now >= self._timeout_from + self._timeout_s:
             return self._begin_search(now)
         return []
 
     def wake_at(self) -> float | None:
         if self.state == RESTING:
-            return min(self._rest_until, self._call_at)
+            return min(self._rest_until, self._probe_at)
         if self.state == HELD:
-            return self._call_at
-        return self._search_until if self.watch == SEARCHING else self._patient_from + self._patience_s
+            return self._probe_at
+        return self._search_until if self.watch == SEARCHING else self._timeout_from + self._timeout_s
 
     @property
     def _fence(self) -> int:
         return self._token | self._incarnation
 
-    def _token_came(self, token: int, ring: tuple[int, ...], now: float) -> list[Effect]:
+    def _on_token(self, token: int, ring: tuple[int, ...], now: float) -> list[Effect]:
         if token <= self._highest:
             self.counters["old tokens"] += 1
             return []
@@ -208,12 +208,12 @@ class TokenRing:
         self._highest = self._token = token
         self._ring = ring
         self._returning.difference_update(ring)
-        self._heard_of_it(now)
+        self._record_sighting(now)
         if self.state == LOST:
             # The caller has not released its lost grant yet. Pass the token on; fencing blocks the caller.
             return effects + self._send_on(now)
         self._step("token")
-        effects += self._call(now)
+        effects += self._probe_excluded(now)
         if self.state == HELD:
             return [*effects, Granted(self._fence, None)]
         self._rest_until = now + self._rest_s
@@ -232,7 +232,7 @@ class TokenRing:
         self._ring = tuple(sorted({*self._ring, self._me, *self._returning}))
         self._returning.clear()
         successor = self._ring[(self._ring.index(self._me) + 1) % len(self._ring)]
-        self._seen_at = self._patient_from = now
+        self._seen_at = self._timeout_from = now
         if successor == self._me:
             return []
         return [Send(successor, Message(TOKEN, self._me, fence=self._token + _PASS, members=self._ring))]
@@ -248,10 +248,10 @@ class TokenRing:
         self._step("newer known")
         return [Lost(self._fence, "a newer token was made")] if self.state == LOST else []
 
-    def _heard_of_it(self, seen_at: float) -> None:
+    def _record_sighting(self, seen_at: float) -> None:
         self._step_watch("heard of it")
         self._seen_at = max(self._seen_at, seen_at)
-        self._patient_from = max(self._patient_from, self._seen_at)
+        self._timeout_from = max(self._timeout_from, self._seen_at)
 
     def _begin_search(self, now: float) -> list[Effect]:
         self._step_watch("silence")
@@ -269,12 +269,12 @@ class TokenRing:
             | self._me << _MAKER_SHIFT
             | self._incarnation << _INCARNATION_SHIFT
         )
-        return self._token_came(token, tuple(sorted({self._me, *self._answered})), now)
+        return self._on_token(token, tuple(sorted({self._me, *self._answered})), now)
 
-    def _call(self, now: float) -> list[Effect]:
-        if now < self._call_at:
+    def _probe_excluded(self, now: float) -> list[Effect]:
+        if now < self._probe_at:
             return []
-        self._call_at = now + self._lost_s
+        self._probe_at = now + self._lost_s
         left_out = self._others.difference(self._ring)
         return self._probe(left_out) if left_out else []
 
@@ -283,47 +283,47 @@ class TokenRing:
         probe = Message(PROBE, self._me, self._search, self._highest)
         return [Send(member, probe) for member in sorted(members)]
 
-    def _probed(self, sender: int, search: int, highest: int, now: float) -> list[Effect]:
+    def _on_probe(self, sender: int, search: int, highest: int, now: float) -> list[Effect]:
         effects = self._drop_if_older(highest)
-        age_s = min(now - self._seen_at, self._patience_s)
+        age_s = min(now - self._seen_at, self._timeout_s)
         if self.watch == SEARCHING and sender < self._me:
             self._step_watch("lower searches")
-            self._patient_from = now
+            self._timeout_from = now
         elif self.watch == SEARCHING or self.state in (RESTING, HELD):
             age_s = 0.0
         return [*effects, Send(sender, Message(ANSWER, self._me, search, self._highest, age_s))]
 
-    def _answer_came(self, sender: int, search: int, highest: int, age_s: float, now: float) -> list[Effect]:
+    def _on_answer(self, sender: int, search: int, highest: int, age_s: float, now: float) -> list[Effect]:
         effects = self._drop_if_older(highest)
         if self.watch != SEARCHING or search != self._search:
             return effects
         if age_s < self._lost_s:
-            self._heard_of_it(now - age_s)
+            self._record_sighting(now - age_s)
             return effects
         self._answered.add(sender)
         if self._answered == self._others:
             effects += self._make_token(now)
         return effects
 
-    def _demand_legal(self, message: Message) -> None:
+    def _validate(self, message: Message) -> None:
         kind, sender, number, fence, _, members = message
         if sender not in self._others:
-            raise RemoteError(f"{sender} is no other member", self._history)
+            raise RemoteError(f"sender {sender} is not one of the other members of this lock", self._history)
         if not 0 <= fence <= FENCE_MAX or fence % _PASS:
-            raise RemoteError(f"member {sender} names {fence:#x}, no token's number", self._history)
+            raise RemoteError(f"member {sender} sent invalid token number {fence:#x}", self._history)
         if kind == TOKEN:
             if not {self._me, sender} <= set(members) <= {self._me, *self._others} or not fence:
-                raise RemoteError(f"member {sender} sends a token of ring {members}", self._history)
+                raise RemoteError(f"member {sender} sent an invalid token for ring {members}", self._history)
         elif kind == ANSWER:
             if number > self._search:
-                raise RemoteError(f"member {sender} answers search {number}, never begun", self._history)
+                raise RemoteError(f"member {sender} replied to unknown token search {number}", self._history)
         elif kind != PROBE:
-            raise RemoteError(f"member {sender} sends a message of kind {kind}", self._history)
+            raise RemoteError(f"member {sender} sent unknown message kind {kind}", self._history)
 
     def _step(self, event: str) -> None:
         after = TRANSITIONS.get((self.state, event))
         if after is None:
-            raise LocalError(f"{event!r} in state {self.state!r}", self._history)
+            raise LocalError(f"event {event!r} is not allowed in state {self.state!r}", self._history)
         self._history.append(f"{self.state} --{event}--> {after}, token {self._token:#x}")
         self.state = after
 

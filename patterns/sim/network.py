@@ -46,7 +46,7 @@ RECONNECT_S: Final = 0.05
 RECONNECT_MAX_S: Final = 0.5
 DEFAULT_HWM: Final = 1000
 #: Each delay is drawn between this fraction of the network's `delay_s` and its full value.
-_QUICKEST: Final = 0.2
+_DELAY_MIN_SHARE: Final = 0.2
 #: The fraction of messages that get the additional `late_s` delay.
 _LATE_SHARE: Final = 0.1
 
@@ -83,13 +83,13 @@ class Network:
     def host(self, name: str) -> "Host":
         """Add a host to the network and return it. The host is down until it is started."""
         if name in self.hosts:
-            raise LocalError(f"there is a host {name!r} already")
+            raise LocalError(f"host {name!r} already exists")
         self.hosts[name] = Host(self, name)
         return self.hosts[name]
 
     def draw_delay_s(self) -> float:
         random = self.rng.random
-        delay_s = (_QUICKEST + (1 - _QUICKEST) * random()) * self.delay_s
+        delay_s = (_DELAY_MIN_SHARE + (1 - _DELAY_MIN_SHARE) * random()) * self.delay_s
         if self.late_s and random() < _LATE_SHARE:
             delay_s += random() * self.late_s
         return delay_s
@@ -182,7 +182,7 @@ class Host:
 
     def start(self) -> None:
         if self.up:
-            raise LocalError(f"{self.name} is up already")
+            raise LocalError(f"host {self.name} is already running")
         self.up = True
         self.life += 1
 
@@ -267,9 +267,9 @@ class Socket:
 
     def __init__(self, host: Host, kind: str, hwm: int = DEFAULT_HWM) -> None:
         if not host.up:
-            raise LocalError(f"{host.name} is not up")
+            raise LocalError(f"cannot create a socket: host {host.name} is not up")
         if kind not in PARTNERS or hwm < 1:
-            raise LocalError(f"no socket {kind!r} with a high-water mark of {hwm}")
+            raise LocalError(f"invalid socket type {kind!r} or high-water mark {hwm}")
         self.host = host
         self.kind = kind
         self.hwm = hwm
@@ -294,7 +294,7 @@ class Socket:
     def connect(self, endpoint: str) -> None:
         """Connect to one endpoint, which need not be bound yet. The socket retries until it is closed."""
         if self._outgoing is not None:
-            raise LocalError("this socket has its connection already")
+            raise LocalError("socket is already connected; a simulated socket connects to only one endpoint")
         self.endpoint = endpoint
         self._outgoing = Outgoing(self, endpoint)
 
@@ -308,7 +308,7 @@ class Socket:
         if self.kind == ROUTER:
             connection = self._peers.get(peer)
             if connection is None:
-                raise Unreachable(f"no connection {peer}")
+                raise Unreachable(f"no connection with routing id {peer}")
             return connection.back.send(frames)
         if self.kind == PUB and self._outgoing is None:
             for connection in list(self._peers.values()):
@@ -316,7 +316,7 @@ class Socket:
                     connection.back.send(frames)
             return True
         if self._outgoing is None:
-            raise LocalError(f"a {self.kind} that is not connected sends nothing here")
+            raise LocalError(f"a simulated {self.kind} socket must connect before it can send")
         return self._outgoing.send(frames) or self.kind == PUB
 
     def way_to(self, peer: int) -> "Way | None":
@@ -407,7 +407,7 @@ class Outgoing:
             self._pause_s = min(2 * self._pause_s, RECONNECT_MAX_S)
             return
         if bound.kind != PARTNERS[socket.kind]:
-            raise LocalError(f"a {socket.kind} connects to the {bound.kind} at {self.endpoint}")
+            raise LocalError(f"{socket.kind} cannot connect to the {bound.kind} socket at {self.endpoint}")
         self._pause_s = RECONNECT_S
         self.connection = Connection(self, bound)
         network.clock.after(network.draw_delay_s(), self._up, self.connection)
@@ -492,10 +492,10 @@ class Connection:
         """
         near, far = self.outgoing.socket, self.bound
         clock = self.bound.host.network.clock
-        clock.after(self._finds_out_s(far, near), self.outgoing.lost, self)
-        clock.after(self._finds_out_s(near, far), far.left, self)
+        clock.after(self._detection_delay_s(far, near), self.outgoing.lost, self)
+        clock.after(self._detection_delay_s(near, far), far.left, self)
 
-    def _finds_out_s(self, other: Socket, finder: Socket) -> float:
+    def _detection_delay_s(self, other: Socket, finder: Socket) -> float:
         network = self.bound.host.network
         delay_s = network.draw_delay_s()
         # A partition blocks FIN and RST, so only the heartbeat timeout reveals the loss.

@@ -173,7 +173,8 @@ class Calls(Generic[Tag]):
                 self.counters["malformed"] += 1
                 continue
             if received is not None:
-                return received[1], received[2], data
+                _, tag, body = received
+                return tag, body, data
         return None
 
     def close(self) -> None:

@@ -105,16 +105,16 @@ class ForeignKeyMonitor:
 
 
 def _greeting(host: str, port: int, until: float) -> bytes:
-    told = b""
-    with suppress(OSError), socket.create_connection((host, port), _left_s(until)) as peer:
+    received = b""
+    with suppress(OSError), socket.create_connection((host, port), _remaining_s(until)) as peer:
         peer.sendall(GREETING)
-        while len(told) < GREETING_BYTES:
-            peer.settimeout(_left_s(until))
-            more = peer.recv(GREETING_BYTES - len(told))
+        while len(received) < GREETING_BYTES:
+            peer.settimeout(_remaining_s(until))
+            more = peer.recv(GREETING_BYTES - len(received))
             if not more:
                 break
-            told += more
-    return told
+            received += more
+    return received
 
 
 def _event(endpoint: str, secure: Secure, until: float) -> int:
@@ -125,7 +125,7 @@ def _event(endpoint: str, secure: Secure, until: float) -> int:
         monitor = dealer.get_monitor_socket(_EVENTS)
         try:
             dealer.connect(endpoint)
-            if monitor.poll(int(1000 * _left_s(until))):
+            if monitor.poll(int(1000 * _remaining_s(until))):
                 return int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
             return 0
         finally:
@@ -133,5 +133,5 @@ def _event(endpoint: str, secure: Secure, until: float) -> int:
             monitor.close(0)
 
 
-def _left_s(until: float) -> float:
+def _remaining_s(until: float) -> float:
     return max(0.001, until - time.monotonic())

@@ -39,9 +39,9 @@ RAISED_S: Final = 5.0
 _TOGETHER_S: Final = 0.5
 _KILLED_WITHIN_S: Final = 5.0
 _ROUNDS: Final = 3
-_LOOK_EVERY_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 #: Written to the watchdog's pipe to cancel the watchdog. No signal has this number.
-_NOT_NEEDED: Final = 0
+_CANCEL_WATCHDOG: Final = 0
 
 _Handlers = dict[signal.Signals, Any]
 
@@ -93,16 +93,16 @@ def leave(code: int) -> NoReturn:
 def end_now() -> NoReturn:
     """Kill all descendant processes, run the cleanup callbacks and exit immediately."""
     _program.is_ending = True
-    _hush()
+    _silence_closed_streams()
     for _ in range(_ROUNDS):
-        _kill_below()
+        _kill_descendants()
         for undo in reversed(leftovers.copy()):
             try:
                 undo()
             except Exception as error:  # the remaining callbacks must still run
                 os.write(2, f"{error!r}\n".encode())
         # Other threads are still running, and one of them may just have started a process.
-        if not _below(os.getpid()):
+        if not _descendants(os.getpid()):
             break
     if _program.says:
         os.write(2, f"{_program.says}\n".encode())
@@ -112,8 +112,6 @@ def end_now() -> NoReturn:
 def is_ending() -> bool:
     """Return True during a forced exit (`end_now`). A supervisor must not restart processes then."""
     return _program.is_ending
-
-
 
 
 @contextmanager
@@ -129,18 +127,18 @@ def noted(in_order_s: float = IN_ORDER_S) -> Iterator[None]:
 
     def note(_number: int, _frame: FrameType | None) -> None:
         _program.is_noted = True
-        _hush()
+        _silence_closed_streams()
         if _program.says is None:
-            _give_back(before)
+            _restore_handlers(before)
 
     before = _handlers()
-    with _last_resort(in_order_s):
+    with _watchdog(in_order_s):
         _program.is_noting = True
         try:
             take(note)
             yield
         finally:
-            _give_back(before)
+            _restore_handlers(before)
             _program.is_noting = _program.is_noted = False
 
 
@@ -153,7 +151,7 @@ def wait(seconds: float) -> bool:
     """Sleep for `seconds` or until a signal arrives inside `noted`. Return True if a signal has arrived."""
     until = time.monotonic() + seconds
     while not _program.is_noted and (left_s := until - time.monotonic()) > 0:
-        time.sleep(min(left_s, _LOOK_EVERY_S))
+        time.sleep(min(left_s, _POLL_INTERVAL_S))
     return _program.is_noted
 
 
@@ -170,8 +168,6 @@ def sleep(seconds: float) -> None:
     check()
 
 
-
-
 @contextmanager
 def raised(in_order_s: float = RAISED_S) -> Iterator[None]:
     """Make the first signal raise KeyboardInterrupt inside this context. This has no effect before `begin`.
@@ -185,18 +181,16 @@ def raised(in_order_s: float = RAISED_S) -> Iterator[None]:
         nonlocal was_raised
         if not was_raised:
             was_raised = True
-            _hush()
+            _silence_closed_streams()
             raise KeyboardInterrupt
 
     before = _handlers()
-    with _last_resort(in_order_s):
+    with _watchdog(in_order_s):
         take(interrupt)
         try:
             yield
         finally:
-            _give_back(before)
-
-
+            _restore_handlers(before)
 
 
 @contextmanager
@@ -221,10 +215,8 @@ def scratch(prefix: str, parent: "Path | None" = None) -> "Iterator[Path]":
         leftovers.remove(remove)
 
 
-
-
 @contextmanager
-def _last_resort(in_order_s: float) -> Iterator[None]:
+def _watchdog(in_order_s: float) -> Iterator[None]:
     """Run a watchdog thread that forces an exit if the program does not stop in time after a signal.
 
     Once a signal has arrived, the watchdog stays active after the context exits.
@@ -234,18 +226,18 @@ def _last_resort(in_order_s: float) -> Iterator[None]:
         return
     read, write = os.pipe()
     os.set_blocking(write, False)
-    threading.Thread(target=_see_to_the_end, args=(read, write, in_order_s), daemon=True).start()
+    threading.Thread(target=_run_watchdog, args=(read, write, in_order_s), daemon=True).start()
     before = signal.set_wakeup_fd(write, warn_on_full_buffer=False)
     try:
         yield
     finally:
         signal.set_wakeup_fd(before)
-        os.write(write, bytes([_NOT_NEEDED]))
+        os.write(write, bytes([_CANCEL_WATCHDOG]))
 
 
-def _see_to_the_end(read: int, write: int, in_order_s: float) -> None:
+def _run_watchdog(read: int, write: int, in_order_s: float) -> None:
     """Wait for a signal, then force an exit after the grace period or on a second signal."""
-    if os.read(read, 1) == bytes([_NOT_NEEDED]):
+    if os.read(read, 1) == bytes([_CANCEL_WATCHDOG]):
         os.close(read)
         os.close(write)
         return
@@ -254,7 +246,7 @@ def _see_to_the_end(read: int, write: int, in_order_s: float) -> None:
         os.read(read, 1 << 16)
     until = time.monotonic() + in_order_s
     while (left_s := until - time.monotonic()) > 0:
-        if select.select([read], [], [], left_s)[0] and os.read(read, 1) != bytes([_NOT_NEEDED]):
+        if select.select([read], [], [], left_s)[0] and os.read(read, 1) != bytes([_CANCEL_WATCHDOG]):
             break
     end_now()
 
@@ -263,7 +255,7 @@ def _handlers() -> _Handlers:
     return {number: signal.getsignal(number) for number in SIGNALS}
 
 
-def _hush() -> None:
+def _silence_closed_streams() -> None:
     """Redirect stdout and stderr to /dev/null if they have hung up, so that writes cannot fail during exit.
     """
     poll = select.poll()
@@ -275,15 +267,15 @@ def _hush() -> None:
         os.close(nowhere)
 
 
-def _give_back(before: _Handlers) -> None:
+def _restore_handlers(before: _Handlers) -> None:
     for number, handler in before.items():
         signal.signal(number, handler)
 
 
-def _kill_below() -> None:
+def _kill_descendants() -> None:
     """Send SIGKILL to all descendant processes, repeating until none is left or the timeout passes."""
     give_up = time.monotonic() + _KILLED_WITHIN_S
-    while (found := _below(os.getpid())) and time.monotonic() < give_up:
+    while (found := _descendants(os.getpid())) and time.monotonic() < give_up:
         for pid in found:
             try:
                 os.kill(pid, signal.SIGKILL)
@@ -292,7 +284,7 @@ def _kill_below() -> None:
         time.sleep(0.005)
 
 
-def _below(root: int) -> list[int]:
+def _descendants(root: int) -> list[int]:
     """Return the pids of live descendants, parents first, so that no parent can restart a killed child."""
     children: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):

@@ -56,7 +56,7 @@ class MutexNode:
         self.last_error: RemoteError | None = None
         """The latest protocol violation by a peer, including the state machine's recent events."""
         self._context = context
-        self._realm = demand_id("a lock's realm", realm)
+        self._realm = demand_id("lock realm", realm)
         self._clock = clock
         self._on_granted = on_granted
         self._on_lost = on_lost
@@ -84,15 +84,15 @@ class MutexNode:
 
     def request(self) -> None:
         """Request the lock. Raise LocalError if a request is already active."""
-        self._carry_out(self._member().request(self._clock()))
+        self._apply_effects(self._member().request(self._clock()))
 
     def release(self) -> None:
         """Release the lock or withdraw the request. Raise LocalError if no request is active."""
-        self._carry_out(self._member().release(self._clock()))
+        self._apply_effects(self._member().release(self._clock()))
 
     def refused(self, highest: int) -> None:
         """Report that the resource rejected our fencing token because it has already seen `highest`."""
-        self._carry_out(self._member().refused(highest, self._clock()))
+        self._apply_effects(self._member().refused(highest, self._clock()))
 
     def drain(self, limit: int) -> int:
         """Handle up to `limit` queued messages and return how many were handled."""
@@ -111,7 +111,7 @@ class MutexNode:
                 self.last_error = error
                 continue
             self.counters["received"] += 1
-            self._carry_out(effects)
+            self._apply_effects(effects)
         return limit
 
     def tick(self, now: float) -> None:
@@ -119,7 +119,7 @@ class MutexNode:
         wake_at = self.machine.wake_at()
         if wake_at is not None and now >= wake_at:
             self.drain(_CATCH_UP_MAX)
-            self._carry_out(self.machine.poll(now))
+            self._apply_effects(self.machine.poll(now))
 
     def wake_at(self) -> float | None:
         return self.machine.wake_at()
@@ -131,10 +131,10 @@ class MutexNode:
 
     def _member(self) -> Mutex:
         if self._mutex is None:
-            raise LocalError("the coordinator asks for nothing himself")
+            raise LocalError("the coordinator cannot request or release the lock; use a member node")
         return self._mutex
 
-    def _carry_out(self, effects: list[Effect]) -> None:
+    def _apply_effects(self, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case Send(to, message):

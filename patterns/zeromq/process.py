@@ -62,6 +62,6 @@ def keep_freed_memory() -> bool:
 
 def open_many_files() -> int:
     """Raise the soft limit on open files to the hard limit, and return that limit."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    return most
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    return hard_limit

@@ -21,7 +21,7 @@ Source = zmq.Socket[bytes] | int
 
 _READABLE: Final = int(zmq.POLLIN)
 #: Interval between checks of all sockets. It limits the delay caused by an unreported use.
-_ASK_ALL_S: Final = 1.0
+_CHECK_ALL_S: Final = 1.0
 
 
 def nobody_to_tell(_: "zmq.Socket[bytes]") -> None:
@@ -39,14 +39,14 @@ class Readiness:
         self._clock = clock
         self._epoll = select.epoll()
         self._pid = os.getpid()
-        self._ask_all_at = 0.0
+        self._check_all_at = 0.0
         self._by_descriptor: dict[int, Any] = {}
         self._descriptors: dict[Source, int] = {}
-        self._told: set[Any] = set()
-        self._untold: set[Any] = set()
-        self._ask: set[Any] = set()
-        self.used = self._ask.add
-        self.seen_empty = self._ask.discard
+        self._reported: set[Any] = set()
+        self._unreported: set[Any] = set()
+        self._to_check: set[Any] = set()
+        self.used = self._to_check.add
+        self.seen_empty = self._to_check.discard
 
     def add(self, source: Source, *, is_told: bool = False) -> None:
         """Register a socket or a file descriptor.
@@ -58,9 +58,9 @@ class Readiness:
         self._by_descriptor[descriptor] = source
         self._descriptors[source] = descriptor
         if not isinstance(source, int):
-            (self._told if is_told else self._untold).add(source)
+            (self._reported if is_told else self._unreported).add(source)
             # Notifications for earlier messages may already have been consumed.
-            self._ask.add(source)
+            self._to_check.add(source)
 
     def remove(self, source: Source) -> None:
         """Unregister a socket or file descriptor. Call this before closing it."""
@@ -69,8 +69,8 @@ class Readiness:
         if os.getpid() == self._pid:
             # A forked child shares its parent's epoll instance and must not modify it.
             self._epoll.unregister(descriptor)
-        self._told.discard(source)
-        self._untold.discard(source)
+        self._reported.discard(source)
+        self._unreported.discard(source)
 
     def wait(self, timeout_s: float) -> list[Source]:
         """Wait up to `timeout_s` and return the readable sources.
@@ -81,15 +81,15 @@ class Readiness:
 
     def ask(self) -> list[Source]:
         """Return the sockets that are readable but may not signal it. This is the first half of `wait`."""
-        ask = self._ask
+        ask = self._to_check
         # Ignore sockets that were reported as used but are not registered.
-        ask &= self._told
-        ask |= self._untold
+        ask &= self._reported
+        ask |= self._unreported
         now = self._clock()
-        if now >= self._ask_all_at:
+        if now >= self._check_all_at:
             # An unreported use is a bug. This turns the resulting hang into a delay of one second.
-            ask |= self._told
-            self._ask_all_at = now + _ASK_ALL_S
+            ask |= self._reported
+            self._check_all_at = now + _CHECK_ALL_S
         found: list[Any] = [socket for socket, _ in zmq_poll([(socket, _READABLE) for socket in ask], 0)]
         ask.clear()
         return found
@@ -104,7 +104,7 @@ class Readiness:
         at_most = len(self._by_descriptor) or 1
         for descriptor, _ in self._epoll.poll(0 if found else timeout_s, at_most):
             source: Any = self._by_descriptor.get(descriptor)
-            if source not in asked and (source not in self._untold or is_readable(source)):
+            if source not in asked and (source not in self._unreported or is_readable(source)):
                 found.append(source)
         return found
 

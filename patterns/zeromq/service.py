@@ -20,8 +20,8 @@ _MORE: Final = zmq.SNDMORE | zmq.NOBLOCK
 _USER_ID: Final = b"User-Id"
 #: The default error text for a client that uses a REQ socket.
 TO_REQ: Final = (
-    b"this service takes no requests of REQ sockets, which send an empty frame first: connect a DEALER, "
-    b"and send the frame that patterns/request_reply.py describes"
+    b"this service does not support REQ sockets, which send an empty frame first; use a DEALER socket "
+    b"and send the frame described in patterns/request_reply.py"
 )
 
 #: answer(peer, request frame, body, data frame or None)
@@ -77,14 +77,14 @@ class Service:
                 if data.more:
                     self._skip_rest()
                     if not frame:
-                        self._tell_req(peer)
+                        self._reject_req(peer)
                     continue
             try:
                 body = replier.receive(frame)
             except RemoteError:
                 self._refuse(peer, frame, "version")
                 if not frame and data is not None:
-                    self._tell_req(peer)
+                    self._reject_req(peer)
                 continue
             if not replier.realm_matches(frame):
                 self._refuse(peer, frame, "realm")
@@ -116,7 +116,7 @@ class Service:
                 raise
             self.counters["reply-dropped-gone"] += 1
 
-    def _tell_req(self, peer: bytes) -> None:
+    def _reject_req(self, peer: bytes) -> None:
         """Send the error text to a REQ socket, which accepts only replies that start with an empty frame."""
         if self._to_req:
             self.send(peer, b"", self._to_req)

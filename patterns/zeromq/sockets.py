@@ -99,8 +99,8 @@ class Monitor:
         events = []
         while is_readable(self.socket):
             # See zmq_socket_monitor(3) for the format. zmq.utils.monitor would import all of asyncio.
-            told, _endpoint = self.socket.recv_multipart(zmq.NOBLOCK)
-            events.append(int.from_bytes(told[:2], sys.byteorder))
+            event, _endpoint = self.socket.recv_multipart(zmq.NOBLOCK)
+            events.append(int.from_bytes(event[:2], sys.byteorder))
         return events
 
     def close(self) -> None:

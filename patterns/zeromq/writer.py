@@ -19,7 +19,7 @@ from patterns.zeromq.sockets import is_readable
 Job = TypeVar("Job")
 Result = TypeVar("Result")
 
-_RING = b""
+_WAKE = b""
 _STOP = b"stop"
 
 
@@ -61,12 +61,12 @@ class Writer(Generic[Job, Result]):
         self._rest = rest
         self._lock = threading.Lock()
         self._queue: FairQueue[Job] = FairQueue(classes)
-        self._rung = False
+        self._is_awake = False
         """True if the thread is awake or about to be woken."""
-        self._ring_due = False
+        self._wake_due = False
         self._done: deque[tuple[Job, Result]] = deque()
         self._failure: BaseException | None = None
-        self._failure_told = False
+        self._failure_raised = False
         self._thread = threading.Thread(target=self._run, name=name)
         self._thread.start()
 
@@ -77,18 +77,18 @@ class Writer(Generic[Job, Result]):
         """
         with self._lock:
             accepted = self._queue.offer(name, job, cost_bytes)
-            self._ring_due = self._ring_due or (accepted and not self._rung)
-            self._rung = self._rung or accepted
+            self._wake_due = self._wake_due or (accepted and not self._is_awake)
+            self._is_awake = self._is_awake or accepted
         if ring:
             self.ring()
         return accepted
 
     def ring(self) -> None:
         """Wake the thread if there are queued jobs that it has not been notified of."""
-        if self._ring_due:
-            self._ring_due = False
+        if self._wake_due:
+            self._wake_due = False
             self._used(self.socket)
-            self.socket.send(_RING)
+            self.socket.send(_WAKE)
 
     def results(self) -> list[tuple[Job, Result]]:
         """Return the (job, result) pairs finished since the last call. Re-raise errors from `execute`."""
@@ -98,7 +98,7 @@ class Writer(Generic[Job, Result]):
         while self._done:
             finished.append(self._done.popleft())
         if self._failure is not None:
-            self._failure_told = True
+            self._failure_raised = True
             raise self._failure
         return finished
 
@@ -112,21 +112,21 @@ class Writer(Generic[Job, Result]):
             self._thread.join()
         self.socket.close(0)
         self._inner.close(0)
-        if self._failure is not None and not self._failure_told:
-            self._failure_told = True
+        if self._failure is not None and not self._failure_raised:
+            self._failure_raised = True
             raise self._failure
 
     def _run(self) -> None:
         try:
             stopping = False
             while not stopping:
-                stopping = self._next_ring() == _STOP
-                self._work_off()
+                stopping = self._wait_for_wake() == _STOP
+                self._drain_queue()
         except BaseException as failure:  # re-raised in the event loop's thread
             self._failure = failure
-            self._inner.send(_RING)
+            self._inner.send(_WAKE)
 
-    def _next_ring(self) -> bytes:
+    def _wait_for_wake(self) -> bytes:
         while True:
             wait_s = self._rest()
             self._inner.setsockopt(zmq.RCVTIMEO, -1 if wait_s is None else int(1000 * wait_s) + 1)
@@ -135,12 +135,12 @@ class Writer(Generic[Job, Result]):
             except zmq.Again:
                 pass  # still idle
 
-    def _work_off(self) -> None:
+    def _drain_queue(self) -> None:
         while True:
             with self._lock:
                 jobs = self._queue.take(self._batch_bytes)
                 if not jobs:
-                    self._rung = False
+                    self._is_awake = False
                     return
             self._done.extend(zip(jobs, self._execute(jobs), strict=True))
-            self._inner.send(_RING)
+            self._inner.send(_WAKE)
