@@ -1,6 +1,5 @@
-"""Each pattern beside the bare sockets that it uses: the same frames, the same number of processes, one run.
+"""Benchmarks that compare each pattern with plain sockets, using the same frames and number of processes.
 
-`python -m patterns bench [NAME]`. A benchmark is a module with `run()`; it prints
-what it measured, and what must be reached. Figures depend on the machine and on
-what else runs there; the ratios much less.
+Run them with `python -m patterns bench [NAME]`. Each is a module with `run()` that prints results and
+targets. Absolute rates depend on the host and its load; the ratios vary much less.
 """

@@ -1,8 +1,7 @@
-"""Fair queueing: can one class starve the others, and do workers stay fixed while requests grow?
+"""Fair queueing benchmark: can one class starve the others, and does the worker count grow with the load?
 
-Both answers are measured on the broker of the demo, its two workers and its three
-clients, all processes of their own. The cost of the queue is measured beside a
-socket whose messages are served as they come.
+Both are measured with the demo's broker, two workers and three clients, each in its own process. The queue's
+overhead is measured against serving messages straight from a socket.
 """
 
 import time
@@ -23,12 +22,12 @@ SETTLE_S: Final = 0.5
 MEASURED_S: Final = 2.0
 MESSAGES: Final = 20_000
 BATCH: Final = 100
-#: Room for all that is sent before it is served.
+#: A queue limit large enough for all messages that are sent before they are served.
 ROOM: Final = 1_000
 
 
 def measure(rates: dict[str, int]) -> tuple[Broker, int]:
-    """The broker after some seconds of these rates, its counts of that time; and its workers then."""
+    """Run the given request rates, and return the broker with its counters and the final worker count."""
     with Parent(MODULE, "broker", quiet=True) as parent:
         broker = Broker(parent)
         broker.begin_period()
@@ -85,7 +84,7 @@ def growth() -> None:
 
 
 def throughput(parent: Parent, *, queued: bool) -> float:
-    """Messages a second over a PUSH and a PULL, served as they come or through a queue of three classes."""
+    """Return the messages per second over PUSH/PULL, served directly or through a three-class fair queue."""
     push, pull = (
         make_socket(parent.context, kind, frame_max_bytes=FRAME_MAX_BYTES, hwm=ROOM)
         for kind in (zmq.PUSH, zmq.PULL)

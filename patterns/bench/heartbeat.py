@@ -1,8 +1,7 @@
-"""A thousand peers that beat four times a second: what the watcher costs, in shares of one core.
+"""Heartbeat benchmark: the CPU cost of watching 1,000 peers that each send four heartbeats per second.
 
-Each peer is a PUB socket with a connection of its own. The watcher is one SUB, its
-reactor and its table. Bare: the same SUB received from in a loop. CPU time is
-that of the whole process, libzmq's I/O thread included.
+Each peer is a PUB socket with its own connection, and the watcher has one SUB socket. The baseline only
+receives from that socket in a loop. CPU time covers the whole process, including libzmq's I/O thread.
 """
 
 import time
@@ -26,7 +25,7 @@ MUST_STAY_UNDER: Final = 0.1
 
 
 def peers(child: Child, endpoint: str, first: str, count: str) -> None:
-    """Beats of many peers, spread evenly over the time between two beats of one."""
+    """Send the heartbeats of many peers, spread evenly over the heartbeat interval."""
     beaters = [
         (child.connected(zmq.PUB, endpoint), Beater(REALM, number.to_bytes(16, "big"), 1))
         for number in range(int(first), int(first) + int(count))
@@ -45,7 +44,7 @@ def peers(child: Child, endpoint: str, first: str, count: str) -> None:
 
 
 class Listener:
-    """The watcher and its loop; peers join with their first beat."""
+    """Runs a `Watcher` in an event loop. Each peer joins with its first heartbeat."""
 
     def __init__(self, socket: "zmq.Socket[bytes]") -> None:
         self.watcher = Watcher(suspect_s=0.75, down_dead_s=3, dead_s=15)
@@ -75,7 +74,7 @@ class Listener:
 
 
 def measured(parent: Parent, listener: Listener) -> tuple[float, int]:
-    """(share of a core, beats) of the watcher."""
+    """Run the watcher and return (fraction of a CPU core used, heartbeats received)."""
     heard, cpu_s, began = listener.heard, time.process_time(), time.monotonic()
     while time.monotonic() - began < MEASURED_S:
         listener.loop.run_once()
@@ -83,7 +82,7 @@ def measured(parent: Parent, listener: Listener) -> tuple[float, int]:
 
 
 def bare(socket: "zmq.Socket[bytes]") -> tuple[float, int]:
-    """(share of a core, beats) of a loop that only receives."""
+    """Run a plain receive loop and return (fraction of a CPU core used, heartbeats received)."""
     received, cpu_s, began = 0, time.process_time(), time.monotonic()
     while time.monotonic() - began < MEASURED_S:
         socket.recv()

@@ -1,7 +1,6 @@
-"""Jobs beside a bare PUSH and PULL with the same frames: issued, done, reported, a hundred on the way.
+"""Jobs benchmark: the dispatcher and gate compared with plain PUSH/PULL carrying the same frames.
 
-Both keep the same number on the way, since an uncontrolled PUSH would only measure
-how fast a queue fills. Bare: no table, no numbers, no gate.
+Both keep 100 jobs in flight, because an unthrottled PUSH would only measure how fast a queue fills.
 """
 
 import time
@@ -22,7 +21,7 @@ TIMEOUT_MS: Final = 10_000
 
 
 def worker(child: Child, jobs: str, reports: str, gated: str) -> None:
-    """Reports the key in each job's body; with a gate, or without."""
+    """Report each job's key back to the dispatcher, optionally passing the job through a `Gate` first."""
     incoming, outgoing = child.bound(zmq.PULL, jobs), child.connected(zmq.PUSH, reports)
     gate = Gate(REALM, 1)
     gate.welcome(REALM, 1)
@@ -41,7 +40,7 @@ def worker(child: Child, jobs: str, reports: str, gated: str) -> None:
 
 
 class Sides:
-    """The PUSH and the PULL of one worker."""
+    """The dispatcher's PUSH and PULL sockets for one worker process."""
 
     def __init__(self, parent: Parent, name: str) -> None:
         self.push, self.pull = (
@@ -63,7 +62,7 @@ class Sides:
 
 
 def bare(sides: Sides) -> float:
-    """Jobs a second."""
+    """Return the jobs per second over plain sockets."""
     frames = [bytes(HEADER_BYTES) + number.to_bytes(KEY_BYTES, "big") for number in range(JOBS)]
     began = time.perf_counter()
     for frame in frames[:WINDOW]:
@@ -77,7 +76,7 @@ def bare(sides: Sides) -> float:
 
 
 def dispatched(sides: Sides) -> float:
-    """Jobs a second."""
+    """Return the jobs per second through a `Dispatcher`."""
     dispatcher = sides.dispatcher
     began = time.perf_counter()
     for number in range(JOBS):

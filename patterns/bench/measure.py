@@ -1,17 +1,14 @@
-"""Runs of two contenders in turn, and what came of each beside the other.
+"""Compares the throughput of a pattern with a baseline by running the two alternately.
 
-What lives here: repeating, ratios, printing. What must not: sockets.
-
-A round is one run of each, one right after the other, so that whatever else the
-machine does burdens both alike; the median of the rounds' ratios counts. The best of
-each is printed too, since other work only slows a run down.
+Each round runs both back to back, so that background load affects them equally. The result is the median of
+the ratios. The best rate of each is printed too, because background load can only slow a run down.
 """
 
 import statistics
 from collections.abc import Callable
 from typing import Final
 
-#: Many short ones: on a busy machine a long one has no quiet moment.
+#: Use many short rounds, because on a busy host every long round would be disturbed.
 ROUNDS: Final = 25
 
 
@@ -23,7 +20,7 @@ def beside(
     *,
     at_least: float | None = None,
 ) -> float:
-    """Run both in turn, print their best; the median of the rounds' ratios."""
+    """Run both benchmarks alternately, print the results, and return the median ratio of pattern to bare."""
     rounds = [(bare(), pattern()) for _ in range(ROUNDS)]
     base, measured = max(rate for rate, _ in rounds), max(rate for _, rate in rounds)
     middle = statistics.median(pattern_rate / bare_rate for bare_rate, pattern_rate in rounds)

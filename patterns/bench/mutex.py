@@ -1,8 +1,7 @@
-"""Mutual exclusion: messages an entry beside the theory, waits, entries a second.
+"""Lock benchmark: measured and predicted messages per acquisition, waiting time and throughput.
 
-In virtual time for groups of 2 to 64, where only messages take time; over real sockets
-for a few sizes, one process a member; and the ring beside a bare ring of PUSH and PULL
-that passes the same frames on and looks at nothing.
+It simulates groups of 2 to 64 members in virtual time, runs a few sizes over real sockets with one process
+per member, and compares the token ring with a plain PUSH/PULL ring that only forwards the same frames.
 """
 
 import os
@@ -28,12 +27,12 @@ SOCKET_SIZES: Final = (2, 4, 8)
 ENTRIES: Final = 2000
 SEED: Final = 1
 SECONDS: Final = 1.0
-#: Each group runs so often, in turn with the others; medians are printed.
+#: The number of runs per algorithm. The algorithms alternate, and the medians are printed.
 ROUNDS: Final = 3
-#: In it the first token is made, which is a lost one found.
+#: The warm-up must cover the creation of the first token, which happens through the search for a lost token.
 WARM_S: Final = 1.5
 _START_WITHIN_S: Final = 60.0
-#: Long enough that a machine that has much to do suspects nobody.
+#: Timeouts long enough that no member is suspected on a busy host.
 _TIMING: Final = Timing(
     lease_s=20, margin_s=1, held_max_s=60, retry_s=5, suspect_s=20, rest_s=0, lost_s=0.5, answer_s=0.25
 )
@@ -94,7 +93,7 @@ def over_sockets(sizes: Iterable[int], seconds: float) -> None:
 
 
 def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[float, float, float]:
-    """(messages an entry, entries a second, mean wait in seconds) of one group of processes."""
+    """Run a lock group and return (messages per acquisition, acquisitions per second, mean wait in s)."""
     askers = 1 if load == ALONE else size
     work = Work(algorithm, size, askers, 0.0, 0.0, False, WARM_S, seconds, False, _TIMING)
     with Quiet("patterns.demos.mutex_members", "bench") as parent:
@@ -114,14 +113,14 @@ def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[
 
 
 class Quiet(Parent):
-    """A parent that tells nothing of its processes: a table is printed."""
+    """A parent process that prints no narration, so that the result tables stay readable."""
 
     def say(self, text: str) -> None:
         del text
 
 
 def bare_ring(size: int, seconds: float) -> float:
-    """Passes a second of a ring that only receives and sends."""
+    """Return the token passes per second of a ring whose processes only forward a frame."""
     with Quiet(__name__, "bench") as parent:
         reports = make_socket(parent.context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES)
         reports.bind(parent.endpoint("reports"))
@@ -134,7 +133,7 @@ def bare_ring(size: int, seconds: float) -> float:
 
 
 def passer(child: Child, number: str, size: str, seconds: str, prefix: str) -> None:
-    """One of the bare ring; the first sets the token going, counts its rounds and reports them."""
+    """Forward the token in the plain ring. Process 0 also creates it, counts the rounds and reports them."""
     incoming = child.bound(zmq.PULL, f"{prefix}passer-{number}")
     outgoing = child.connected(zmq.PUSH, f"{prefix}passer-{(int(number) + 1) % int(size)}")
     incoming.setsockopt(zmq.RCVTIMEO, int(_START_WITHIN_S * 1000))
@@ -150,7 +149,7 @@ def passer(child: Child, number: str, size: str, seconds: str, prefix: str) -> N
         rounds += 1
     reports = child.connected(zmq.PUSH, f"{prefix}reports")
     reports.send(b"%d" % rounds)
-    # The parent ends this process once it has the report; before that it would be lost with its socket.
+    # Wait to be killed by the parent, because exiting now would discard the queued report.
     sys.stdin.read()
 
 

@@ -1,8 +1,6 @@
-"""The pool beside a gateway that deals requests round: the same frames, four workers, a hundred under way.
+"""Pool benchmark: the pool compared with plain round robin, with four workers and 100 requests in flight.
 
-Bare: no room, no order, no deadline; the next worker gets the next request, whoever
-answers. Then the machine alone, by the number of workers, since it looks at each of
-them for each request.
+It also times the state machine alone for several worker counts, because each request scans all workers.
 """
 
 import time
@@ -24,13 +22,13 @@ DEADLINE_S: Final = 60.0
 TIMEOUT_MS: Final = 10_000
 KEY_BYTES: Final = 8
 COUNTS: Final = (2, 8, 32)
-#: Many short rounds: on a busy machine a long one has no quiet moment.
+#: Use many short rounds, because on a busy host every long round would be disturbed.
 MACHINE_ROUNDS: Final = 300
 MACHINE_REQUESTS: Final = 1_000
 
 
 def worker(child: Child, endpoint: str) -> None:
-    """Sends each request back."""
+    """Echo each request back to its sender."""
     socket = child.bound(zmq.ROUTER, endpoint)
 
     def answer(limit: int) -> None:
@@ -45,7 +43,7 @@ def worker(child: Child, endpoint: str) -> None:
 
 
 class Gateway:
-    """A DEALER for each worker; answers are taken from any that has some."""
+    """Starts the workers and holds one DEALER socket for each."""
 
     def __init__(self, parent: Parent) -> None:
         self.sockets: list[zmq.Socket[bytes]] = []
@@ -59,7 +57,7 @@ class Gateway:
             self._poller.register(socket, zmq.POLLIN)
 
     def take(self, on_answer: Callable[[int, bytes], None]) -> None:
-        """Wait for answers, and hand in all that are there."""
+        """Wait for replies, then call `on_answer` for each available reply."""
         ready = self._poller.poll(TIMEOUT_MS)
         if not ready:
             raise TimeoutError(f"no answer in {TIMEOUT_MS} ms")
@@ -73,7 +71,7 @@ class Gateway:
 
 
 def dealt(gateway: Gateway) -> float:
-    """Requests a second, dealt round."""
+    """Return the requests per second with plain round robin."""
     sent = answered = 0
 
     def send() -> None:
@@ -96,7 +94,7 @@ def dealt(gateway: Gateway) -> float:
 
 
 def pooled(gateway: Gateway) -> float:
-    """Requests a second through the pool."""
+    """Return the requests per second through a `Pool`."""
     pool: Pool[bytes, int] = Pool(lost_after_s=TIMEOUT_MS / 1000, probe_after_s=TIMEOUT_MS / 1000)
     for number in range(WORKERS):
         pool.add(number, ROOM, time.monotonic())
@@ -126,7 +124,7 @@ def pooled(gateway: Gateway) -> float:
 
 
 def machine_us(workers: int) -> float:
-    """Microseconds that one request costs the machine, from `submit` to `ended`; the best of some rounds."""
+    """Return the microseconds that `Pool` spends per request from `submit` to `ended`, in the best round."""
     pool: Pool[int, int] = Pool()
     for number in range(workers):
         pool.add(number, ROOM, 0.0)

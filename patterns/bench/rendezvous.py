@@ -1,7 +1,6 @@
-"""Rendezvous hashing: lookups a second by number of groups, how even, and what moves.
+"""Rendezvous hashing benchmark: lookup rate, evenness of the distribution, and keys moved by a new group.
 
-It uses no sockets; beside it stands one hash of the key, the least that any scheme
-by hash must do.
+The baseline is a single hash of the key, which is the minimum for any hash-based scheme.
 """
 
 import time

@@ -1,7 +1,6 @@
-"""Request/reply beside a bare ROUTER–DEALER echo with the same frames, one process a side.
+"""Request/reply benchmark: `Calls` and `Service` compared with a plain ROUTER/DEALER echo.
 
-Bare: the least that pyzmq needs to receive and send these frames, no loop, no
-table, no deadline. Pattern: `Calls` and `Service` in their reactors.
+The baseline sends and receives the same frames with minimal pyzmq calls, without an event loop or deadlines.
 """
 
 import time
@@ -20,7 +19,7 @@ from patterns.zeromq.sockets import make_socket
 
 BODY: Final = bytes(100)
 TIMEOUT_S: Final = 10.0
-#: Requests on the way → requests measured.
+#: Requests in flight → number of requests to measure.
 WINDOWS: Final = {1: 1_500, 16: 8_000, 100: 10_000}
 MUST_REACH: Final = 0.6
 
@@ -42,7 +41,7 @@ def pattern_server(child: Child, endpoint: str) -> None:
 
 
 def bare_client(parent: Parent, window: int, count: int) -> float:
-    """Requests a second."""
+    """Return the requests per second over plain sockets."""
     socket = make_socket(parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES)
     socket.connect(parent.endpoint("bare"))
     socket.setsockopt(zmq.RCVTIMEO, int(TIMEOUT_S * 1000))
@@ -63,7 +62,7 @@ def bare_client(parent: Parent, window: int, count: int) -> float:
 
 
 class Client:
-    """Keeps `window` requests on the way until `count` were answered."""
+    """A client that keeps `window` requests in flight until `count` have been answered."""
 
     def __init__(self, parent: Parent, endpoint: str) -> None:
         self.replied = 0
@@ -94,7 +93,7 @@ class Client:
             self._loop.remove(socket)
 
     def _drain(self, socket: "zmq.Socket[bytes]", limit: int) -> None:
-        # No more than are awaited: to find out that nothing else has come costs more than a poll.
+        # Read no more replies than are pending, because a failed receive costs more than a poll.
         for _ in range(max(1, min(limit, len(self._requester)))):
             if self._calls.receive(socket) is None:
                 return
@@ -108,7 +107,7 @@ class Client:
 
 
 def pattern_client(parent: Parent, window: int, count: int) -> float:
-    """Requests a second."""
+    """Return the requests per second through `Calls` and `Service`."""
     client = Client(parent, parent.endpoint("pattern"))
     client.run(window=1, count=1)
     began = time.perf_counter()

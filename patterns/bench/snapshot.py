@@ -1,7 +1,6 @@
-"""A replica's updates beside the same frames over a bare DEALER and ROUTER, batch by batch.
+"""Replication benchmark: `Feed` and `Follower` compared with the same updates over plain DEALER/ROUTER.
 
-Each batch of updates is answered before the next one, as the feed does it. Bare:
-no numbers, no table of what the follower has.
+In both cases each batch is acknowledged before the next is sent. The baseline does not check update numbers.
 """
 
 import struct
@@ -28,7 +27,7 @@ VALUE: Final = bytes(32)
 
 
 def bare_follower(child: Child, endpoint: str) -> None:
-    """Keeps what it is sent, and answers with the last number."""
+    """Store each batch of updates without checks, and reply with the last update number."""
     socket = child.bound(zmq.ROUTER, endpoint)
     table: dict[int, bytes] = {}
 
@@ -64,7 +63,7 @@ def batch(first: int) -> bytes:
 
 
 def bare(parent: Parent) -> float:
-    """Updates a second."""
+    """Return the updates per second over plain sockets."""
     socket = make_socket(parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES)
     socket.setsockopt(zmq.RCVTIMEO, int(TIMEOUT_S * 1000))
     socket.connect(parent.endpoint("bare"))
@@ -88,7 +87,7 @@ class Publisher:
         self._loop = Reactor(self._requester.wake_at, self._round)
 
     def run(self) -> float:
-        """Updates a second."""
+        """Return the updates per second through `Feed` and `Follower`."""
         self._calls.call(self._endpoint, UPDATE.pack(0, VALUE), None, time.monotonic() + TIMEOUT_S)
         while self._feed.applied is None:
             self._loop.run_once()

@@ -1,8 +1,6 @@
-"""A transfer under credit beside an uncontrolled flood of the same chunks, one process a side.
+"""Transfer benchmark: credit-based flow control compared with an unthrottled flood of the same chunks.
 
-Flood: the source sends all chunks as fast as its socket takes them, queues
-unbounded. Pattern: each chunk is asked for, under a credit. Both send chunks
-without copying them, and both readers take them as frames.
+In the flood, the source sends as fast as possible into unlimited queues. Both use zero-copy frames.
 """
 
 import time
@@ -27,7 +25,7 @@ MUST_REACH: Final = 0.8
 
 
 def flood_source(child: Child, endpoint: str) -> None:
-    """Answers a request with as many chunks as it asks for, at once."""
+    """Answer a request by sending all the requested chunks without flow control."""
     socket = child.bound(zmq.ROUTER, endpoint)
     socket.setsockopt(zmq.SNDHWM, 0)
     held = bytes(CHUNK_BYTES)
@@ -52,7 +50,7 @@ def source(child: Child, endpoint: str) -> None:
 
 
 def flood(parent: Parent) -> float:
-    """MB a second."""
+    """Return the throughput in MB/s without flow control."""
     socket = make_socket(parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES, hwm=0)
     socket.setsockopt(zmq.RCVTIMEO, int(TIMEOUT_S * 1000))
     socket.connect(parent.endpoint("flood"))
@@ -102,7 +100,7 @@ class Fetch:
             if received is None:
                 return
             self._transfer.arrive(received[0])
-            # Several at once, when half the credit is free: to wake the source for each chunk costs more.
+            # Request more only when half the credit is free, because waking the source per chunk is slower.
             if self._transfer.outstanding <= CREDIT_BYTES // CHUNK_BYTES // 2:
                 self._ask()
 
@@ -112,7 +110,7 @@ class Fetch:
 
 
 def under_credit(parent: Parent) -> float:
-    """MB a second."""
+    """Return the throughput in MB/s with credit-based flow control."""
     fetch = Fetch(parent)
     fetch.run(CHUNK_BYTES)
     began = time.perf_counter()

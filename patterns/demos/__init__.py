@@ -1,6 +1,5 @@
-"""Each pattern, run over real sockets by several processes, and narrated.
+"""Narrated demos that run each pattern in several processes over real sockets.
 
-`python -m patterns list` names them, `python -m patterns demo NAME [--fault]` runs
-one. A demo is a module with `run(fault)`; the processes that it starts are the
-same module, given a role. With `fault` something breaks, and the pattern mends it.
+Run one with `python -m patterns demo NAME [--fault]`. A demo is a module with `run(fault)`, and its child
+processes run the same module with a role argument. With `fault`, the demo injects a failure.
 """

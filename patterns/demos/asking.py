@@ -1,8 +1,4 @@
-"""The asking side of request/reply as the demos use it: calls, their loop, and what came of them.
-
-What lives here: plumbing between `Calls`, which sends and receives, and a
-`Reactor`, which polls. What must not: what requests mean, and when to try again.
-"""
+"""A small request/reply client for the demos. It connects `Calls` to a `Reactor` and does not retry."""
 
 import time
 from collections.abc import Callable
@@ -21,12 +17,12 @@ OnReply = Callable[[Any, bytes, bytes], None]
 #: on_expired(tag)
 OnExpired = Callable[[Any], None]
 
-#: Random, so that a late reply is for none of ours; few, since ids are narrated.
+#: Request ids start at random, so that a predecessor's late reply cannot match, and are short to print well.
 _ID_BITS: Final = 16
 
 
 class Asker:
-    """Asks any number of services through the given loop; call `expire` in each of its rounds."""
+    """A request/reply client for any number of servers. Call `expire` in every event loop iteration."""
 
     def __init__(
         self, context: "zmq.Context[zmq.Socket[bytes]]", on_reply: OnReply, on_expired: OnExpired
@@ -40,11 +36,11 @@ class Asker:
         self._loop: Reactor | None = None
 
     def join(self, loop: Reactor) -> None:
-        """The loop that polls the sockets, before the first `ask`."""
+        """Set the event loop that polls the sockets. Call this before the first `ask`."""
         self._loop = loop
 
     def ask(self, endpoint: str, body: bytes, tag: Any, within_s: float) -> int:
-        """The request's id. Its reply or its expiry is told with `tag`."""
+        """Send a request and return its id. `tag` is passed to the reply or expiry callback."""
         return self._calls.call(endpoint, body, tag, time.monotonic() + within_s)
 
     def expire(self, now: float) -> None:

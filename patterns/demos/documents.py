@@ -1,8 +1,7 @@
-"""The diagrams of the patterns and the table of patterns/README.md, made from the code that runs.
+"""Generates the pattern diagrams and the tables in patterns/README.md from the source code.
 
-Contracts are the modules' docstrings, state diagrams their tables of transitions,
-sequence diagrams runs of their machines. `python -m patterns diagrams` prints them;
-with `--write` it updates the table, which a test compares with what is made here.
+`python -m patterns diagrams` prints the contracts and diagrams. With `--write` it updates the README instead,
+and a test checks that the README is current.
 """
 
 import importlib
@@ -30,12 +29,12 @@ diagram is a run of the machines in virtual time (`patterns/demos/stories.py`).
 
 
 def document() -> str:
-    """Every contract and diagram, as Markdown."""
+    """Return the contracts and diagrams of all patterns as Markdown."""
     return "\n".join([_OPENING, *(part for pattern in PATTERNS for part in _section(pattern))])
 
 
 def readme() -> str:
-    """patterns/README.md with its table made anew."""
+    """Return the text of patterns/README.md with its tables regenerated."""
     before, _, rest = README.read_text("utf-8").partition(TABLE_BEGINS)
     after = rest.partition(TABLE_ENDS)[2]
     return f"{before}{TABLE_BEGINS}{table()}{TABLE_ENDS}{after}"
@@ -58,7 +57,7 @@ def table() -> str:
 
 
 def main(write: bool) -> int:
-    """Print the document, or update the table; the exit status."""
+    """Print the diagrams, or update the README if `write` is set. Return the exit status."""
     if not write:
         print(document(), end="")
         return 0
@@ -89,12 +88,12 @@ def _section(pattern: Pattern) -> Iterator[str]:
 
 
 def _state_diagrams(module: ModuleType) -> Iterator[tuple[str, str]]:
-    """Of every table of transitions in the module, in the order in which they stand there."""
+    """Yield (name, state diagram) for each transition table in the module, in source order."""
     for name, value in vars(module).items():
         if name.endswith("TRANSITIONS") and isinstance(value, dict):
             yield name, states(value)
 
 
 def _files(paths: str) -> str:
-    """Links from patterns/README.md."""
+    """Format space-separated paths as Markdown links relative to patterns/README.md."""
     return "<br>".join(f"[{path}](../{path})" for path in paths.split())

@@ -1,8 +1,4 @@
-"""Diagrams as mermaid text, which forges render: states from a machine's own table, sequences from a run.
-
-What lives here: the two notations, and how a frame is described from its bytes.
-What must not: any pattern's rules; those are in the tables and in the machines.
-"""
+"""Renders state diagrams and sequence diagrams as Mermaid text."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -13,7 +9,7 @@ _KINDS: Final = {request_reply.REQUEST: "request", request_reply.REPLY: "reply"}
 
 
 def states(table: Mapping[tuple[str, str], str | None]) -> str:
-    """A state diagram of (state, event) → state; None is gone. It begins at the first state."""
+    """Return a state diagram for a transition table. Its first state is the start, and None is the end."""
     names = list(dict.fromkeys([*(state for state, _ in table), *filter(None, table.values())]))
     lines = ["stateDiagram-v2"]
     lines += [f'    state "{name}" as {_identifier(name)}' for name in names if name != _identifier(name)]
@@ -33,13 +29,13 @@ def _identifier(name: str) -> str:
 
 
 class Sequence:
-    """What happened between participants, written down while it happened."""
+    """Records messages between participants as a Mermaid sequence diagram."""
 
     def __init__(self, *participants: str) -> None:
         self._lines = ["sequenceDiagram", *(f"    participant {name}" for name in participants)]
 
     def sent(self, source: str, target: str, message: bytes | str, more: str = "") -> None:
-        """A message that arrives. A frame is described from its bytes."""
+        """Record a delivered message. A `bytes` message is decoded as a pattern's frame."""
         self._lines.append(f"    {source}->>{target}: {_text(message, more)}")
 
     def lost(self, source: str, target: str, message: bytes | str, more: str = "") -> None:
@@ -58,7 +54,7 @@ def _text(message: bytes | str, more: str) -> str:
 
 
 def describe(frame: bytes) -> str:
-    """What a frame of one of the patterns says, read from its bytes."""
+    """Return a readable description of a request/reply, heartbeat or job frame."""
     match frame[0]:
         case request_reply.SIGNATURE:
             _, _, kind, _, request_id, _ = request_reply.HEADER.unpack_from(frame)

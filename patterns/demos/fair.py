@@ -1,8 +1,7 @@
-"""Fair queueing: three classes of clients, one broker, two workers that serve 400 requests a second.
+"""Fair queueing demo: three client classes, one broker, and two workers that serve 400 requests per second.
 
-Every class asks for a hundred a second. With a fault one of them asks for three
-thousand: it fills its own queue and gets what is left over; the others notice
-nothing, and there are still two workers.
+Each class sends 100 requests per second. With --fault, one class sends 3,000: it fills its own queue and gets
+only the spare capacity. The other classes are unaffected, and the number of workers stays at two.
 """
 
 import time
@@ -24,7 +23,7 @@ WORKERS: Final = ("worker-1", "worker-2")
 SERVICE_S: Final = 0.005
 RATE: Final = 100
 FLOOD: Final = 3000
-#: Requests of a class that wait: more of them only wait longer.
+#: Maximum number of queued requests per class. A longer queue would only add latency.
 BOUND: Final = 30
 TIMEOUT_S: Final = 5.0
 
@@ -39,7 +38,7 @@ def worker(child: Child, endpoint: str) -> None:
 
 
 def client(child: Child, endpoint: str, rate: str) -> None:
-    """Asks at its rate, whatever the answers: an open loop, as many users are."""
+    """Send requests at a fixed rate regardless of replies (an open loop), like many independent users."""
     asker = Asker(child.context, lambda *_reply: None, lambda _tag: None)
     began = time.monotonic()
     asked = 0
@@ -58,7 +57,7 @@ def client(child: Child, endpoint: str, rate: str) -> None:
 
 
 class Broker:
-    """Queues by class, gives work to idle workers, refuses what is over a bound."""
+    """Queues requests by class, passes them to idle workers, and rejects them when a queue is full."""
 
     def __init__(self, parent: Parent) -> None:
         self.endpoint = parent.endpoint("broker")

@@ -1,7 +1,7 @@
-"""Heartbeats: three peers beat four times a second, a watcher says which is alive.
+"""Heartbeat demo: three peers send four heartbeats per second, and a watcher reports which are alive.
 
-With a fault one peer hangs (its connection stands), one is killed and restarted,
-and beats of its former life turn up late.
+With --fault, one peer hangs with its connection open. Another is killed and restarted, and then a heartbeat
+from its previous incarnation arrives late.
 """
 
 import time
@@ -29,7 +29,7 @@ def peer_id(name: str) -> bytes:
 
 
 def peer(child: Child, endpoint: str, incarnation: str) -> None:
-    """Beats until it is killed."""
+    """Send heartbeats until the process is killed."""
     socket = child.connected(zmq.PUB, endpoint)
     beater = Beater(REALM, peer_id(child.who), int(incarnation))
     next_at = time.monotonic()
@@ -44,14 +44,14 @@ def peer(child: Child, endpoint: str, incarnation: str) -> None:
 
 
 class Watching:
-    """The watcher behind its SUB socket. Changes that it tells are narrated."""
+    """Feeds heartbeats from a SUB socket to a `Watcher` and prints the state changes."""
 
     def __init__(self, parent: Parent, endpoint: str) -> None:
         self.watcher = Watcher(SUSPECT_S, DOWN_DEAD_S, DEAD_S)
         self.names = {peer_id(name): name for name in NAMES}
         self.heard = self.told = 0
         self.lives: dict[str, int] = {}
-        """Incarnation of the last beat that came from each."""
+        """The incarnation in the latest heartbeat of each peer."""
         self.socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
         self.socket.setsockopt(zmq.SUBSCRIBE, b"")
         self.socket.bind(endpoint)
@@ -67,7 +67,7 @@ class Watching:
         self.heard += 1
         self.lives[self.names[key]] = incarnation
         before = self.watcher.counters.copy()
-        # Only a first life may come in unannounced here; later ones are joined by their parent.
+        # Only a peer's first incarnation joins implicitly. The parent process registers later ones.
         if self.watcher.state(key) is None:
             self._tell(self.watcher.join(key, incarnation, now))
             self._parent.say(f"{self.names[key]} is new: {ALIVE}")
@@ -87,7 +87,7 @@ class Watching:
             self.take(frame, time.monotonic())
 
     def _judge(self, now: float) -> None:
-        # What is queued was said in time: it is heard before any silence is judged.
+        # Queued heartbeats arrived in time, so read them before checking for timeouts.
         if not self.socket.poll(0):
             self._tell(self.watcher.poll(now))
 

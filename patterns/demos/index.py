@@ -1,7 +1,4 @@
-"""Every pattern: what it guarantees, where it is, what it descends from.
-
-`python -m patterns list` and the table of patterns/README.md are made from this.
-"""
+"""The list of patterns, used by `python -m patterns list` and for the tables in patterns/README.md."""
 
 from typing import Final, NamedTuple
 
@@ -10,15 +7,15 @@ class Pattern(NamedTuple):
     name: str
     guarantee: str
     machine: str
-    """Modules of the state machine."""
+    """The source files of the state machine, separated by spaces."""
     sockets: str
-    """Kinds of sockets that its messages travel over."""
+    """The ZeroMQ socket types that the pattern uses."""
     tests: str
-    """Files of its tests: the machine's, then those over sockets."""
+    """The test files, separated by spaces: state machine tests first, then tests over real sockets."""
     ancestor: str
-    """The pattern of the zguide that it descends from."""
+    """The zguide pattern that this pattern is based on."""
     better: str
-    """What it does better than that."""
+    """How this pattern improves on the zguide's version."""
 
 
 _SOCKET_TESTS: Final = "tests/patterns/test_zeromq.py"
@@ -115,7 +112,7 @@ NAMES: Final = tuple(pattern.name for pattern in PATTERNS)
 
 
 def listing() -> str:
-    """What `python -m patterns list` prints."""
+    """Return the output of `python -m patterns list`."""
     width = max(map(len, NAMES))
     lines = []
     for pattern in PATTERNS:

@@ -1,7 +1,6 @@
-"""Jobs: a dispatcher and two workers, over PUSH and PULL; each job is done, or done again.
+"""Jobs demo: a dispatcher sends jobs to two workers over PUSH/PULL, and each job runs at least once.
 
-With a fault a worker is killed with jobs in its hands and comes back in a new life,
-and one report is lost, so that its job is issued, and done, twice.
+With --fault, a worker is killed mid-job and restarts. One report is also lost, so its job runs twice.
 """
 
 import time
@@ -24,7 +23,7 @@ _HELLO, _DONE = b"hello", b"done"
 
 
 def worker(child: Child, jobs: str, reports: str, incarnation: str, forgotten: str) -> None:
-    """Does jobs of its epoch and incarnation; forgets once to report the job of that name."""
+    """Run the jobs for this epoch and incarnation. Drop the first report for the job named `forgotten`."""
     incoming, outgoing = child.bound(zmq.PULL, jobs), child.connected(zmq.PUSH, reports)
     gate = Gate(REALM, int(incarnation))
     gate.welcome(REALM, EPOCH)
@@ -49,13 +48,13 @@ def worker(child: Child, jobs: str, reports: str, incarnation: str, forgotten: s
 
 
 class Dispatching:
-    """One dispatcher and one PUSH for each worker; reports come in over one PULL."""
+    """Runs one dispatcher and one PUSH socket per worker, and receives all reports on one PULL socket."""
 
     def __init__(self, parent: Parent) -> None:
         self.reports = parent.endpoint("reports")
         self.done: list[str] = []
         self.lives: dict[str, int] = {}
-        """The incarnation in which each worker said hello last."""
+        """The incarnation with which each worker last registered."""
         self.dispatchers: dict[str, Dispatcher[str]] = {}
         self.loop = Reactor(self._wake_at, self._push)
         self._parent = parent
@@ -65,7 +64,7 @@ class Dispatching:
         self.loop.add(self._pull, self._drain, QUANTUM)
 
     def start(self, name: str, incarnation: int, forgotten: str = "-") -> None:
-        """A process for the worker; it gets jobs once it has said hello."""
+        """Start a worker process. It receives jobs once it has registered."""
         jobs = self._parent.endpoint(f"{name}-{incarnation}")
         self._parent.start("worker", name, jobs, self.reports, incarnation, forgotten)
         if name not in self.dispatchers:
@@ -75,7 +74,7 @@ class Dispatching:
         self._pushes[name] = push
 
     def lose(self, name: str) -> None:
-        """The worker is gone, and with its socket all that was queued there."""
+        """Mark a worker as gone and close its socket, which discards the queued frames."""
         self.dispatchers[name].worker(None)
         self._pushes.pop(name).close(0)
 

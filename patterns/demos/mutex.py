@@ -1,7 +1,7 @@
-"""Mutual exclusion: four members and a resource, under each of the three algorithms in turn.
+"""Mutual exclusion demo: four members share a resource, using each of the three algorithms in turn.
 
-With a fault the holder is paused until another has entered, and wakes with an old
-fencing number, which the resource refuses; then a holder is killed, and the others go on.
+With --fault, the holder is paused until another member has the lock, and the resource then rejects its old
+fencing token. After that a holder is killed, and the other members continue.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from patterns.mutex.group import ALGORITHMS, Timing
 
 MEMBERS: Final = 4
 ENTRIES: Final = 6
-#: Short, so that the demo is; a real group waits longer before it suspects.
+#: Short timeouts keep the demo quick. A real system would wait longer before suspecting a member.
 TIMING: Final = Timing(
     lease_s=0.6, margin_s=0.1, held_max_s=5, retry_s=0.2, suspect_s=0.7, rest_s=0.02, lost_s=0.7, answer_s=0.3
 )
@@ -23,11 +23,11 @@ THINK_S: Final = 0.1
 
 
 class Story:
-    """What the resource sees, told."""
+    """Runs one lock algorithm's demo and prints each use of the resource."""
 
     def __init__(self, parent: Parent, algorithm: str) -> None:
         self.left: list[int] = []
-        """Members in the order in which their entries ended well."""
+        """The members that completed their critical sections, in order."""
         self.inside: int | None = None
         self.refused: set[int] = set()
         self._seize: Callable[[str], None] | None = None
@@ -59,7 +59,7 @@ class Story:
         self.wait(lambda: len(self.left) >= ENTRIES, "entries")
 
     def _seize_the_holder(self, seize: Callable[[str], None]) -> int:
-        """Pause or kill the next that enters, before it is answered: so it cannot have left."""
+        """Pause or kill the next lock holder before it gets its reply, so that it still holds the lock."""
         self._seize = seize
         self.wait(lambda: self._seize is None, "a holder")
         return self._seized

@@ -1,12 +1,7 @@
-"""Processes that exclude each other: members, the coordinator, and the resource that they share.
+"""The processes for the lock demo and benchmark: the members, the coordinator and their shared resource.
 
-What lives here: one process for each member, the resource's side in the process that
-started them, and what both say to each other. What must not: the algorithms
-(`patterns/mutex/`), and what a demo or a benchmark does with the group.
-
-Used by `patterns/demos/mutex.py` and `patterns/bench/mutex.py`. Members talk to each other
-over PUSH and PULL; to the resource, which also starts them together and takes their
-reports, by request and reply.
+Members talk to each other over PUSH/PULL. They use request/reply to reach the resource, which runs in the
+parent process. The parent also starts the members at the same moment and collects their reports.
 """
 
 import json
@@ -32,19 +27,20 @@ from patterns.zeromq.service import Service
 from patterns.zeromq.sockets import make_socket
 
 REALM: Final = b"demo of patterns"
-#: Longer than a demo pauses a member, which finds the answer when it wakes.
+#: This timeout exceeds any pause in a demo, so that a paused member still gets its reply when it resumes.
 _USE_WITHIN_S: Final = 60.0
 _READY_WITHIN_S: Final = 60.0
 
 
 @dataclass(frozen=True)
 class Work:
-    """What the members of a group do.
+    """The workload of a group of lock members. When it ends, each member reports but keeps serving its peers.
 
-    size: of the members. askers: how many of them ask at all. think_s: the mean time
-    between two entries, random unless 0. hold_s: how long a member stays in. uses: whether it
-    uses the resource then. warm_s: for how long it asks before anything is counted; ask_s: for how
-    long after that. Then it reports, and serves the others on.
+    Attributes:
+        size, askers: The number of members, and how many of them request the lock.
+        think_s: The mean of the random pause between two acquisitions, or 0 for no pause.
+        hold_s, uses: How long a member holds the lock, and whether it uses the resource meanwhile.
+        warm_s, ask_s: The duration of the warm-up, and of the measurement after it.
     """
 
     algorithm: str
@@ -68,12 +64,12 @@ class Work:
 
     @property
     def numbers(self) -> tuple[int, ...]:
-        """Of all processes."""
+        """The ids of all processes, including the coordinator if there is one."""
         return tuple(range(self.size + (self.algorithm == COORDINATOR)))
 
 
 class Member:
-    """One process of the group: asks, holds, uses, releases, thinks, in the rounds of its loop."""
+    """One process of the lock group. It repeatedly acquires the lock, uses the resource and releases."""
 
     def __init__(self, child: Child, number: int, incarnation: int, prefix: str, work: Work) -> None:
         now = time.monotonic()
@@ -97,7 +93,7 @@ class Member:
         self._asker.join(self.loop)
         self._resource = f"{prefix}resource"
         self._random = Random(number)
-        # What to do next, and when.
+        # The next scheduled step, as (time, action).
         self._next: tuple[float, Callable[[], None]] | None = None
         self._fence = 0
         self._asked_at = 0.0
@@ -143,7 +139,7 @@ class Member:
     def _granted(self, fence: int, _until: float | None) -> None:
         self._fence = fence
         self._waits_s.append(time.monotonic() - self._asked_at)
-        # In a round of its own: the code that granted it is not through yet.
+        # Defer the next step, because the code that granted the lock is still running.
         self._after(0.0, lambda: self._use(False) if self._work.uses else self._after_use(False))
 
     def _lost(self, fence: int, reason: str) -> None:
@@ -197,9 +193,10 @@ def member(child: Child, number: str, incarnation: str, prefix: str, work: str) 
 
 
 class Processes:
-    """The group as its parent has it: the resource, and what members tell.
+    """The parent's side of a lock group: it starts the members, hosts the resource and collects reports.
 
-    on_use(member, fence, is_last, accepted): told of each use, before it is answered.
+    `on_use(member, fence, is_last, accepted)` is called for each use of the resource, before the reply is
+    sent.
     """
 
     def __init__(self, parent: Parent, work: Work, on_use: Callable[[int, int, bool, bool], None]) -> None:

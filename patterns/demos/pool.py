@@ -1,8 +1,7 @@
-"""A pool: a gateway and three workers over DEALER and ROUTER; each answer comes word by word.
+"""Worker pool demo: a gateway and three workers over DEALER/ROUTER, with responses streamed word by word.
 
-With a fault one worker is killed and another hangs, and the gateway is told by
-nobody: what they had goes elsewhere, and every caller gets the whole answer. The
-one that hung wakes, and what it then says of its former requests is dropped.
+With --fault, one worker is killed and another hangs. The gateway detects both and retries their requests, so
+every caller gets a complete response. When the hung worker resumes, its stale responses are dropped.
 """
 
 import time
@@ -18,20 +17,20 @@ from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.sockets import make_socket
 
 WORKERS: Final = ("left", "middle", "right")
-#: Requests that a worker works on at once.
+#: The number of concurrent requests per worker.
 ROOM: Final = 3
 REQUESTS: Final = 12
 TEXT: Final = "an answer comes word by word"
 WORD_S: Final = 0.05
 DEADLINE_S: Final = 20.0
 
-#: Every message is [kind, request, words], after the peer's name on the ROUTER.
+#: Every message is [kind, request, words]. On the ROUTER side, the peer's routing id comes first.
 _ASK, _PROBE = b"ask", b"probe"
 _WORD, _END, _REFUSED, _HERE = b"word", b"end", b"refused", b"here"
 
 
 def worker(child: Child, endpoint: str) -> None:
-    """Says a request's words one at a time; refuses what it has no room for."""
+    """Echo each request one word at a time, and reject requests beyond the worker's capacity."""
     socket = child.bound(zmq.ROUTER, endpoint)
     at_work: dict[tuple[bytes, bytes], tuple[float, list[bytes]]] = {}
 
@@ -65,7 +64,7 @@ def worker(child: Child, endpoint: str) -> None:
 
 
 class Gateway:
-    """The pool behind one DEALER for each worker."""
+    """Runs a `Pool` with one DEALER socket per worker."""
 
     def __init__(self, parent: Parent) -> None:
         self.pool: Pool[int, str] = Pool()
@@ -76,7 +75,7 @@ class Gateway:
         self._words: dict[int, list[str]] = {}
 
     def start(self, name: str) -> None:
-        """A process for the worker; it gets requests once it says that it is here."""
+        """Start a worker process. It receives requests once it has answered a probe."""
         self._parent.start("worker", name, self._parent.endpoint(name))
         socket = make_socket(self._parent.context, zmq.DEALER, frame_max_bytes=FRAME_MAX_BYTES)
         socket.connect(self._parent.endpoint(name))

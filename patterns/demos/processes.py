@@ -1,12 +1,7 @@
-"""The processes of a demo, and the one narration that they share.
+"""Helpers that start, kill and pause a demo's processes and print their output on a shared timeline.
 
-What lives here: starting, killing and pausing processes, lines of narration with
-one clock, and the loop of a process that ends when its parent does. What must
-not: any pattern.
-
-Processes are started anew (exec), never forked. They talk over ipc sockets in a
-temporary directory, so no port can be taken. A child's standard input is a pipe
-from its parent: when that breaks, the child ends, however the parent died.
+Children are new interpreters, never forks. They use ipc sockets in a temporary directory, which avoids port
+conflicts. A child's standard input is a pipe from its parent, so the child exits however the parent dies.
 """
 
 import signal
@@ -25,13 +20,13 @@ from patterns.zeromq.reactor import Handler, Reactor
 from patterns.zeromq.sockets import make_socket
 
 FRAME_MAX_BYTES: Final = 8 << 20
-#: Messages that one socket is given in a round.
+#: Maximum number of messages read from one socket per event loop iteration.
 QUANTUM: Final = 100
 _STDIN: Final = 0
 
 
 class Narrator:
-    """Says what happens, with the time since the demo began."""
+    """Prints a process's narration, prefixed with its name and the time since the demo started."""
 
     def __init__(self, who: str, began: float, *, quiet: bool = False) -> None:
         self.who = who
@@ -41,13 +36,13 @@ class Narrator:
     def say(self, text: str) -> None:
         if self._quiet:
             return
-        # One write a line, or lines of several processes would mix.
+        # Use one write per line, or the output of different processes could interleave.
         sys.stdout.write(f"{time.monotonic() - self.began:6.2f} s  {self.who:<10} {text}\n")
         sys.stdout.flush()
 
 
 class Parent(Narrator):
-    """The process that runs the demo. As a context manager it ends all that it started."""
+    """The main process of a demo. As a context manager, it kills all its children on exit."""
 
     def __init__(self, module: str, who: str, *, quiet: bool = False) -> None:
         super().__init__(who, time.monotonic(), quiet=quiet)
@@ -65,7 +60,7 @@ class Parent(Narrator):
     ) -> None:
         for process in self._processes.values():
             _end(process)
-        # Sockets that an error left open must not keep the context from ending.
+        # Use destroy(), because sockets left open by an error would block term().
         self.context.destroy(linger=0)
         self._ends.close()
 
@@ -73,14 +68,15 @@ class Parent(Narrator):
         return f"ipc://{self._directory}/{name}"
 
     def start(self, role: str, name: str, *arguments: object) -> None:
-        """A new process of this demo's module in a role; one of that name that ended is replaced."""
+        """Run the demo's module in a new process with the given role. The name of a dead one can be reused.
+        """
         words = [sys.executable, "-m", self._module, role, name, repr(self.began), *map(str, arguments)]
-        # In a session of its own: Ctrl-C on the terminal reaches the parent alone, which ends it.
+        # Use a new session, so that Ctrl-C reaches only the parent, which then stops the children.
         self._processes[name] = subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=True)
         self.say(f"started {name}, process {self._processes[name].pid}")
 
     def running(self, role: str) -> int:
-        """How many processes run in a role."""
+        """Return the number of running child processes with this role."""
         at = 3  # python -m module role
         return sum(
             process.poll() is None and isinstance(process.args, list) and process.args[at] == role
@@ -88,7 +84,7 @@ class Parent(Narrator):
         )
 
     def kill(self, name: str) -> None:
-        """SIGKILL: it gets no chance to say goodbye."""
+        """Kill a child process with SIGKILL, so that it cannot shut down cleanly."""
         self.say(f"kills {name} (SIGKILL)")
         _end(self._processes[name])
 
@@ -109,7 +105,7 @@ def _end(process: "subprocess.Popen[bytes]") -> None:
 
 
 class Child(Narrator):
-    """A process that the demo started. Its loop ends with its parent."""
+    """A child process of a demo. Its event loop stops when the parent exits."""
 
     def __init__(self, who: str, began: float) -> None:
         super().__init__(who, began)
@@ -128,20 +124,20 @@ class Child(Narrator):
     def reactor(
         self, wake_at: Callable[[], float | None], on_round: Callable[[float], None] = lambda _now: None
     ) -> Reactor:
-        """A loop that stops when the parent is gone."""
+        """Return an event loop that stops when the parent process exits."""
         loop = Reactor(wake_at, on_round)
         loop.add(_STDIN, lambda _limit: loop.stop(), 1)
         return loop
 
     def serve(self, socket: "zmq.Socket[bytes]", handler: Handler) -> None:
-        """Run a loop of one socket and no deadlines."""
+        """Run an event loop for a single socket, without timers."""
         loop = self.reactor(lambda: None)
         loop.add(socket, handler, QUANTUM)
         loop.run()
 
 
 def play(roles: dict[str, Callable[..., None]]) -> None:
-    """The entry of a started process: `role name began arguments...` on the command line."""
+    """Run a child process's role, given the command line `role name start_time arguments...`."""
     role, name, began, *arguments = sys.argv[1:]
     child = Child(name, float(began))
     roles[role](child, *arguments)
@@ -149,11 +145,11 @@ def play(roles: dict[str, Callable[..., None]]) -> None:
 
 
 class DemoStuck(Exception):
-    """A demo did not come to its next step in time."""
+    """Raised when a demo times out waiting for its next step."""
 
 
 def run_until(loop: Reactor, condition: Callable[[], object], what: str, within_s: float = 20.0) -> None:
-    """Run the loop until the condition holds; DemoStuck if it takes too long."""
+    """Run the event loop until `condition()` is true. Raise DemoStuck after `within_s` seconds."""
     give_up = time.monotonic() + within_s
     while not condition():
         if time.monotonic() > give_up:
@@ -162,7 +158,7 @@ def run_until(loop: Reactor, condition: Callable[[], object], what: str, within_
 
 
 def run_for(loop: Reactor, seconds: float) -> None:
-    """Run the loop for a while. Its wake_at must ask for rounds often enough."""
+    """Run the event loop for `seconds`. The time is checked only between iterations, so keep polls short."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         loop.run_once()

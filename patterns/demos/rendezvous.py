@@ -1,8 +1,7 @@
-"""Rendezvous hashing: three groups keep 300 keys, each key on its first two owners.
+"""Rendezvous hashing demo: three groups store 300 keys, each key on its first two owners.
 
-Without a fault a fourth group joins and takes a quarter of the keys from all others.
-With one a group is killed: its keys are found on their second owners, and no other
-key moves.
+By default a fourth group joins and takes its share of the keys from all others. With --fault a group is
+killed instead: its keys are found on their second owners, and no other key moves.
 """
 
 from collections import Counter
@@ -23,7 +22,7 @@ TIMEOUT_S: Final = 5.0
 
 
 def group(child: Child, endpoint: str) -> None:
-    """Keeps the keys that it is told to; says whether it has the one asked for."""
+    """Run a server that stores keys and reports whether it has a given key."""
     kept: set[bytes] = set()
 
     def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
@@ -37,7 +36,7 @@ def group(child: Child, endpoint: str) -> None:
 
 
 class Keeper:
-    """Stores and finds keys; nobody is asked where they are."""
+    """A client that stores and looks up keys, computing their owners locally."""
 
     def __init__(self, parent: Parent) -> None:
         self.rendezvous = Rendezvous({})
@@ -52,7 +51,7 @@ class Keeper:
         self.rendezvous.set_weight(name, weight)
 
     def ask(self, what: bytes, asked: list[tuple[bytes, str]]) -> Counter[str]:
-        """The answers of these groups to what is asked about these keys."""
+        """Send the command `what` for each (key, group) pair, and return the counts of the replies."""
         self._answers.clear()
         for key, name in asked:
             self.asker.ask(self._parent.endpoint(name), what + b" " + key, key, TIMEOUT_S)

@@ -1,7 +1,6 @@
-"""Request/reply: a client and a server process. Answers come out of order; a lost one costs one deadline.
+"""Request/reply demo: one client and one server, with replies arriving out of order.
 
-With a fault the server is killed with a request in hand, and a late reply arrives
-after its deadline.
+With --fault, the server is killed while handling a request, and another reply arrives after its deadline.
 """
 
 import time
@@ -18,7 +17,7 @@ from patterns.zeromq.service import Service
 
 
 def server(child: Child, endpoint: str) -> None:
-    """Answers at once, or, if a request begins with a number, after that many seconds."""
+    """Reply immediately, or after N seconds if the request starts with "N s"."""
     owed: list[tuple[float, int, str]] = []
 
     def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
@@ -45,7 +44,7 @@ def server(child: Child, endpoint: str) -> None:
 
 
 class Client:
-    """Asks, and says what came of each request."""
+    """A client that sends requests and prints the outcome of each."""
 
     def __init__(self, parent: Parent) -> None:
         self.ended: list[tuple[str, str]] = []
@@ -96,7 +95,7 @@ def _lose_a_reply(parent: Parent, client: Client) -> None:
 
 
 def _get_a_late_reply(parent: Parent, client: Client) -> None:
-    # A server that hangs answers after the deadline for certain, however slow the client is.
+    # Pausing the server guarantees a reply after the deadline, however slow the client is.
     parent.pause("server")
     client.ask("a last small thing", within_s=0.2)
     client.wait(lambda: ("a last small thing", "expired") in client.ended, "an expiry")

@@ -1,8 +1,7 @@
-"""A replica: a publisher changes its table 20 times a second, a follower keeps a copy.
+"""Replication demo: a publisher changes its table 20 times per second, and a follower keeps a copy.
 
-The follower compares summaries of 8 parts, loads those that differ, and is then sent
-numbered updates. With a fault updates are lost on the way, and the copy is damaged
-behind the follower's back.
+The follower compares the summaries of 8 parts, loads those that differ, and then receives numbered updates.
+With --fault, some updates are lost and the follower's copy is silently corrupted.
 """
 
 import json
@@ -27,12 +26,12 @@ ENTRIES: Final = 200
 CHANGE_S: Final = 0.05
 TIMEOUT_S: Final = 0.3
 BEHIND_S: Final = 2.0
-#: Updates that the publisher can send again; a follower further behind compares anew.
+#: The number of updates kept for resending. A follower that is further behind must resync.
 LOG_MAX: Final = 1000
 
 Table = dict[str, int]
-#: What the follower asks for: summaries (None), the entries of a part, or one change in {"part": number},
-#: after which the publisher rests until summaries are asked for.
+#: A follower's request: None for the summaries, an int for the entries of that part, or {"part": number} for
+#: one change in that part, after which the publisher pauses until the next request for summaries.
 Wish = int | dict[str, int] | None
 
 
@@ -41,7 +40,7 @@ def part_of(key: str) -> int:
 
 
 def summaries(table: Table) -> list[int]:
-    """For each part the sum of its entries' hashes: adding and removing an entry is one addition."""
+    """Return the sum of the entry hashes of each part. Such a sum could be updated incrementally."""
     sums = [0] * PARTS
     for key, value in table.items():
         digest = blake2b(f"{key}={value}".encode(), digest_size=8).digest()
@@ -50,7 +49,7 @@ def summaries(table: Table) -> list[int]:
 
 
 class Publisher:
-    """The table, its feed of updates, and the service that tells summaries and parts."""
+    """Owns the table, sends its updates to the follower, and serves summaries and parts."""
 
     def __init__(self, child: Child, endpoint: str, follower: str) -> None:
         self.table: Table = {f"key-{number}": 0 for number in range(ENTRIES)}
@@ -115,14 +114,14 @@ def publisher(child: Child, endpoint: str, follower: str) -> None:
 
 
 class Replica:
-    """The follower, its copy of the table, and what a fault does to both."""
+    """The follower and its copy of the table, with hooks for injecting faults."""
 
     def __init__(self, parent: Parent) -> None:
         self.follower = Follower(BEHIND_S)
         self.table: Table = {}
         self.deaf = False
         self.rests_at: int | None = None
-        """The number after which the publisher makes no change for now."""
+        """The update number at which the publisher has paused its changes."""
         self.endpoint = parent.endpoint("follower")
         self._parent = parent
         self._publisher = parent.endpoint("publisher")
@@ -220,11 +219,11 @@ def _lose_updates(parent: Parent, replica: Replica) -> None:
 
 
 def _damage(parent: Parent, replica: Replica) -> None:
-    # The publisher rests, but for one change that shows the damage, in the same part: so no other differs.
+    # Pause the publisher, so that no other part differs. One change to this part will reveal the damage.
     part = part_of("stray")
     replica.ask_for_one_change(part)
     run_until(replica.loop, lambda: replica.follower.applied == replica.rests_at, "a publisher at rest")
-    # An entry that the publisher does not have, since it may mend any other by its next update.
+    # Add a key that the publisher does not have, because an update could repair any existing key.
     replica.table["stray"] = 1
     compared = replica.follower.counters["compared"]
     parent.say("a stray entry gets into the copy behind the follower's back")

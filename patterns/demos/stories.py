@@ -1,8 +1,6 @@
-"""One short run of each pattern in made-up time; its messages become the sequence diagrams.
+"""A short scripted run of each pattern in virtual time, recorded as a sequence diagram.
 
-What lives here: runs of the very machines, with a wire between them that this
-module drops messages from. Nothing is drawn that a machine did not say: states,
-numbers and effects are read from the machines as the run goes on.
+The runs use the real state machines, and read the states, numbers and effects in the diagrams from them.
 """
 
 from collections.abc import Callable
@@ -31,7 +29,7 @@ _MUTEX_KINDS: Final = {
 
 
 def request_reply() -> Sequence:
-    """A request is answered; the reply to another is lost, it expires and is sent again."""
+    """One request is answered at once. Another times out twice and succeeds on the third attempt."""
     drawn = Sequence("requester", "replier")
     requester: Requester[str] = Requester(first_id=1)
     replier: Replier[str] = Replier()
@@ -63,7 +61,7 @@ def request_reply() -> Sequence:
 
 
 def heartbeat() -> Sequence:
-    """A peer beats, loses a beat, falls silent, comes back."""
+    """A peer sends heartbeats, loses one, hangs and then recovers."""
     drawn = Sequence("peer", "watcher")
     beater = Beater(_REALM, b"P" * 16, incarnation=1)
     watcher = Watcher(suspect_s=0.75, down_dead_s=3, dead_s=15, asleep_s=20)
@@ -96,7 +94,7 @@ def heartbeat() -> Sequence:
 
 
 def jobs() -> Sequence:
-    """A job comes to a worker's next life; then its report is lost."""
+    """A job is reissued after its worker restarts, and again after its report is lost."""
     drawn = Sequence("dispatcher", "worker")
     dispatcher: Dispatcher[str] = Dispatcher(_REALM, 1, window=2, backlog_max=10, reissue_s=5)
     gate = Gate(_REALM, incarnation=1)
@@ -134,7 +132,7 @@ def jobs() -> Sequence:
 
 
 def transfer() -> Sequence:
-    """Five chunks under a credit of three; one fails and comes from another source."""
+    """Five chunks are fetched, at most three at a time. One fails and is fetched from another source."""
     drawn = Sequence("reader", "first", "second")
     moving = Transfer(size=45, chunk_bytes=10, credit_bytes=30)
 
@@ -167,7 +165,7 @@ def transfer() -> Sequence:
 
 
 def snapshot() -> Sequence:
-    """A follower loads the part that differs, follows updates, sees a gap, and finds itself wrong."""
+    """A follower loads the part that differs, applies updates, detects a gap, and resyncs after diverging."""
     drawn = Sequence("follower", "publisher")
     follower, feed = Follower(behind_s=1), Feed(pause_s=0.1)
     feed.number = 7
@@ -221,7 +219,7 @@ def snapshot() -> Sequence:
 
 
 def fair() -> Sequence:
-    """One class floods, another asks now and then; each fills its own queue."""
+    """One class floods the queue while another sends occasional items. Only the flood is rejected."""
     drawn = Sequence("flood", "rare", "queue", "worker")
     queue: FairQueue[str] = FairQueue({"flood": (1, 3), "rare": (1, 3)})
 
@@ -246,7 +244,7 @@ def fair() -> Sequence:
 
 
 def pool() -> Sequence:
-    """Two workers answer; one falls silent with a request that it has begun and one that it has not."""
+    """One of two workers hangs. Its request with a partial response fails, and its other one is retried."""
     drawn = Sequence("gateway", "left", "right")
     pooled: pools.Pool[str, str] = pools.Pool(probe_after_s=0.25, lost_after_s=0.75)
 
@@ -284,7 +282,7 @@ def pool() -> Sequence:
 
 
 def rendezvous() -> Sequence:
-    """A key is stored with its two owners, and found when the first of them is gone."""
+    """A key is stored on its two owners, and is still found after the first owner fails."""
     drawn = Sequence("client", "red", "green", "blue")
     groups = Rendezvous({"red": 1, "green": 1, "blue": 1})
     owners = groups.owners(b"/index.html", 2)
@@ -301,7 +299,7 @@ def rendezvous() -> Sequence:
 
 
 class _Group:
-    """A coordinator, two members and the resource; effects are carried out at once, and drawn."""
+    """A coordinator, two members and a resource. Effects are applied immediately and drawn in the diagram."""
 
     def __init__(self) -> None:
         self.drawn = Sequence("first", "second", "coordinator", "resource")
@@ -345,7 +343,7 @@ class _Group:
 
 
 def mutex() -> Sequence:
-    """Under the coordinator: a holder is paused past its lease; what it does after is refused."""
+    """With a coordinator, a lock holder is paused until its lease expires. The resource then rejects it."""
     group = _Group()
     group.carry_out("first", group.member("first").request(0.0), 0.0)
     group.use("first", 0.0)

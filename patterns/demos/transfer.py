@@ -1,7 +1,7 @@
-"""A transfer: 24 MiB in chunks of 1 MiB under a credit of 4 MiB, from either of two sources.
+"""Transfer demo: 24 MiB in 1 MiB chunks with 4 MiB of credit, from either of two sources.
 
-With a fault the first source is killed half-way. Chunks that were on the way from it
-fail and come from the second one; nothing is fetched twice that had arrived.
+With --fault, the first source is killed halfway. Its chunks in flight time out and are fetched from the
+second source. No chunk that had already arrived is fetched again.
 """
 
 import time
@@ -21,14 +21,14 @@ from patterns.zeromq.service import Service
 SIZE_BYTES: Final = (24 << 20) - 1000
 CHUNK_BYTES: Final = 1 << 20
 CREDIT_BYTES: Final = 4 << 20
-#: What a source takes for a chunk, so that a reader can follow.
+#: An artificial delay per chunk, so that the narration is slow enough to follow.
 CHUNK_S: Final = 0.02
-#: Many times what four chunks take: a source that is only slow, on a busy machine, is not left.
+#: The timeout is far longer than four chunks take, so that a slow source on a busy host is not abandoned.
 CHUNK_TIMEOUT_S: Final = 3.0
 
 
 def large_object() -> bytes:
-    """The same bytes in every process."""
+    """Return pseudo-random test data that is identical in every process."""
     return Random(7).randbytes(SIZE_BYTES)
 
 
@@ -46,7 +46,7 @@ def source(child: Child, endpoint: str) -> None:
 
 
 class Fetch:
-    """Asks for what the credit allows; hashes what is handed on."""
+    """Requests chunks as far as the credit allows, and hashes them in order."""
 
     def __init__(self, parent: Parent, sources: list[str]) -> None:
         self.transfer = Transfer(SIZE_BYTES, CHUNK_BYTES, CREDIT_BYTES)
@@ -71,7 +71,7 @@ class Fetch:
     def _ask(self) -> None:
         for offset, length in self.transfer.ask():
             self.asked += 1
-            # The source travels with the request: a late failure blames the one that was asked.
+            # Tag the request with its source, so that a late failure is attributed to the right source.
             tag = (offset, self._sources[0])
             self.asker.ask(self._parent.endpoint(tag[1]), b"%d %d" % (offset, length), tag, CHUNK_TIMEOUT_S)
         bytes_out = CHUNK_BYTES * self.transfer.outstanding + sum(map(len, self._held.values()))
@@ -98,7 +98,7 @@ def run(fault: bool) -> None:
     with Parent(__name__, "reader") as parent:
         for name in ("first", "second"):
             parent.start("source", name, parent.endpoint(name))
-        # Until both have made the object, which takes longer than the deadline of a chunk may allow.
+        # Wait until both sources have generated the data, which can take longer than a chunk's timeout.
         fetch = Fetch(parent, ["first", "second"])
         _wait_for_sources(parent)
         fetch.begin()
@@ -116,7 +116,7 @@ def run(fault: bool) -> None:
 
 
 def _wait_for_sources(parent: Parent) -> None:
-    """Ask each for no bytes, with patience."""
+    """Wait until both sources answer an empty read, using a long timeout."""
     ready: list[str] = []
     asker = Asker(parent.context, lambda tag, _body, _data: ready.append(tag), lambda _tag: None)
     loop = Reactor(asker.requester.wake_at, asker.expire)
