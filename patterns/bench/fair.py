@@ -46,9 +46,7 @@ def measure(rates: dict[str, int]) -> tuple[Broker, int]:
 
 def floods() -> None:
     capacity = len(WORKERS) / SERVICE_S
-    print(
-        f"fair: every class asks for {RATE} a second, the one that floods for {FLOOD}; served: {capacity:.0f}"
-    )
+    print(f"fair: each class sends {RATE} requests/s, or {FLOOD} if it floods; capacity: {capacity:.0f}")
     print(
         f"  {'floods':8}"
         + "".join(f"{name + ': served/s':>18}{'refused/s':>11}{'worst ms':>10}" for name in CLASSES)
@@ -68,9 +66,9 @@ def floods() -> None:
 
 
 def growth() -> None:
-    print("fair: requests grow, workers do not")
+    print("fair: rising request rate with a fixed number of workers")
     print(
-        f"  {'asked/s':>8}{'workers':>9}{'served/s':>10}{'refused/s':>11}{'most queued':>13}{'worst ms':>10}"
+        f"  {'sent/s':>8}{'workers':>9}{'served/s':>10}{'refused/s':>11}{'max queued':>13}{'worst ms':>10}"
     )
     for rate in GROWTH:
         broker, workers = measure(dict.fromkeys(CLASSES, rate))
@@ -114,7 +112,7 @@ def throughput(parent: Parent, *, queued: bool) -> float:
 
 def run() -> None:
     with Parent(MODULE, "bench", quiet=True) as parent:
-        print("fair: small messages over PUSH–PULL, served as they come or through the queue")
+        print("fair: small messages over PUSH–PULL, served directly (baseline) or through the queue")
         beside(
             "3 classes",
             lambda: throughput(parent, queued=False),

@@ -51,7 +51,7 @@ class Listener:
         self.heard = 0
         self.changes = 0
         self._socket = socket
-        self.loop = Reactor(self.watcher.wake_at, self._judge)
+        self.loop = Reactor(self.watcher.wake_at, self._check_timeouts)
         self.loop.add(socket, self._drain, QUANTUM)
         self.alive: set[bytes] = set()
 
@@ -69,7 +69,7 @@ class Listener:
             self.changes += len(self.watcher.beat(peer, incarnation, sequence, now))
             self.heard += 1
 
-    def _judge(self, now: float) -> None:
+    def _check_timeouts(self, now: float) -> None:
         self.changes += len(self.watcher.poll(now))
 
 
@@ -91,7 +91,7 @@ def bare(socket: "zmq.Socket[bytes]") -> tuple[float, int]:
 
 
 def run() -> None:
-    print(f"heartbeat: {PEERS} peers, a beat each every {BEAT_S:g} s, measured for {MEASURED_S:g} s")
+    print(f"heartbeat: {PEERS} peers, each sending every {BEAT_S:g} s, measured for {MEASURED_S:g} s")
     with Parent(__name__, "watcher", quiet=True) as parent:
         socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
         socket.setsockopt(zmq.SUBSCRIBE, b"")
@@ -103,7 +103,7 @@ def run() -> None:
         give_up = time.monotonic() + READY_WITHIN_S
         while len(listener.alive) < PEERS:
             if time.monotonic() > give_up:
-                raise TimeoutError(f"{len(listener.alive)} of {PEERS} peers beat within {READY_WITHIN_S:g} s")
+                raise TimeoutError(f"only {len(listener.alive)} of {PEERS} peers up in {READY_WITHIN_S:g} s")
             listener.loop.run_once()
         share, beats = measured(parent, listener)
         alive = sum(listener.watcher.state(peer) == ALIVE for peer in listener.alive)

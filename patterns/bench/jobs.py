@@ -90,7 +90,7 @@ def dispatched(sides: Sides) -> float:
 
 
 def run() -> None:
-    print(f"jobs: {HEADER_BYTES + KEY_BYTES} bytes, {WINDOW} on the way, one worker")
+    print(f"jobs: {HEADER_BYTES + KEY_BYTES} bytes, {WINDOW} in flight, one worker")
     with Parent(__name__, "dispatcher", quiet=True) as parent:
         plain, gated = Sides(parent, "plain"), Sides(parent, "gated")
         beside("jobs", lambda: bare(plain), lambda: dispatched(gated), "jobs/s")

@@ -43,9 +43,9 @@ def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
     virtual(sizes)
     over_sockets([size for size in SOCKET_SIZES if size <= max(sizes)], seconds)
     size = min(SOCKET_SIZES)
-    print(f"\nThe ring beside a bare ring of {size} processes, {seconds:g} s each, in turn:")
+    print(f"\nToken ring against a plain ring (baseline) of {size} processes, {seconds:g} s per run:")
     beside(
-        f"passes a second, n = {size}",
+        f"token passes per second, n = {size}",
         lambda: bare_ring(size, seconds),
         lambda: socket_group(TOKEN_RING, size, ALL, seconds)[1],
         "passes/s",
@@ -53,8 +53,8 @@ def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
 
 
 def virtual(sizes: Iterable[int]) -> None:
-    print(f"Virtual time, {ENTRIES} entries a run, seed {SEED}; a message takes 1 ms in the mean,")
-    print("an entry no time. wait: from request to grant, in message delays.")
+    print(f"Virtual time, {ENTRIES} entries (lock acquisitions) per run, seed {SEED}. Messages take 1 ms on")
+    print("average, and the lock is held for no time. wait: time from request to grant, in message delays.")
     for load in LOADS:
         print(
             f"\n| {load}: n |"
@@ -74,10 +74,10 @@ def virtual(sizes: Iterable[int]) -> None:
 
 
 def over_sockets(sizes: Iterable[int], seconds: float) -> None:
-    print(f"\nReal sockets (ipc), one process a member, medians of {ROUNDS} runs of {seconds:g} s in turn;")
-    burden = f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f} at the beginning"
-    print(f"an entry takes no time. {burden}.")
-    print("\n| load | n | algorithm | messages an entry (theory) | wait, ms | entries/s |")
+    print(f"\nReal sockets (ipc), one process per member, medians of {ROUNDS} runs of {seconds:g} s each.")
+    host_load = f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f} at the start"
+    print(f"The lock is held for no time. {host_load}.")
+    print("\n| load | n | algorithm | messages per entry (theory) | wait, ms | entries/s |")
     print("| --- | ---: | --- | ---: | ---: | ---: |")
     for load in (ALL, ALONE):
         for size in sizes:
@@ -107,7 +107,7 @@ def socket_group(algorithm: str, size: int, load: str, seconds: float) -> tuple[
         }
     if not total["entries"]:
         raise DemoStuck(
-            f"nobody of {size} entered by {algorithm} in {seconds:g} s: too short, or too busy a machine"
+            f"{algorithm}: none of {size} members acquired the lock in {seconds:g} s; try a longer run"
         )
     return total["sent"] / total["entries"], total["entries"] / seconds, total["wait_s"] / total["waits"]
 

@@ -60,7 +60,7 @@ class Gateway:
         """Wait for replies, then call `on_answer` for each available reply."""
         ready = self._poller.poll(TIMEOUT_MS)
         if not ready:
-            raise TimeoutError(f"no answer in {TIMEOUT_MS} ms")
+            raise TimeoutError(f"no worker replied within {TIMEOUT_MS} ms")
         for number, socket in enumerate(self.sockets):
             while socket.poll(0):
                 on_answer(number, socket.recv())
@@ -140,13 +140,13 @@ def machine_us(workers: int) -> float:
 
 
 def run() -> None:
-    print(f"pool: {KEY_BYTES} bytes, {WORKERS} workers, {UNDER_WAY} requests under way")
+    print(f"pool: {KEY_BYTES} bytes, {WORKERS} workers, {UNDER_WAY} requests in flight")
     with Parent(__name__, "gateway", quiet=True) as parent:
         gateway = Gateway(parent)
         beside("requests", lambda: dealt(gateway), lambda: pooled(gateway), "requests/s")
         gateway.close()
     for workers in COUNTS:
-        print(f"  the machine alone, {workers} workers: {machine_us(workers):.1f} µs a request", flush=True)
+        print(f"  without sockets, {workers} workers: {machine_us(workers):.1f} µs per request", flush=True)
 
 
 if __name__ == "__main__":

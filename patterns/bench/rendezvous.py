@@ -32,7 +32,7 @@ def lookups(rendezvous: Rendezvous) -> float:
 
 
 def run() -> None:
-    print("rendezvous: owners a second; bare is one hash of the key")
+    print("rendezvous: lookups per second; the baseline is one hash of the key")
     for count in GROUPS:
         rendezvous = Rendezvous({f"group-{number}": 1.0 for number in range(count)})
         beside(f"{count:2} groups", hashes, partial(lookups, rendezvous), "keys/s")
@@ -43,7 +43,7 @@ def run() -> None:
         rendezvous.set_weight("one more", 1.0)
         moved = sum(rendezvous.owner(key) != owner for key, owner in zip(KEYS, before, strict=True))
         print(
-            f"  {count:2} groups: the fullest has {max(counts.values()) / even:.3f} of the mean, "
-            f"the emptiest {min(counts.values()) / even:.3f}; one more group moves {moved / len(KEYS):.1%} "
-            f"(the least possible: {1 / (count + 1):.1%})"
+            f"  {count:2} groups: the fullest has {max(counts.values()) / even:.3f} times the mean, "
+            f"the emptiest {min(counts.values()) / even:.3f}; adding a group moves {moved / len(KEYS):.1%} "
+            f"of the keys (minimum possible: {1 / (count + 1):.1%})"
         )

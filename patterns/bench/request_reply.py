@@ -118,13 +118,13 @@ def pattern_client(parent: Parent, window: int, count: int) -> float:
 
 
 def run() -> None:
-    print("request_reply: frames of 128 bytes there and back, by requests on the way")
+    print("request_reply: round trips with 128-byte frames, by number of requests in flight")
     with Parent(__name__, "client", quiet=True) as parent:
         parent.start("bare_server", "bare", parent.endpoint("bare"))
         parent.start("pattern_server", "pattern", parent.endpoint("pattern"))
         for window, count in WINDOWS.items():
             beside(
-                f"{window:3} on the way",
+                f"{window:3} in flight",
                 partial(bare_client, parent, window, count),
                 partial(pattern_client, parent, window, count),
                 "requests/s",

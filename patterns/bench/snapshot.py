@@ -101,7 +101,7 @@ class Publisher:
 
     def _round(self, now: float) -> None:
         if self._requester.expire(now):
-            raise TimeoutError(f"no answer in {TIMEOUT_S:g} s")
+            raise TimeoutError(f"the follower did not reply within {TIMEOUT_S:g} s")
         if self._feed.applied == self._feed.number < UPDATES:
             self._feed.number += BATCH
         after = self._feed.poll(now)

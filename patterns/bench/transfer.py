@@ -106,7 +106,7 @@ class Fetch:
 
     def _expire(self, now: float) -> None:
         if self._requester.expire(now):
-            raise TimeoutError(f"no chunk in {TIMEOUT_S:g} s")
+            raise TimeoutError(f"no chunk arrived within {TIMEOUT_S:g} s")
 
 
 def under_credit(parent: Parent) -> float:
@@ -123,7 +123,7 @@ def under_credit(parent: Parent) -> float:
 def run() -> None:
     print(
         f"transfer: {SIZE_BYTES >> 20} MiB in chunks of {CHUNK_BYTES >> 20} MiB; "
-        f"a flood, and {CREDIT_BYTES >> 20} MiB of credit"
+        f"no flow control (baseline) against {CREDIT_BYTES >> 20} MiB of credit"
     )
     with Parent(__name__, "reader", quiet=True) as parent:
         parent.start("flood_source", "flood", parent.endpoint("flood"))

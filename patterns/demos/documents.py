@@ -17,14 +17,14 @@ from patterns.demos.stories import STORIES
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 README: Final = ROOT / "patterns" / "README.md"
-TABLE_BEGINS: Final = "<!-- made by `python -m patterns diagrams --write`, from patterns/demos/index.py -->\n"
-TABLE_ENDS: Final = "<!-- end of what is made -->\n"
+TABLE_BEGINS: Final = "<!-- generated from demos/index.py by `python -m patterns diagrams --write` -->\n"
+TABLE_ENDS: Final = "<!-- end of generated section -->\n"
 
 _OPENING: Final = """\
-# The patterns, drawn
+# Pattern contracts and diagrams
 
-The contracts are the modules' docstrings, the state diagrams their tables of transitions, and each sequence
-diagram is a run of the machines in virtual time (`patterns/demos/stories.py`).
+The contracts are the module docstrings, and the state diagrams are generated from the transition tables. Each
+sequence diagram records a run of the real state machines in virtual time (`patterns/demos/stories.py`).
 """
 
 
@@ -42,7 +42,7 @@ def readme() -> str:
 
 def table() -> str:
     rows = [
-        "| pattern | guarantee | machine | sockets | tests | demo |",
+        "| pattern | guarantee | source | sockets | tests | demo |",
         "| --- | --- | --- | --- | --- | --- |",
     ]
     for each in PATTERNS:
@@ -51,7 +51,7 @@ def table() -> str:
             f"| {each.name} | {each.guarantee} | {_files(each.machine)} | {each.sockets} | "
             f"{_files(each.tests)} | {demo} |"
         )
-    rows += ["", "| pattern | descends from | what it does better |", "| --- | --- | --- |"]
+    rows += ["", "| pattern | based on (zguide) | improvement |", "| --- | --- | --- |"]
     rows += [f"| {each.name} | {each.ancestor} | {each.better} |" for each in PATTERNS]
     return "\n".join([*rows, ""])
 
@@ -63,8 +63,8 @@ def main(write: bool) -> int:
         return 0
     if not README.is_file():
         print(
-            f"python -m patterns diagrams: --write works in a checkout, and {ROOT} is none; "
-            "without it the page is printed",
+            f"python -m patterns diagrams: --write requires a source checkout, and {ROOT} is not one; "
+            "omit --write to print the diagrams",
             file=sys.stderr,
         )
         return 1

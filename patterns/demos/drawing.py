@@ -61,10 +61,10 @@ def describe(frame: bytes) -> str:
             body = frame[request_reply.HEADER_BYTES :].decode()
             return f"{_KINDS[kind]} {request_id} {body!r}"
         case heartbeat.SIGNATURE:
-            _, _, incarnation, sequence, _ = heartbeat.parse(frame)
-            return f"beat {sequence} of life {incarnation}"
+            beat = heartbeat.parse(frame)
+            return f"heartbeat {beat.sequence}, incarnation {beat.incarnation}"
         case jobs.SIGNATURE:
             *_, epoch, incarnation, number = jobs.HEADER.unpack_from(frame)
             body = frame[jobs.HEADER_BYTES :].decode()
-            return f"job {body!r} as number {number}, for epoch {epoch}, life {incarnation}"
-    raise ValueError(f"a frame of no pattern: {frame[:4].hex()}")
+            return f"job {body!r} as number {number}, for epoch {epoch}, incarnation {incarnation}"
+    raise ValueError(f"unknown frame signature: {frame[:4].hex()}")

@@ -69,7 +69,7 @@ class Broker:
         self.idle = [parent.endpoint(name) for name in WORKERS]
         socket = make_socket(parent.context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES)
         socket.bind(self.endpoint)
-        self.service = Service(socket, Replier[bytes](), self._asked, lambda *_refused: None)
+        self.service = Service(socket, Replier[bytes](), self._on_request, lambda *_refused: None)
         self.asker = Asker(parent.context, self._done, self._lost)
         self.loop = Reactor(self.asker.requester.wake_at, self._dispatch, longest_wait_s=0.1)
         self.loop.add(socket, self.service.drain, QUANTUM)
@@ -85,7 +85,7 @@ class Broker:
         self.asker.close()
         self.service.socket.close(0)
 
-    def _asked(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
+    def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
         name = bytes(body).decode()
         token = self.service.replier.defer(peer, frame)
         if not self.queue.offer(name, (name, token, time.monotonic())):
@@ -108,7 +108,7 @@ class Broker:
         self.service.send(*self.service.replier.resolve(token, body))
 
     def _lost(self, tag: tuple[str, str, int]) -> None:
-        raise RuntimeError(f"{tag[0]} did not answer in {TIMEOUT_S:g} s")
+        raise RuntimeError(f"worker {tag[0]} did not reply within {TIMEOUT_S:g} s")
 
 
 def run(fault: bool) -> None:
@@ -120,20 +120,18 @@ def run(fault: bool) -> None:
         for name in CLASSES:
             parent.start("client", name, broker.endpoint, RATE)
         run_until(broker.loop, lambda: all(broker.served[name] for name in CLASSES), "all classes served")
-        _tell_seconds(parent, broker, 2)
+        _report_each_second(parent, broker, 2)
         if fault:
             parent.kill("lookup")
             parent.start("client", "lookup", broker.endpoint, FLOOD)
-            parent.say(
-                f"lookup asks for {FLOOD} a second now, of {len(WORKERS) / SERVICE_S:.0f} that can be served"
-            )
+            parent.say(f"lookup now sends {FLOOD} requests/s; the capacity is {len(WORKERS) / SERVICE_S:.0f}")
             run_until(broker.loop, lambda: broker.refused["lookup"], "a full queue")
-            _tell_seconds(parent, broker, 3)
+            _report_each_second(parent, broker, 3)
         parent.say(f"{parent.running('worker')} workers, as at the beginning")
         broker.close()
 
 
-def _tell_seconds(parent: Parent, broker: Broker, seconds: int) -> None:
+def _report_each_second(parent: Parent, broker: Broker, seconds: int) -> None:
     for _ in range(seconds):
         broker.begin_period()
         run_for(broker.loop, 1)

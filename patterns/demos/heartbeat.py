@@ -55,7 +55,7 @@ class Watching:
         self.socket = make_socket(parent.context, zmq.SUB, frame_max_bytes=FRAME_MAX_BYTES)
         self.socket.setsockopt(zmq.SUBSCRIBE, b"")
         self.socket.bind(endpoint)
-        self.loop = Reactor(self.watcher.wake_at, self._judge)
+        self.loop = Reactor(self.watcher.wake_at, self._check_timeouts)
         self.loop.add(self.socket, self._drain, QUANTUM)
         self._parent = parent
 
@@ -69,11 +69,11 @@ class Watching:
         before = self.watcher.counters.copy()
         # Only a peer's first incarnation joins implicitly. The parent process registers later ones.
         if self.watcher.state(key) is None:
-            self._tell(self.watcher.join(key, incarnation, now))
+            self._report(self.watcher.join(key, incarnation, now))
             self._parent.say(f"{self.names[key]} is new: {ALIVE}")
-        self._tell(self.watcher.beat(key, incarnation, sequence, now))
+        self._report(self.watcher.beat(key, incarnation, sequence, now))
         for what, count in (self.watcher.counters - before).items():
-            self._parent.say(f"beat {incarnation}.{sequence} of {self.names[key]} counts as: {what}, {count}")
+            self._parent.say(f"heartbeat {incarnation}.{sequence} of {self.names[key]}: {what} +{count}")
 
     def wait_until(self, name: str, state: str) -> None:
         run_until(self.loop, lambda: self.states()[name] == state, f"{name} {state}")
@@ -86,12 +86,12 @@ class Watching:
                 return
             self.take(frame, time.monotonic())
 
-    def _judge(self, now: float) -> None:
+    def _check_timeouts(self, now: float) -> None:
         # Queued heartbeats arrived in time, so read them before checking for timeouts.
         if not self.socket.poll(0):
-            self._tell(self.watcher.poll(now))
+            self._report(self.watcher.poll(now))
 
-    def _tell(self, changes: Iterable[tuple[bytes, str]]) -> None:
+    def _report(self, changes: Iterable[tuple[bytes, str]]) -> None:
         for key, state in changes:
             self.told += 1
             self._parent.say(f"{self.names[key]} is {state}")
@@ -108,9 +108,7 @@ def run(fault: bool) -> None:
         heard, told = watching.heard, watching.told
         run_for(watching.loop, 2)
         beats, changes = watching.heard - heard, watching.told - told
-        parent.say(
-            f"two seconds: {beats} beats, {changes} changes of state; without a change nothing is told"
-        )
+        parent.say(f"after 2 s: {beats} heartbeats, {changes} state changes; only changes are reported")
         if fault:
             _hang(parent, watching)
             _restart(parent, watching, endpoint)
@@ -120,11 +118,11 @@ def run(fault: bool) -> None:
 def _hang(parent: Parent, watching: Watching) -> None:
     parent.pause("red")
     watching.wait_until("red", SUSPECT)
-    parent.say(f"after {SUSPECT_S:g} s of silence: a hint, no proof; one would ask it nothing new")
+    parent.say(f"{SUSPECT_S:g} s of silence does not prove a crash, but red should get no new work")
     watching.wait_until("red", DEAD)
     parent.resume("red")
     watching.wait_until("red", ALIVE)
-    parent.say("it had not stopped; it only had not spoken")
+    parent.say("red was only paused: silence does not prove that a peer has stopped")
 
 
 def _restart(parent: Parent, watching: Watching, endpoint: str) -> None:
@@ -132,13 +130,13 @@ def _restart(parent: Parent, watching: Watching, endpoint: str) -> None:
     parent.kill("blue")
     watching.wait_until("blue", DEAD)
     parent.start("peer", "blue", endpoint, 2)
-    parent.say("blue says hello in its second life (a request, in a real system)")
+    parent.say("blue registers as incarnation 2 (a real system would send a request)")
     watching.watcher.join(peer_id("blue"), 2, time.monotonic())
-    run_until(watching.loop, lambda: watching.lives["blue"] == 2, "a beat of blue's second life")
+    run_until(watching.loop, lambda: watching.lives["blue"] == 2, "a heartbeat from the restarted blue")
     watching.wait_until("blue", ALIVE)
-    parent.say("a beat of blue's first life arrives late")
+    parent.say("a heartbeat from blue's first incarnation arrives late")
     watching.take(late, time.monotonic())
-    parent.say(f"blue is {watching.states()['blue']} by its second life alone")
+    parent.say(f"blue is {watching.states()['blue']}; only its second incarnation counts")
 
 
 if __name__ == "__main__":

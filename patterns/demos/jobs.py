@@ -93,7 +93,7 @@ class Dispatching:
             for frame in dispatcher.poll(now):
                 self._pushes[name].send(frame, zmq.NOBLOCK)
             if dispatcher.counters["overdue"] > overdue:
-                self._parent.say(f"a job of {name} is overdue: issued again under a new number")
+                self._parent.say(f"a job of worker {name} timed out and is reissued with a new number")
 
     def _drain(self, limit: int) -> None:
         for _ in range(limit):
@@ -105,10 +105,10 @@ class Dispatching:
             if what == _HELLO:
                 self.dispatchers[name].worker(int(value))
                 self.lives[name] = int(value)
-                self._parent.say(f"{name} says hello as incarnation {int(value)}")
+                self._parent.say(f"{name} registers as incarnation {int(value)}")
             elif self.dispatchers[name].done(job):
                 self.done.append(job)
-                self._parent.say(f"{job} is done, {len(self.done)} in all")
+                self._parent.say(f"{job} is done, {len(self.done)} in total")
 
 
 def run(fault: bool) -> None:
@@ -119,17 +119,17 @@ def run(fault: bool) -> None:
         for number in range(JOBS):
             name = "right" if number % 2 else "left"
             dispatching.dispatchers[name].add(f"job-{number}", b"job-%d" % number)
-        parent.say(f"{JOBS} jobs, at most {WINDOW} on the way to each worker")
+        parent.say(f"{JOBS} jobs, at most {WINDOW} in flight per worker")
         if fault:
             run_until(dispatching.loop, lambda: dispatching.done, "a first report")
             parent.kill("left")
             dispatching.lose("left")
-            parent.say("what left had in its hands waits again; a PUSH alone would have lost it")
+            parent.say("the unfinished jobs of worker left are requeued; plain PUSH would have lost them")
             dispatching.start("left", 2)
-            run_until(dispatching.loop, lambda: dispatching.lives.get("left") == 2, "left's second life")
+            run_until(dispatching.loop, lambda: dispatching.lives.get("left") == 2, "restart of worker left")
         run_until(dispatching.loop, lambda: len(dispatching.done) == JOBS, "all reports")
         issued = sum(each.counters["issued"] for each in dispatching.dispatchers.values())
-        parent.say(f"{JOBS} jobs done; issued {issued} times")
+        parent.say(f"{JOBS} jobs done; {issued} sent, including reissues")
         dispatching.close()
 
 

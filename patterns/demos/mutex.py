@@ -42,21 +42,21 @@ class Story:
         if not accepted:
             self.refused.add(member)
             highest = self.group.resource.highest
-            self._parent.say(f"refuses {who} with number {fence:#x}: has seen {highest:#x}")
+            self._parent.say(f"rejects {who} with fencing token {fence:#x}: already saw {highest:#x}")
         elif is_last:
             self.inside = None
             self.left.append(member)
-            self._parent.say(f"{who} writes and leaves")
+            self._parent.say(f"{who} writes and releases the lock")
         else:
             self.inside = member
-            self._parent.say(f"{who} enters with number {fence:#x}")
+            self._parent.say(f"{who} acquires the lock with fencing token {fence:#x}")
             if self._seize is not None:
                 seize, self._seize = self._seize, None
                 self._seized = member
                 seize(who)
 
     def let_all_enter(self) -> None:
-        self.wait(lambda: len(self.left) >= ENTRIES, "entries")
+        self.wait(lambda: len(self.left) >= ENTRIES, "lock acquisitions")
 
     def _seize_the_holder(self, seize: Callable[[str], None]) -> int:
         """Pause or kill the next lock holder before it gets its reply, so that it still holds the lock."""
@@ -67,21 +67,21 @@ class Story:
     def pause_the_holder(self) -> None:
         paused = self._seize_the_holder(self._parent.pause)
         self.wait(lambda: self.inside not in (paused, None), "another holder")
-        self._parent.say(f"another is in; {self.group.name(paused)} believes that it is, too")
+        self._parent.say(f"the lock has a new holder, but {self.group.name(paused)} does not know that")
         self._parent.resume(self.group.name(paused))
         self.wait(lambda: paused in self.refused, "the late write")
 
     def kill_the_holder(self) -> None:
         killed = self._seize_the_holder(self._parent.kill)
         before = len(self.left)
-        self.wait(lambda: len(self.left) >= before + MEMBERS, "the others' entries")
-        self._parent.say(f"the others go on without {self.group.name(killed)}")
+        self.wait(lambda: len(self.left) >= before + MEMBERS, "lock acquisitions by the other members")
+        self._parent.say(f"the other members continue without {self.group.name(killed)}")
 
 
 def run(fault: bool) -> None:
     for algorithm in ALGORITHMS:
         with Parent("patterns.demos.mutex_members", "resource") as parent:
-            parent.say(f"--- {algorithm}: {MEMBERS} members, one may be in ---")
+            parent.say(f"--- {algorithm}: {MEMBERS} members share one lock ---")
             story = Story(parent, algorithm)
             story.group.start()
             if fault:
@@ -91,6 +91,6 @@ def run(fault: bool) -> None:
                 story.let_all_enter()
             uses = story.group.uses
             parent.say(
-                f"{len(story.left)} entries; {uses['accepted']} uses accepted, {uses['refused']} refused"
+                f"{len(story.left)} acquisitions; {uses['accepted']} uses accepted, {uses['refused']} refused"
             )
             story.group.close()

@@ -144,7 +144,7 @@ class Member:
 
     def _lost(self, fence: int, reason: str) -> None:
         if self._work.loud:
-            self._child.say(f"is told that its grant {fence:#x} has ended: {reason}")
+            self._child.say(f"lost the lock (fencing token {fence:#x}): {reason}")
 
     def _use(self, is_last: bool) -> None:
         use = {"what": "use", "member": self._number, "fence": self._fence, "last": is_last}

@@ -68,7 +68,7 @@ class Gateway:
 
     def __init__(self, parent: Parent) -> None:
         self.pool: Pool[int, str] = Pool()
-        self.loop = Reactor(self.pool.wake_at, lambda now: self._carry_out(self.pool.tick(now)))
+        self.loop = Reactor(self.pool.wake_at, lambda now: self._apply_effects(self.pool.tick(now)))
         self.asked = self.whole = self.outdated = 0
         self._parent = parent
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
@@ -88,12 +88,12 @@ class Gateway:
         for _ in range(count):
             self.asked += 1
             self._words[self.asked] = []
-            self._carry_out(self.pool.submit(self.asked, now + DEADLINE_S, now))
-        self._parent.say(f"{count} requests: {count - self.pool.waiting} sent, {self.pool.waiting} wait")
+            self._apply_effects(self.pool.submit(self.asked, now + DEADLINE_S, now))
+        self._parent.say(f"{count} requests: {count - self.pool.waiting} sent, {self.pool.waiting} queued")
 
     def wait_for_answers(self) -> None:
-        run_until(self.loop, lambda: not len(self.pool), "an end of every request")
-        self._parent.say(f"{self.whole} of {self.asked} callers have a whole answer")
+        run_until(self.loop, lambda: not len(self.pool), "all requests to finish")
+        self._parent.say(f"{self.whole} of {self.asked} callers have a complete response")
 
     def wait_until(self, name: str, state: str) -> None:
         run_until(self.loop, lambda: self.pool.state(name) == state, f"{name} {state}")
@@ -106,7 +106,7 @@ class Gateway:
     def _send(self, name: str, kind: bytes, request: bytes = b"", words: bytes = b"") -> None:
         self._sockets[name].send_multipart([kind, request, words], zmq.NOBLOCK)
 
-    def _carry_out(self, effects: Iterable[Effect[int, str]]) -> None:
+    def _apply_effects(self, effects: Iterable[Effect[int, str]]) -> None:
         for effect in effects:
             match effect:
                 case Send(request, name):
@@ -125,22 +125,22 @@ class Gateway:
             now = time.monotonic()
             self.pool.heard(name, now)
             if kind != _HERE:
-                self._told(name, kind, int(request), word.decode(), now)
+                self._on_response(name, kind, int(request), word.decode(), now)
             elif self.pool.state(name) is None:
-                self._carry_out(self.pool.add(name, ROOM, now))
+                self._apply_effects(self.pool.add(name, ROOM, now))
 
-    def _told(self, name: str, kind: bytes, request: int, word: str, now: float) -> None:
+    def _on_response(self, name: str, kind: bytes, request: int, word: str, now: float) -> None:
         if self.pool.worker_of(request) != name:
             self.outdated += 1
         elif kind == _REFUSED:
             self._parent.say(f"{name} refuses request {request}")
-            self._carry_out(self.pool.refused(request, now))
+            self._apply_effects(self.pool.refused(request, now))
         elif kind == _WORD:
             self.pool.began(request)
             self._words[request].append(word)
         else:
             self.whole += " ".join(self._words.pop(request)) == TEXT
-            self._carry_out(self.pool.ended(request, now))
+            self._apply_effects(self.pool.ended(request, now))
 
 
 def run(fault: bool) -> None:
@@ -156,9 +156,9 @@ def run(fault: bool) -> None:
             _break_two(parent, gateway)
         gateway.ask(REQUESTS)
         gateway.pool.drain("middle")
-        parent.say("middle drains: it gets no more, and ends what it has")
+        parent.say("middle is draining: it gets no new requests and finishes its current ones")
         run_until(gateway.loop, lambda: gateway.pool.is_idle("middle"), "an idle worker")
-        parent.say("middle is idle, and may stop")
+        parent.say("middle is idle and can be stopped")
         gateway.wait_for_answers()
         gateway.close()
 
@@ -172,8 +172,8 @@ def _break_two(parent: Parent, gateway: Gateway) -> None:
     gateway.wait_for_answers()
     parent.resume("right")
     gateway.wait_until("right", ALIVE)
-    run_until(gateway.loop, lambda: gateway.outdated, "a word of a former request")
-    parent.say("right goes on with its former requests; others have answered them, so its words are dropped")
+    run_until(gateway.loop, lambda: gateway.outdated, "a stale response")
+    parent.say("right continues with requests that other workers have finished, so its responses are dropped")
 
 
 if __name__ == "__main__":

@@ -89,11 +89,11 @@ class Parent(Narrator):
         _end(self._processes[name])
 
     def pause(self, name: str) -> None:
-        self.say(f"pauses {name} (SIGSTOP): it hangs, its connections stand")
+        self.say(f"pauses {name} (SIGSTOP): the process hangs, but its connections stay open")
         self._processes[name].send_signal(signal.SIGSTOP)
 
     def resume(self, name: str) -> None:
-        self.say(f"lets {name} go on (SIGCONT)")
+        self.say(f"resumes {name} (SIGCONT)")
         self._processes[name].send_signal(signal.SIGCONT)
 
 
@@ -153,7 +153,7 @@ def run_until(loop: Reactor, condition: Callable[[], object], what: str, within_
     give_up = time.monotonic() + within_s
     while not condition():
         if time.monotonic() > give_up:
-            raise DemoStuck(f"waited {within_s:g} s for: {what}")
+            raise DemoStuck(f"timed out after {within_s:g} s waiting for: {what}")
         loop.run_once()
 
 

@@ -78,7 +78,7 @@ def run(fault: bool) -> None:
             keeper.add(name, weight)
         keeper.keep()
         before = keeper.owners()
-        parent.say(f"{len(KEYS)} keys on {COPIES} groups each; large weighs 2, the others 1")
+        parent.say(f"{len(KEYS)} keys on {COPIES} groups each; group large has weight 2, the others 1")
         parent.say(f"first owners: {shares(before)}")
         if fault:
             parent.kill("middle")
@@ -89,11 +89,11 @@ def run(fault: bool) -> None:
         moves = Counter((before[key], after[key]) for key in KEYS if before[key] != after[key])
         for (old, new), count in sorted(moves.items()):
             parent.say(f"{count} keys move from {old} to {new}")
-        parent.say(f"{moves.total()} of {len(KEYS)} move; first owners: {shares(after)}")
+        parent.say(f"{moves.total()} of {len(KEYS)} keys move; first owners: {shares(after)}")
         if not fault:
             keeper.keep()
         found = keeper.ask(b"have", [(key, after[key]) for key in KEYS])
-        parent.say(f"each key asked of its first owner: {found['yes']} of {len(KEYS)} are there")
+        parent.say(f"looked up each key on its first owner: {found['yes']} of {len(KEYS)} found")
         keeper.asker.close()
 
 

@@ -18,7 +18,7 @@ from patterns.zeromq.service import Service
 
 def server(child: Child, endpoint: str) -> None:
     """Reply immediately, or after N seconds if the request starts with "N s"."""
-    owed: list[tuple[float, int, str]] = []
+    deferred: list[tuple[float, int, str]] = []
 
     def answer(peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
         what = bytes(body).decode()
@@ -27,18 +27,18 @@ def server(child: Child, endpoint: str) -> None:
             child.say(f"answers request {request_id_of(frame)}, {what!r}, at once")
             service.reply(peer, frame, b"done")
             return
-        child.say(f"owes request {request_id_of(frame)}, {what!r}, an answer")
-        owed.append((time.monotonic() + float(delay_s), replier.defer(peer, frame), what))
+        child.say(f"defers its reply to request {request_id_of(frame)}, {what!r}")
+        deferred.append((time.monotonic() + float(delay_s), replier.defer(peer, frame), what))
 
     def on_round(now: float) -> None:
-        for entry in [entry for entry in owed if entry[0] <= now]:
-            owed.remove(entry)
+        for entry in [entry for entry in deferred if entry[0] <= now]:
+            deferred.remove(entry)
             child.say(f"answers {entry[2]!r}")
             service.send(*replier.resolve(entry[1], b"done"))
 
     replier: Replier[bytes] = Replier()
     service = Service(child.bound(zmq.ROUTER, endpoint), replier, answer, lambda *_refused: None)
-    loop = child.reactor(lambda: min((at for at, _, _ in owed), default=None), on_round)
+    loop = child.reactor(lambda: min((at for at, _, _ in deferred), default=None), on_round)
     loop.add(service.socket, service.drain, QUANTUM)
     loop.run()
 
@@ -56,7 +56,7 @@ class Client:
 
     def ask(self, what: str, within_s: float) -> None:
         request_id = self.asker.ask(self.endpoint, what.encode(), what, within_s)
-        self._parent.say(f"asks {what!r}, request {request_id}, and waits {within_s:g} s at the most")
+        self._parent.say(f"sends {what!r} as request {request_id}, with a timeout of {within_s:g} s")
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         run_until(self._loop, condition, what)
@@ -76,7 +76,7 @@ def run(fault: bool) -> None:
         for what in ("0.3 s of work", "a small thing", "another small thing"):
             client.ask(what, within_s=10)
         client.wait(lambda: len(client.ended) == 3, "three replies")
-        parent.say(f"three were on the way at once; answered: {', '.join(what for what, _ in client.ended)}")
+        parent.say(f"three concurrent requests; reply order: {', '.join(what for what, _ in client.ended)}")
         if fault:
             _lose_a_reply(parent, client)
             _get_a_late_reply(parent, client)
@@ -89,7 +89,7 @@ def _lose_a_reply(parent: Parent, client: Client) -> None:
     parent.kill("server")
     client.wait(lambda: ("5 s of work", "expired") in client.ended, "an expiry")
     parent.start("server", "server", client.endpoint)
-    parent.say("asks again: a request must be safe to repeat, since nobody knows whether it was executed")
+    parent.say("retries: requests must be idempotent, because the first attempt may have been executed")
     client.ask("0.1 s of work, again", within_s=10)
     client.wait(lambda: ("0.1 s of work, again", "replied") in client.ended, "a reply to the second try")
 
@@ -102,7 +102,7 @@ def _get_a_late_reply(parent: Parent, client: Client) -> None:
     parent.resume("server")
     counters = client.asker.requester.counters
     client.wait(lambda: counters["unawaited"], "a late reply")
-    parent.say("its reply came after its deadline: a counted drop, mistaken for no other request's")
+    parent.say("the reply arrived after its deadline: counted and dropped, not matched to another request")
 
 
 if __name__ == "__main__":

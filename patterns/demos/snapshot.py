@@ -88,24 +88,24 @@ class Publisher:
         self._log.append((self._feed.number, key, self.table[key]))
 
     def _answer(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
-        wish: Wish = json.loads(bytes(body))
-        if isinstance(wish, dict):
-            self._change([key for key in self.table if part_of(key) == wish["part"]])
+        query: Wish = json.loads(bytes(body))
+        if isinstance(query, dict):
+            self._change([key for key in self.table if part_of(key) == query["part"]])
             self._change_at = math.inf
             answer: Any = self._feed.number
-        elif wish is None:
+        elif query is None:
             self._change_at = min(self._change_at, time.monotonic() + CHANGE_S)
             self._feed.follow(self._feed.number)
             answer = [self._feed.number, summaries(self.table)]
         else:
-            answer = {key: value for key, value in self.table.items() if part_of(key) == wish}
+            answer = {key: value for key, value in self.table.items() if part_of(key) == query}
         self._service.reply(peer, frame, json.dumps(answer).encode())
 
     def _answered(self, _after: int, body: bytes, _data: bytes) -> None:
         self._feed.answered(json.loads(body), time.monotonic())
 
     def _unanswered(self, after: int) -> None:
-        self._child.say(f"no answer to the updates after {after}: sends them again")
+        self._child.say(f"updates after number {after} were not acknowledged; resending them")
         self._feed.unanswered(time.monotonic())
 
 
@@ -126,7 +126,7 @@ class Replica:
         self._parent = parent
         self._publisher = parent.endpoint("publisher")
         self._waiting: list[list[Any]] = []
-        self.asker = Asker(parent.context, self._told, self._untold)
+        self.asker = Asker(parent.context, self._on_reply, self._on_expired)
         listener = Child("follower", parent.began)
         self._service = Service(
             listener.bound(zmq.ROUTER, self.endpoint), Replier[bytes](), self._updates, lambda *_refused: None
@@ -148,31 +148,31 @@ class Replica:
         self.rests_at = None
         self._ask({"part": part})
 
-    def _ask(self, wish: Wish) -> None:
-        self.asker.ask(self._publisher, json.dumps(wish).encode(), wish, within_s=10)
+    def _ask(self, query: Wish) -> None:
+        self.asker.ask(self._publisher, json.dumps(query).encode(), query, within_s=10)
 
-    def _told(self, wish: Wish, body: bytes, _data: bytes) -> None:
+    def _on_reply(self, query: Wish, body: bytes, _data: bytes) -> None:
         answer = json.loads(body)
-        if isinstance(wish, dict):
+        if isinstance(query, dict):
             self.rests_at = answer
             return
-        if wish is None:
+        if query is None:
             number, theirs = answer
             ours = summaries(self.table)
             differing = [at for at in range(PARTS) if theirs[at] != ours[at]]
-            self._parent.say(f"summaries at number {number}: {len(differing)} of {PARTS} parts differ")
+            self._parent.say(f"summaries at update {number}: {len(differing)} of {PARTS} parts differ")
             self.follower.compare(number, differing)
         else:
-            kept = {key: value for key, value in self.table.items() if part_of(key) != wish}
+            kept = {key: value for key, value in self.table.items() if part_of(key) != query}
             self.table = kept | answer
             self.follower.loaded()
         if self.follower.part is not None:
             self._ask(self.follower.part)
         elif self.follower.state == LIVE:
-            self._parent.say(f"is live at number {self.follower.applied}")
+            self._parent.say(f"is live at update {self.follower.applied}")
 
-    def _untold(self, wish: Wish) -> None:
-        self._ask(wish)
+    def _on_expired(self, query: Wish) -> None:
+        self._ask(query)
 
     def _updates(self, peer: bytes, frame: bytes, body: memoryview, _data: "zmq.Frame | None") -> None:
         if self.deaf:
@@ -185,7 +185,7 @@ class Replica:
         self._service.reply(peer, frame, json.dumps(applied).encode())
         agrees = number != self.follower.applied or theirs == summaries(self.table)
         if self.follower.seen(number, agrees, time.monotonic()):
-            self._parent.say(f"at number {number} its summaries are not the publisher's: begins again")
+            self._parent.say(f"summaries differ from the publisher's at update {number}; starting a resync")
             self.begin()
 
 
@@ -198,7 +198,7 @@ def run(fault: bool) -> None:
         if fault:
             _lose_updates(parent, replica)
             _damage(parent, replica)
-        parent.say(f"ends live at number {replica.follower.applied}; {dict(replica.follower.counters)}")
+        parent.say(f"ends live at update {replica.follower.applied}; {dict(replica.follower.counters)}")
         replica.close()
 
 
@@ -222,11 +222,11 @@ def _damage(parent: Parent, replica: Replica) -> None:
     # Pause the publisher, so that no other part differs. One change to this part will reveal the damage.
     part = part_of("stray")
     replica.ask_for_one_change(part)
-    run_until(replica.loop, lambda: replica.follower.applied == replica.rests_at, "a publisher at rest")
+    run_until(replica.loop, lambda: replica.follower.applied == replica.rests_at, "the publisher to pause")
     # Add a key that the publisher does not have, because an update could repair any existing key.
     replica.table["stray"] = 1
     compared = replica.follower.counters["compared"]
-    parent.say("a stray entry gets into the copy behind the follower's back")
+    parent.say("corrupts its own copy with a stray entry, bypassing replication")
     replica.ask_for_one_change(part)
     run_until(replica.loop, lambda: replica.follower.counters["compared"] > compared, "a new comparison")
     _follow(parent, replica, 20)

@@ -42,11 +42,11 @@ def request_reply() -> Sequence:
     def take(reply: bytes) -> None:
         received = requester.receive(reply)
         drawn.sent("replier", "requester", reply)
-        drawn.note("requester", f"{received[1]!r} is answered" if received else "nobody awaits it: dropped")
+        drawn.note("requester", f"{received[1]!r} is answered" if received else "late reply: dropped")
 
     first, second = ask("one", 1), ask("two", 1)
     token = replier.defer("requester", first)
-    drawn.note("replier", f"owes {len(replier)} answer")
+    drawn.note("replier", f"{len(replier)} reply deferred")
     take(replier.reply(second, b"at once"))
     late = replier.resolve(token, b"late")[1]
     for _, tag in requester.expire(1.0):
@@ -77,10 +77,10 @@ def heartbeat() -> Sequence:
         lost = watcher.counters["lost-beats"]
         tell(now, watcher.beat(peer, incarnation, sequence, now))
         if watcher.counters["lost-beats"] > lost:
-            drawn.note("watcher", f"{watcher.counters['lost-beats'] - lost} beat was lost")
+            drawn.note("watcher", f"{watcher.counters['lost-beats'] - lost} heartbeat was lost")
 
     watcher.join(b"P" * 16, 1, 0.0)
-    drawn.sent("peer", "watcher", "hello of life 1, a request")
+    drawn.sent("peer", "watcher", "registration request, incarnation 1")
     drawn.note("watcher", f"0 s: {watcher.state(b'P' * 16)}")
     beat(0.25)
     drawn.lost("peer", "watcher", beater.beat(b""))
@@ -88,7 +88,7 @@ def heartbeat() -> Sequence:
     drawn.note("peer", "hangs")
     for now in (1.0, 1.5, 5.0, 10.0, 15.75):
         tell(now, watcher.poll(now))
-    drawn.note("peer", "goes on")
+    drawn.note("peer", "resumes")
     beat(16.0)
     return drawn
 
@@ -103,7 +103,7 @@ def jobs() -> Sequence:
     def let_in(frame: bytes) -> str | None:
         body = gate.accept(frame)
         drawn.sent("dispatcher", "worker", frame)
-        drawn.note("worker", "refused" if body is None else f"does {bytes(body).decode()!r}")
+        drawn.note("worker", "rejected" if body is None else f"runs {bytes(body).decode()!r}")
         return None if body is None else bytes(body).decode()
 
     def report(job: str | None) -> None:
@@ -116,10 +116,10 @@ def jobs() -> Sequence:
         dispatcher.add(job, job.encode())
     first, second = dispatcher.poll(0.0)
     report(let_in(first))
-    drawn.note("worker", "is killed, with the next job still under way, and starts again")
+    drawn.note("worker", "is killed and restarts while the next job is in flight")
     gate = Gate(_REALM, incarnation=2)
     gate.welcome(_REALM, 1)
-    drawn.sent("worker", "dispatcher", "hello of life 2")
+    drawn.sent("worker", "dispatcher", "registration, incarnation 2")
     dispatcher.worker(2)
     let_in(second)
     [again] = dispatcher.poll(1.0)
@@ -141,19 +141,19 @@ def transfer() -> Sequence:
         for offset, length in chunks:
             drawn.sent("reader", source, f"read {length} bytes at {offset}")
         if not moving.ask():
-            drawn.note("reader", f"{moving.outstanding} on the way: no credit, or no more to ask for")
+            drawn.note("reader", f"{moving.outstanding} in flight: no credit or no chunks left")
         return [offset for offset, _ in chunks]
 
     def arrive(source: str, offset: int) -> None:
         drawn.sent(source, "reader", f"bytes at {offset}")
         ready = moving.arrive(offset)
-        drawn.note("reader", f"hands on {ready}" if ready else f"keeps {offset}: not all before it is here")
+        drawn.note("reader", f"delivers {ready}" if ready else f"buffers {offset}: earlier data is missing")
 
     ask("first")
     arrive("first", 10)
     drawn.lost("first", "reader", "bytes at 0")
     moving.fail(0)
-    drawn.note("reader", "the chunk at 0 failed: wanted again, before any new one")
+    drawn.note("reader", "the chunk at 0 failed and is retried before any new chunk")
     ask("second")
     arrive("second", 0)
     last = ask("second")
@@ -209,10 +209,10 @@ def snapshot() -> Sequence:
     feed.number = 10
     push(1.0, lost=True)
     feed.number = 12
-    drawn.sent("publisher", "follower", "update 12, out of turn")
+    drawn.sent("publisher", "follower", "update 12, out of order")
     drawn.note("follower", f"{follower.update(12)}: at {follower.applied}")
     push(2.0)
-    drawn.sent("publisher", "follower", f"beat: at number {feed.number}, another summary than ours")
+    drawn.sent("publisher", "follower", f"heartbeat: at update {feed.number}, with a different summary")
     if follower.seen(feed.number, False, 3.0):
         compare([5])
     return drawn
@@ -227,7 +227,7 @@ def fair() -> Sequence:
         accepted = queue.offer(name, item)
         drawn.sent(name, "queue", f"{item}")
         if not accepted:
-            drawn.sent("queue", name, f"refused: {queue.cost(name)} of 3 wait")
+            drawn.sent("queue", name, f"rejected: {queue.cost(name)} of 3 queue slots in use")
 
     def serve(count: int) -> None:
         for item in queue.take(count):
@@ -248,7 +248,7 @@ def pool() -> Sequence:
     drawn = Sequence("gateway", "left", "right")
     pooled: pools.Pool[str, str] = pools.Pool(probe_after_s=0.25, lost_after_s=0.75)
 
-    def carry_out(effects: list[pools.Effect[str, str]]) -> None:
+    def apply_effects(effects: list[pools.Effect[str, str]]) -> None:
         for effect in effects:
             match effect:
                 case pools.Send(request, worker):
@@ -260,24 +260,24 @@ def pool() -> Sequence:
 
     now = 0.0
     for worker in ("left", "right"):
-        carry_out(pooled.add(worker, 2, now))
+        apply_effects(pooled.add(worker, 2, now))
     for request in ("A", "B", "C", "D", "E"):
-        carry_out(pooled.submit(request, 10, now))
-    drawn.note("gateway", f"{pooled.waiting} waits: nobody has room")
+        apply_effects(pooled.submit(request, 10, now))
+    drawn.note("gateway", f"{pooled.waiting} request is queued: all workers are full")
     for request in ("A", "B"):
         worker = pooled.worker_of(request) or ""
-        drawn.sent(worker, "gateway", f"the answer to {request} begins")
+        drawn.sent(worker, "gateway", f"start of the response to {request}")
         pooled.began(request)
-    drawn.note("left", "hangs; right goes on")
-    drawn.sent("right", "gateway", "the answer to B ends")
-    carry_out(pooled.ended("B", now))
+    drawn.note("left", "hangs, while right continues")
+    drawn.sent("right", "gateway", "end of the response to B")
+    apply_effects(pooled.ended("B", now))
     while pooled.state("left") != pools.LOST:
         now = pooled.wake_at() or now
         pooled.heard("right", now)
-        carry_out(pooled.tick(now))
+        apply_effects(pooled.tick(now))
     drawn.note("gateway", f"{now:g} s: left is {pooled.state('left')}")
-    drawn.sent("right", "gateway", "the whole answer to D")
-    carry_out(pooled.ended("D", now))
+    drawn.sent("right", "gateway", "complete response to D")
+    apply_effects(pooled.ended("D", now))
     return drawn
 
 
@@ -288,11 +288,11 @@ def rendezvous() -> Sequence:
     owners = groups.owners(b"/index.html", 2)
     drawn.note("client", f"/index.html belongs to {' and '.join(owners)}")
     for owner in owners:
-        drawn.sent("client", owner, "keep /index.html")
+        drawn.sent("client", owner, "store /index.html")
     groups.remove(owners[0])
     drawn.note(owners[0], "is gone")
     heir = groups.owner(b"/index.html")
-    drawn.note("client", f"it belongs to {heir} first, which has it")
+    drawn.note("client", f"the first owner is now {heir}, which already has a copy")
     drawn.sent("client", heir, "read /index.html")
     drawn.sent(heir, "client", "/index.html")
     return drawn
@@ -317,14 +317,14 @@ class _Group:
         assert isinstance(machine, Member)
         return machine
 
-    def carry_out(self, who: str, effects: list[Effect], now: float) -> None:
+    def apply_effects(self, who: str, effects: list[Effect], now: float) -> None:
         for effect in effects:
             match effect:
                 case Send(to, message):
                     target, kind = self._names[to], _MUTEX_KINDS[message.kind]
-                    fence = f", fencing number {message.fence}" if kind != "REQUEST" else ""
+                    fence = f", fencing token {message.fence}" if kind != "REQUEST" else ""
                     self.drawn.sent(who, target, f"{kind} {message.number}{fence}")
-                    self.carry_out(target, self._machines[target].receive(message, now), now)
+                    self.apply_effects(target, self._machines[target].receive(message, now), now)
                 case Granted(fence, until):
                     self.fences[who] = fence
                     self.drawn.note(who, f"{now:g} s: {self.member(who).state} until {until:g} s")
@@ -332,29 +332,29 @@ class _Group:
                     self.drawn.note(who, f"{now:g} s: lost, {reason}")
 
     def poll(self, who: str, now: float) -> None:
-        self.carry_out(who, self._machines[who].poll(now), now)
+        self.apply_effects(who, self._machines[who].poll(now), now)
 
     def use(self, who: str, now: float) -> None:
         fence = self.fences[who]
-        self.drawn.sent(who, "resource", f"use under {fence}")
+        self.drawn.sent(who, "resource", f"use with token {fence}")
         if not self.resource.use(fence):
-            self.drawn.sent("resource", who, f"refused, {self.resource.highest} was here")
-            self.carry_out(who, self.member(who).refused(self.resource.highest, now), now)
+            self.drawn.sent("resource", who, f"rejected, already saw token {self.resource.highest}")
+            self.apply_effects(who, self.member(who).refused(self.resource.highest, now), now)
 
 
 def mutex() -> Sequence:
     """With a coordinator, a lock holder is paused until its lease expires. The resource then rejects it."""
     group = _Group()
-    group.carry_out("first", group.member("first").request(0.0), 0.0)
+    group.apply_effects("first", group.member("first").request(0.0), 0.0)
     group.use("first", 0.0)
-    group.carry_out("second", group.member("second").request(0.5), 0.5)
+    group.apply_effects("second", group.member("second").request(0.5), 0.5)
     group.drawn.note("first", "is paused, and does not renew its lease")
     group.poll("coordinator", 5.0)
     group.use("second", 5.0)
-    group.drawn.note("first", "wakes, and believes that it holds the lock")
+    group.drawn.note("first", "resumes, and assumes that it still holds the lock")
     group.use("first", 6.0)
-    group.carry_out("first", group.member("first").release(6.0), 6.0)
-    group.carry_out("second", group.member("second").release(6.5), 6.5)
+    group.apply_effects("first", group.member("first").release(6.0), 6.0)
+    group.apply_effects("second", group.member("second").release(6.5), 6.5)
     return group.drawn
 
 

@@ -59,7 +59,7 @@ class Fetch:
         self._parent = parent
         self._sources = sources
         self._held: dict[int, bytes] = {}
-        self._told = 0
+        self._reported_bytes = 0
 
     def begin(self) -> None:
         self._ask()
@@ -81,17 +81,17 @@ class Fetch:
         self._held[tag[0]] = data
         for offset in self.transfer.arrive(tag[0]):
             self.digest.update(self._held.pop(offset))
-        if self.transfer.position >= self._told + SIZE_BYTES // 4:
-            self._told = self.transfer.position
-            self._parent.say(f"has the first {self._told / 1e6:.1f} MB, from {tag[1]} last")
+        if self.transfer.position >= self._reported_bytes + SIZE_BYTES // 4:
+            self._reported_bytes = self.transfer.position
+            self._parent.say(f"has the first {self._reported_bytes / 1e6:.1f} MB; latest source: {tag[1]}")
 
     def _failed(self, tag: tuple[int, str]) -> None:
         offset, asked = tag
         self.transfer.fail(offset)
-        self._parent.say(f"no answer from {asked} to the chunk at {offset}: wanted again, before any new one")
+        self._parent.say(f"chunk at offset {offset} timed out on source {asked}; retrying it first")
         if asked == self._sources[0] and len(self._sources) > 1:
             del self._sources[0]
-            self._parent.say(f"leaves {asked} for {self._sources[0]}")
+            self._parent.say(f"switches source from {asked} to {self._sources[0]}")
 
 
 def run(fault: bool) -> None:
@@ -103,14 +103,14 @@ def run(fault: bool) -> None:
         _wait_for_sources(parent)
         fetch.begin()
         if fault:
-            run_until(fetch.loop, lambda: fetch.transfer.position > SIZE_BYTES // 2, "half of it")
+            run_until(fetch.loop, lambda: fetch.transfer.position > SIZE_BYTES // 2, "half of the transfer")
             parent.kill("first")
-        run_until(fetch.loop, lambda: fetch.transfer.done, "all of it")
+        run_until(fetch.loop, lambda: fetch.transfer.done, "the end of the transfer")
         right = fetch.digest.digest() == blake2b(large_object()).digest()
-        parent.say(f"has it all; the digest is {'right' if right else 'WRONG'}")
+        parent.say(f"transfer complete; the digest is {'right' if right else 'WRONG'}")
         parent.say(
             f"{-(-SIZE_BYTES // CHUNK_BYTES)} chunks, {fetch.asked} requests, "
-            f"at most {fetch.most_bytes >> 20} MiB on the way or held, of {CREDIT_BYTES >> 20} MiB credit"
+            f"at most {fetch.most_bytes >> 20} MiB in flight or buffered, of {CREDIT_BYTES >> 20} MiB credit"
         )
         fetch.asker.close()
 
