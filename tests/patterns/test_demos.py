@@ -20,35 +20,35 @@ ROOT = Path(__file__).resolve().parents[2]
 
 #: What a demo must have told, in this order; with a fault.
 TOLD = {
-    "request_reply": ["replied", "kills server", "expired", "again': replied", "a counted drop"],
+    "request_reply": ["replied", "kills server", "expired", "again': replied", "counted and dropped"],
     "heartbeat": [
         "red is suspect",
         "red is dead",
         "red is alive",
         "kills blue",
         "stale-incarnation",
-        "blue is alive by its",
+        "blue is alive; only its",
     ],
     "jobs": ["kills left", "as incarnation 2", "8 jobs done"],
-    "transfer": ["kills first", "leaves first for second", "the digest is right"],
-    "snapshot": ["is live", "sends them again", "begins again", "1 of 8 parts differ", "ends live"],
-    "fair": ["asks for 3000 a second", "upload:", "2 workers, as at the beginning"],
+    "transfer": ["kills first", "switches source from first to second", "the digest is right"],
+    "snapshot": ["is live", "resending them", "starting a resync", "1 of 8 parts differ", "ends live"],
+    "fair": ["sends 3000 requests/s", "upload:", "2 workers, as at the beginning"],
     "pool": [
         "kills left",
         "pauses right",
         "right is lost",
         "24 of 24 callers",
         "right is alive",
-        "words are dropped",
+        "responses are dropped",
         "middle is idle",
         "36 of 36 callers",
     ],
     "mutex": [
         words
         for algorithm in ALGORITHMS
-        for words in (f"--- {algorithm}:", "pauses", "refuses member-", "kills", "entries;")
+        for words in (f"--- {algorithm}:", "pauses", "rejects member-", "kills", "acquisitions;")
     ],
-    "rendezvous": ["kills middle", "keys move from middle to", "300 of 300 are there"],
+    "rendezvous": ["kills middle", "keys move from middle to", "300 of 300 found"],
 }
 
 pytestmark = pytest.mark.slow
@@ -92,7 +92,7 @@ def test_the_heartbeat_demo_ends_alive_however_long_a_process_takes_to_start(tmp
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True
     )
-    assert done.stdout.splitlines()[-1].endswith("blue is alive by its second life alone")
+    assert done.stdout.splitlines()[-1].endswith("blue is alive; only its second incarnation counts")
 
 
 def test_the_processes_of_a_demo_end_with_it_even_if_it_is_killed() -> None:

@@ -98,10 +98,10 @@ def test_a_sequence_describes_frames_from_their_bytes() -> None:
     drawn.sent("peer", "watcher", beater.beat(b""))
     drawn.lost("peer", "watcher", beater.beat(b""), "on the way")
     assert drawn.mermaid().splitlines()[3:] == [
-        "    peer->>watcher: beat 1 of life 3",
-        "    peer-xwatcher: beat 2 of life 3, on the way (lost)",
+        "    peer->>watcher: heartbeat 1, incarnation 3",
+        "    peer-xwatcher: heartbeat 2, incarnation 3, on the way (lost)",
     ]
-    with pytest.raises(ValueError, match="no pattern"):
+    with pytest.raises(ValueError, match="unknown frame signature"):
         describe(b"\x00junk")
 
 
@@ -145,7 +145,7 @@ def test_diagrams_are_written_in_a_checkout_alone(
     assert main(["diagrams", "--write"]) == 1
     said = capsys.readouterr()
     assert (said.out, said.err.count("\n")) == ("", 1)
-    assert "--write works in a checkout" in said.err and str(tmp_path) in said.err
+    assert "--write requires a source checkout" in said.err and str(tmp_path) in said.err
     assert not list(tmp_path.iterdir())
 
 

@@ -52,13 +52,13 @@ GIVEN: dict[str, Callable[[Any], object]] = {
 def test_what_has_not_16_bytes_is_refused_where_it_is_given(give: Callable[[Any], object]) -> None:
     give(ID)
     for given, told in (
-        (b"thumbs", "not b'thumbs', which has 6"),
-        (b"", "not b'', which has 0"),
-        (b"R" * 17, "which has 17"),
-        ("R" * 16, "not 'RRRRRRRRRRRRRRRR'"),
-        (None, "not None"),
+        (b"thumbs", "got b'thumbs' (6 bytes)"),
+        (b"", "got b'' (0 bytes)"),
+        (b"R" * 17, "(17 bytes)"),
+        ("R" * 16, "got 'RRRRRRRRRRRRRRRR'"),
+        (None, "got None"),
     ):
-        with pytest.raises(LocalError, match="wanted: 16 bytes as ") as raised:
+        with pytest.raises(LocalError, match=" must be exactly 16 bytes, ") as raised:
             give(given)
         assert told in str(raised.value)
 
@@ -72,5 +72,5 @@ def test_a_refused_realm_leaves_the_one_that_was() -> None:
 
 @pytest.mark.parametrize(("me", "coordinator"), [(1, 1), (1, 1 << 16), (1, -1), (1 << 16, 1)])
 def test_a_member_and_its_coordinator_have_different_numbers_of_16_bits(me: int, coordinator: int) -> None:
-    with pytest.raises(LocalError, match="wanted"):
+    with pytest.raises(LocalError, match="must be distinct ids"):
         Member(me, coordinator, incarnation=0, retry_s=1)

@@ -58,9 +58,9 @@ def test_what_it_started_and_made_goes_with_it(number: int, tmp_path: Path) -> N
         "    grandchild = f'import subprocess, sys; subprocess.run([sys.executable, \"-c\", {sleep!r}])'\n"
         "    for words in (sleep, grandchild):\n"
         "        child = subprocess.Popen([sys.executable, '-c', words], start_new_session=True)\n"
-        "    while not interrupts._below(child.pid): time.sleep(0.01)\n"
+        "    while not interrupts._descendants(child.pid): time.sleep(0.01)\n"
         "    os.kill(child.pid, signal.SIGSTOP)\n"
-        "    print(*interrupts._below(os.getpid()), flush=True)\n"
+        "    print(*interrupts._descendants(os.getpid()), flush=True)\n"
         "    tell()\n",
         number,
     )

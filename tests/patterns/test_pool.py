@@ -468,7 +468,7 @@ def test_the_table_of_workers_is_no_sign_of_life() -> None:
 def test_a_request_that_has_not_ended_cannot_be_submitted_again() -> None:
     pooled = pool_of("a")
     pooled.submit("r", DEADLINE, 0)
-    with pytest.raises(LocalError, match="submitted before"):
+    with pytest.raises(LocalError, match="already submitted"):
         pooled.submit("r", DEADLINE, 0)
     pooled.ended("r", 0)
     assert pooled.submit("r", DEADLINE, 0) == [Send("r", "a")]
@@ -478,12 +478,12 @@ def test_a_request_that_has_not_ended_cannot_be_submitted_again() -> None:
 def test_figures_that_contradict_each_other_are_the_callers_fault(
     figures: tuple[int, float, float, int],
 ) -> None:
-    with pytest.raises(LocalError, match="wanted"):
+    with pytest.raises(LocalError, match="must satisfy"):
         Pool(*figures)
 
 
 def test_a_worker_without_room_is_the_callers_fault() -> None:
-    with pytest.raises(LocalError, match="room for 0"):
+    with pytest.raises(LocalError, match=r"capacity .* at least 1, got 0"):
         pool_of("a", room=0)
 
 

@@ -41,7 +41,7 @@ def test_a_demo_runs_from_the_wheel_in_an_empty_environment(tmp_path: Path) -> N
         [python, "-m", "patterns", "demo", "pool"], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
-    assert "24 of 24 callers have a whole answer" in done.stdout
+    assert "24 of 24 callers have a complete response" in done.stdout
     done = subprocess.run(
         [python, "-m", "patterns", "diagrams", "--write"],
         cwd=tmp_path,
@@ -49,4 +49,4 @@ def test_a_demo_runs_from_the_wheel_in_an_empty_environment(tmp_path: Path) -> N
         text=True,
         check=False,
     )
-    assert done.returncode == 1 and "--write works in a checkout" in done.stderr
+    assert done.returncode == 1 and "--write requires a source checkout" in done.stderr

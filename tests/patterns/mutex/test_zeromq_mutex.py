@@ -262,7 +262,7 @@ def test_the_benchmark_prints_the_count_beside_the_theory(
     monkeypatch.setattr(bench, "ENTRIES", 200)
     assert main(["bench", "--virtual", "--sizes", "3"]) == 0
     out = capsys.readouterr().out
-    assert "200 entries a run" in out
+    assert "200 entries (lock acquisitions) per run" in out
     assert "3.00 (3)" in out
     assert "4.00 (4)" in out
 
@@ -271,9 +271,9 @@ def test_the_benchmark_prints_the_count_beside_the_theory(
     ("arguments", "words"),
     [
         ((), "required: COMMAND"),
-        (("bench", "--sizes", "two"), "no list of numbers"),
+        (("bench", "--sizes", "two"), "expected a list of numbers"),
         (("bench", "--sizes", "1"), "2 to 256 members"),
-        (("bench", "--seconds", "soon"), "no number of seconds"),
+        (("bench", "--seconds", "soon"), "expected a number of seconds"),
         (("bench", "--seconds", "0"), "0.1 to 60 seconds"),
     ],
 )

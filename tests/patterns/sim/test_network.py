@@ -356,13 +356,13 @@ def test_our_own_mistakes_are_told_apart() -> None:
     pair = Pair()
     with pytest.raises(LocalError, match="in use by far"):
         pair.bind()
-    with pytest.raises(LocalError, match="connection already"):
+    with pytest.raises(LocalError, match="already connected"):
         pair.client.connect("far:2")
-    with pytest.raises(LocalError, match="no socket"):
+    with pytest.raises(LocalError, match="invalid socket type"):
         Socket(pair.near, "REQ")
-    with pytest.raises(LocalError, match="is up already"):
+    with pytest.raises(LocalError, match="is already running"):
         pair.near.start()
-    with pytest.raises(LocalError, match="a host 'near' already"):
+    with pytest.raises(LocalError, match="host 'near' already exists"):
         pair.network.host("near")
     pair.client.close()
     with pytest.raises(LocalError, match="closed"):
@@ -371,7 +371,7 @@ def test_our_own_mistakes_are_told_apart() -> None:
     with pytest.raises(LocalError, match="not up"):
         Socket(pair.near, DEALER)
     wrong = Pair(PUSH, ROUTER)
-    with pytest.raises(LocalError, match="PUSH connects to the ROUTER"):
+    with pytest.raises(LocalError, match="PUSH cannot connect to the ROUTER"):
         wrong.run()
 
 
