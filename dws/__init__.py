@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from dws.nodes.client import Client as Client
     from dws.nodes.client import connect as connect
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _EXPORTS = {
     "AsyncClient": "dws.nodes.async_client",

@@ -475,6 +475,7 @@ class ServerStatus(_Message):
     unanswered: Count = 0  # consecutive health probes without a reply
     disk_full: bool = False
     place: WholePlace = ""
+    dws_version: Text = ""  # empty if unknown, or before 0.2.0
 
 
 class RefusedServer(_Message):
@@ -569,6 +570,7 @@ class BalancerStatus(_Message):
     state: Text
     behind: Count = 0  # log entries that this balancer has not applied yet
     heard_age_s: float = 0.0
+    dws_version: Text = ""  # empty if unknown, or before 0.2.0
 
 
 class AppStatus(_Message):
@@ -590,6 +592,7 @@ class AppStatus(_Message):
     cpu_share: float
     last_beat_age_s: float
     text: Text = ""
+    dws_version: Text = ""  # empty if unknown, or before 0.2.0
 
 
 class ClusterStatus(_Message, tag="cluster"):
@@ -618,6 +621,7 @@ class ClusterStatus(_Message, tag="cluster"):
     pairs: Annotated[list[SilentPair], Meta(max_length=PAIRS_MAX)] = []
     separation: SeparationStatus = msgspec.field(default_factory=SeparationStatus)
     hot: Annotated[list[HotPage], Meta(max_length=HOT_MAX)] = []
+    dws_version: Text = ""  # of the balancer that replies; empty before 0.2.0
 
 
 class Drain(_Message, tag="drain"):
@@ -722,6 +726,7 @@ class Hello(_Message, tag="hello"):
     bytes_free: Count
     level: Count = 0
     place: Place = ""
+    dws_version: Text = ""
 
 
 class Welcome(_Message, tag="welcome"):
@@ -1127,6 +1132,7 @@ class AppHello(_Message, tag="app-hello"):
     since: Time
     draining: bool = False
     ending: bool = False
+    dws_version: Text = ""
 
 
 class AppWelcome(_Message, tag="app-welcome"):

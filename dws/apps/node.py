@@ -26,7 +26,7 @@ import msgspec
 import zmq
 from msgspec import Struct
 
-from dws import messages
+from dws import __version__, messages
 from dws.apps.exchange import AppExchange
 from dws.apps.running import Executor
 from dws.errors import BadRequest
@@ -189,6 +189,7 @@ class AppNode:
             self.endpoint,
             _PIPELINE_FACTOR * settings.room,
             settings.since,
+            dws_version=__version__,
         )
         self._last_notice = ""
         self._proxies: dict[bytes, _Proxy] = {}

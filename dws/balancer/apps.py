@@ -204,7 +204,7 @@ class AppRegistry:
         return AppStatus(
             hello.name, hello.app, hello.prefix, hello.endpoint, state, is_leaving, hello.room,
             beat.busy, beat.served, beat.failed, beat.bytes_sent, beat.response_s, beat.response,
-            beat.cpu_share, max(0.0, now - self._heard_at(peer)), process.text,
+            beat.cpu_share, max(0.0, now - self._heard_at(peer)), process.text, hello.dws_version,
         )  # fmt: skip
 
 

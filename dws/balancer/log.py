@@ -61,6 +61,7 @@ class FollowerStatus(Struct, array_like=True, frozen=True):
     endpoint: str
     number: int  # the last log entry that it has applied
     hears: int = 0  # the number of web servers whose heartbeats it receives
+    dws_version: str = ""
 
 
 decode_log_identity = msgspec.msgpack.Decoder(LogIdentity).decode

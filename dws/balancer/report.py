@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
+from dws import __version__
 from dws.balancer.batches import Batches
 from dws.balancer.catalog import Catalog
 from dws.balancer.decisions import Decisions
@@ -139,6 +140,7 @@ class StatusReporter:
             parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
             self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
             parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
+            __version__,
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:
@@ -204,4 +206,5 @@ class StatusReporter:
             unanswered=parts.health.unanswered_probes(server.number),
             disk_full=server.disk_full,
             place=server.place,
+            dws_version=server.dws_version,
         )

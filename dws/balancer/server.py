@@ -61,6 +61,7 @@ class Server(Struct, eq=False):
     jobs_endpoint: str = ""
     http_endpoint: str = ""
     level: int = 0
+    dws_version: str = ""
     place: str = ""
     """The server's full failure-domain path. Empty until the catalog or a Hello provides it."""
     joined_at: float = 0.0
@@ -107,6 +108,7 @@ class Server(Struct, eq=False):
         self.jobs_endpoint = hello.jobs_endpoint
         self.http_endpoint = hello.http_endpoint
         self.level = hello.level
+        self.dws_version = hello.dws_version
         self.place = full_place(hello.place, hello.pages_endpoint)
         self.joined_at = now
         self.liveness = ALIVE

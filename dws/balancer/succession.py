@@ -21,6 +21,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws import __version__
 from dws.balancer.appending import Appended, LogWriter
 from dws.balancer.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.followers import AWAY_S, Followers
@@ -382,7 +383,7 @@ class LeaderElection:
 
     def status(self, now: float) -> list[BalancerStatus]:
         """Return the status of all balancers, as the leader sees them."""
-        own = BalancerStatus(self._me.name, self._me.endpoint, self.state)
+        own = BalancerStatus(self._me.name, self._me.endpoint, self.state, dws_version=__version__)
         return [own, *self._followers.status(self._position.number, now)][:BALANCERS_MAX]
 
     def forget(self, name: str, now: float) -> Maintained | Error | None:
@@ -626,7 +627,7 @@ class LeaderElection:
 
     def _own_status(self) -> FollowerStatus:
         me = self._me
-        return FollowerStatus(me.id, me.name, me.endpoint, self._position.number, self.hears)
+        return FollowerStatus(me.id, me.name, me.endpoint, self._position.number, self.hears, __version__)
 
     def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
         self._in_flight += 1

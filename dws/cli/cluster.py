@@ -19,6 +19,7 @@ from dws.http.urls import candidates
 from dws.messages import (
     AWAY,
     DEAD,
+    AppStatus,
     BalancerStatus,
     Because,
     Choice,
@@ -101,6 +102,7 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
             f"work      policy {status.policy}, {status.lookups:,} lookups,"
             f" {status.open_batches:,} uploads open, {status.garbage:,} records to drop",
             f"servers   {summary}",
+            *(f"version   {line}" for line in _versions_text(status)),
             *([f"balancers {balancers}"] if (balancers := _balancers_text(status)) else []),
             *([f"relay     {relay_text(status.balancers, relay)}"] if relay else []),
             *([f"log       {status.log}"] if status.log else []),
@@ -117,6 +119,18 @@ def status_text(status: ClusterStatus, relay: str = "") -> str:
             *(f"note      {output.printable(app.name)}: {note}" for app in apps if (note := _app_note(app))),
         )
     )
+
+
+def _versions_text(status: ClusterStatus) -> Iterator[str]:
+    """Yield a line for each dws version in use, with its nodes. Gateways do not register, so are missing."""
+    balancers = status.balancers or [BalancerStatus("balancer", "", "", dws_version=status.dws_version)]
+    nodes: list[BalancerStatus | ServerStatus | AppStatus]
+    nodes = [*balancers, *sorted(status.servers, key=_by_name), *status.apps]
+    names: dict[str, dict[str, None]] = {}
+    for node in nodes:
+        names.setdefault(node.dws_version or "unknown or 0.1.0", {})[node.name] = None
+    for version, some in names.items():
+        yield output.printable(f"{version}: {', '.join(some)}")
 
 
 def _balancers_text(status: ClusterStatus) -> str:

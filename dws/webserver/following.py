@@ -12,6 +12,7 @@ from typing import Any, Final, assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws import __version__
 from dws.effects import Effects, Log, Purpose
 from dws.errors import BehindCatalog, TryAgain, WrongCluster
 from dws.limits import LEVEL
@@ -122,7 +123,7 @@ class Following:
             identity.server, self._name, identity.incarnation, self._endpoints.pages, self._endpoints.jobs,
             self._endpoints.http, identity.cluster, identity.start_epoch, identity.start_nonce,
             identity.decision, self._store.number, pages, bytes_stored, bytes_free, LEVEL,
-            self._endpoints.place,
+            self._endpoints.place, __version__,
         )  # fmt: skip
         return Report(hello, Greeting(self.epoch, identity.start_nonce), REPORT_TIMEOUT_S, index)
 

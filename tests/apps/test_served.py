@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from dws import __version__
 from dws.names import format_version
 from tests.apps.served import ServedApp
 from tests.apps.tried import PART
@@ -66,6 +67,7 @@ def test_an_app_is_a_part_of_the_site(cluster: RealCluster, tmp_path: Path) -> N
         _, told = ask(cluster.gateway, "/shop/hidden.html?a=1", "DELETE")
         assert told.split()[1:] == [b"DELETE", b"/shop", b"/hidden.html"]
         status = cluster.status()
+        assert {each.dws_version for each in status.apps} == {__version__}
         with cluster.client() as client:
             [hidden, index] = client.stat(["/shop/hidden.html", "/index.html"])
         for stat, expected in ((index, 200), (hidden, 404)):

@@ -120,3 +120,17 @@ def test_status_tells_of_apps() -> None:
     assert "note      shop-1: draining: 1 request left" in status_text(told)
     told.apps = [app("drained", draining=True)]
     assert "note      shop-1: drained: safe to stop" in status_text(told)
+
+
+def test_status_groups_the_nodes_by_version() -> None:
+    from dws.cli.cluster import status_text
+
+    status = FakeClient().status()
+    status.dws_version = "0.3.0"
+    assert "version   0.3.0: balancer\nversion   unknown or 0.1.0: web-1" in status_text(status)
+    status.servers[0].dws_version = "0.2.0"
+    status.balancers = [
+        BalancerStatus("b-1", "tcp://b-1:5600", "leading", dws_version="0.3.0"),
+        BalancerStatus("b-2", "tcp://b-2:5600", "following", dws_version="0.2.0"),
+    ]
+    assert "version   0.3.0: b-1\nversion   0.2.0: b-2, web-1" in status_text(status)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dws import __version__
 from dws.errors import ConfigError, TryAgain
 from dws.messages import Ping
 from dws.nodes.cluster_options import ClusterOptions
@@ -38,6 +39,9 @@ def test_one_balancer_then_three_then_one_then_three(tmp_path: Path) -> None:
         endpoints = json.loads((tmp_path / "cluster.json").read_text())["balancers"]
         assert endpoints == [cluster.node(name).endpoint for name in names[3:]] == cluster.endpoint.split(",")
         assert client.get("/one") == b"1"
+        status = client.status()
+        nodes = status, *status.balancers, *status.servers
+        assert [each.dws_version for each in nodes] == [__version__] * 6
         for page in (b"2", b"3"):
             leads = next(each.name for each in client.status().balancers if each.state == "leading")
             cluster.kill(leads)
