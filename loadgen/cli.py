@@ -97,7 +97,7 @@ class _Commands(click.Group):
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="dws-loadgen")
 def cli() -> None:
-    """Make load on a dws cluster and say what came of it."""
+    """Load-test a dws cluster or any HTTP server, and report the results."""
 
 
 @cli.command()
@@ -108,97 +108,111 @@ def cli() -> None:
     envvar="DWS_BALANCER",
     default=DEFAULT_BALANCER,
     show_default=True,
-    help="The cluster's balancer; of several, all, with commas. DWS_BALANCER is taken too.",
+    help="The balancer's endpoint. For several balancers, list all of them, separated by commas. Can also "
+    "be set with DWS_BALANCER.",
 )
 @click.option(
     "--key",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A file with a key, as `dws keys show ROLE` prints it; DWS_KEY, the key itself, is taken too.",
+    help="File that contains a key, as printed by `dws keys show ROLE`. Alternatively, set DWS_KEY to the "
+    "key itself.",
 )
 @click.option(
     "--keys",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="On a host of the cluster: its nodes' file; DWS_KEYS is taken too.",
+    help="The nodes' key file, for running on one of the cluster's hosts. Can also be set with DWS_KEYS.",
 )
 @click.option(
     "--http",
     metavar="URL",
     default="",
-    help="Load any HTTP server: ask for this URL as it stands. At a cluster's gateway: ask there for its "
-    "pages, which --balancer lists; --names, --choice and uploads are of pages, too, wherever they go.",
+    help="Send HTTP requests to this URL, exactly as given. If it is a dws gateway, request the cluster's "
+    "pages (listed by --balancer) through it instead. --names, --choice and uploads always request "
+    "pages, whatever server the URL points to.",
 )
 @click.option(
     "--requests",
     "listed",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="With a URL: ask for these in turn, one a line: `GET /path?query`, a path alone, or with a body: "
-    '`POST /items {"id": 2}`.',
+    help="With a URL: file of requests to send in rotation, one per line: `GET /path?query`, just a path, "
+    'or a request with a body such as `POST /items {"id": 2}`.',
 )
 @click.option(
     "--scenario",
     metavar="FILE[:NAME]",
     default="",
-    help="Load whatever a Scenario of your own asks: a Python file with one, or with the one of this name.",
+    help="Run a custom scenario: a Python file that defines a Scenario class. Add :NAME if the file "
+    "defines several.",
 )
-@click.option("--endpoint", default="", help="With --scenario: what it finds as work.endpoint.")
+@click.option("--endpoint", default="", help="With --scenario: passed to the scenario as work.endpoint.")
 @click.option(
     "--option",
     "options",
     multiple=True,
     metavar="NAME=VALUE",
-    help="With --scenario: what it finds in work.options.",
+    help="With --scenario: passed to the scenario in work.options.",
 )
-@click.option("-X", "--method", help="With a URL.  [default: GET; with --body: POST]")
-@click.option("-H", "--header", "headers", multiple=True, metavar="'NAME: VALUE'", help="With a URL.")
-@click.option("--body", metavar="TEXT|@FILE", help="With a URL: what a request sends.")
+@click.option("-X", "--method", help="With a URL: the HTTP method.  [default: GET; with --body: POST]")
+@click.option(
+    "-H",
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="'NAME: VALUE'",
+    help="With a URL: add a request header.",
+)
+@click.option("--body", metavar="TEXT|@FILE", help="With a URL: the request body.")
 @click.option(
     "--data",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="With a URL: CSV or JSON lines, whose rows in turn fill {name} in paths, header fields and bodies.",
+    help="With a URL: a CSV or JSON Lines file. Each request takes the next row to fill {name} "
+    "placeholders in its path, headers and body.",
 )
 @click.option(
     "--expect",
     multiple=True,
     metavar="CHECK",
-    help="With a URL: any other answer is a failure: 'status=200', 'status=2xx,404', 'body~OK', "
-    "'body!~error'. May be given several times.  [default: a status below 400]",
+    help="With a URL: count a response as failed unless it passes this check: 'status=200', "
+    "'status=2xx,404', 'body~OK', 'body!~error'. Can be repeated.  [default: a status below 400]",
 )
-@click.option("-k", "--insecure", is_flag=True, help="With HTTPS: take any certificate.")
+@click.option("-k", "--insecure", is_flag=True, help="With HTTPS: do not verify the server's certificate.")
 @click.option(
     "--cacert",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="With HTTPS: trust the certificates of this PEM file, instead of the system's.",
+    help="With HTTPS: trust the CA certificates in this PEM file instead of the system's.",
 )
 @click.option(
     "--stages",
     metavar="TIME:USERS,…",
-    help="30s:10,1m:50,30s:0 goes evenly from no users to 10, to 50, and back. Users are the threads or "
-    "connections of all clients together.",
+    help="Vary the number of users over time: 30s:10,1m:50,30s:0 ramps from 0 to 10 users in 30 s, to 50 "
+    "in the next minute, then back to 0. A user is one thread or connection, counted over all "
+    "clients.",
 )
 @click.option(
     "--think",
     metavar="TIME[..TIME]",
-    help="Each user waits between an answer and its next request: 2s, or 1s..3s at random.",
+    help="Think time: how long each user waits between a response and its next request. 2s is a fixed "
+    "time, 1s..3s a random one.",
 )
 @click.option(
     "--request",
     type=click.Choice(["download", "upload", "mixed"]),
     default=_DEFAULTS.request,
     show_default=True,
-    help=f"Of mixed ones, one in {MIXED_UPLOAD_EVERY} is an upload.",
+    help=f"Type of request. With mixed, one request in {MIXED_UPLOAD_EVERY} is an upload.",
 )
 @click.option(
     "--count",
     type=Count(),
-    help="Requests a client, shared by its threads.  "
-    f"[default: {_DEFAULTS.count}; with --duration: no bound]",
+    help=f"Number of requests per client, shared among its threads.  [default: {_DEFAULTS.count}; with "
+    "--duration: unlimited]",
 )
 @click.option(
     "--duration",
     "duration_s",
     type=Seconds(),
     metavar="SECONDS",
-    help="Start no request after so long: 30, 30s or 2m.",
+    help="Stop sending requests after this time: 30, 30s or 2m.",
 )
 @click.option(
     "--warmup",
@@ -207,13 +221,14 @@ def cli() -> None:
     default=_DEFAULTS.warmup_s,
     show_default=True,
     metavar="SECONDS",
-    help="The same load for so long before; nothing of it is counted.",
+    help="Run the same load for this long before measuring starts.",
 )
 @click.option(
     "--start-at",
     metavar="TIME",
-    help="Begin to count at 12:00:05, 2030-01-31T12:00:05 or, in 30 seconds, +30, after the warm-up: "
-    "for several hosts together. Give each another --seed, and `merge` their reports.",
+    help="Start measuring at this time, after the warm-up: 12:00:05, 2030-01-31T12:00:05, or +30 for 30 "
+    "seconds from now. Use it to run one load test from several hosts: give each host a different "
+    "--seed, then `merge` their reports.",
 )
 @click.option(
     "--threads",
@@ -222,59 +237,64 @@ def cli() -> None:
     type=int,
     default=_DEFAULTS.threads,
     show_default=True,
-    help="Threads a client, each with connections of its own; of any HTTP server, connections a client.",
+    help="Threads per client, each with its own connections. When testing a plain HTTP server: "
+    "connections per client.",
 )
 @click.option(
     "--one-client",
     is_flag=True,
-    help="The threads of a process share one dws client, which sends together what they ask at one time. "
-    "Not with --http, --scenario.",
+    help="Share one dws client among all threads of a process, so that concurrent requests are batched. "
+    "Cannot be used with --http or --scenario.",
 )
 @click.option(
     "--files",
     type=int,
     default=_DEFAULTS.files,
     show_default=True,
-    help="Pages a request. An upload of several is one batch.",
+    help="Pages per request. The pages of one upload form one batch.",
 )
-@click.option("--clients", type=int, default=_DEFAULTS.clients, show_default=True, help="Client processes.")
+@click.option(
+    "--clients", type=int, default=_DEFAULTS.clients, show_default=True, help="Number of client processes."
+)
 @click.option(
     "--rate",
     type=Number(),
-    help="Open load: so many requests a second, all clients together, whether or "
-    "not answers come. Without it each thread sends its next request when it has the answer.",
+    help="Open-loop load: send this many requests per second in total, whether or not responses arrive. "
+    "Without it the load is closed-loop: each thread waits for a response before it sends its next "
+    "request.",
 )
 @click.option(
     "--choice",
     default=_DEFAULTS.choice,
     show_default=True,
     metavar="uniform|zipf:S|list:FILE|trace:FILE",
-    help="How downloads choose their pages. zipf:1 wants the n-th page 1/n as often as the first; list takes "
-    "a file's lines in turn, --files a request, and trace the downloads of a recorded trace.",
+    help="How downloads choose pages. uniform: at random. zipf:1: the n-th page is requested 1/n as often "
+    "as the first. list: the names in a file, in order, --files per request. trace: the downloads in "
+    "a recorded trace.",
 )
 @click.option(
     "--seed",
     type=int,
     default=_DEFAULTS.seed,
     show_default=True,
-    help="The same seed gives the same arrivals and choices.",
+    help="Random seed. The same seed gives the same arrival times and page choices.",
 )
 @click.option(
     "--names",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A file of page names, one a line: downloads choose from these, zipf in this order.",
+    help="File of page names to download, one per line. For zipf, list the most popular first.",
 )
 @click.option(
     "--from",
     "directory",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Uploads send the files of this directory, threads taking different ones.",
+    help="Upload the files in this directory. Each thread takes different files.",
 )
 @click.option(
     "--size",
     default="4KiB",
     show_default=True,
-    help="Uploads without --from send made-up pages of this size.",
+    help="Size of the generated pages that are uploaded when --from is not given.",
 )
 @click.option(
     "--timeout",
@@ -282,7 +302,7 @@ def cli() -> None:
     type=SecondsUpTo(0, 3600, min_open=True),
     default=10.0,
     show_default=True,
-    help="Seconds after which a request without an answer has failed.",
+    help="Count a request as failed if it has no response after this many seconds.",
 )
 @click.option(
     "--max-stale",
@@ -291,7 +311,8 @@ def cli() -> None:
     default=_DEFAULTS.max_stale_s,
     show_default=True,
     metavar="SECONDS",
-    help="Pages may be so old: clients need not ask each time where they are. Not with --http, --scenario.",
+    help="Accept pages that are up to this many seconds out of date, so that clients can cache page "
+    "locations. Cannot be used with --http or --scenario.",
 )
 @click.option(
     "--place",
@@ -299,8 +320,8 @@ def cli() -> None:
     default="",
     envvar="DWS_PLACE",
     metavar="PLACE",
-    help="Where a cluster's clients are: they read the near copy. With --http the gateway's place counts."
-    "  [env DWS_PLACE]",
+    help="Location (place) of the dws clients; they read from the nearest copy. With --http, the "
+    "gateway's place is used instead.  [env DWS_PLACE]",
 )
 @click.option(
     "--idle",
@@ -309,38 +330,40 @@ def cli() -> None:
     default=1.0,
     show_default=True,
     metavar="SECONDS",
-    help="Look at the nodes at rest for so long before; 0: at no node at all.",
+    help="Measure the nodes' idle resource usage for this long before the load starts. 0 turns off node "
+    "monitoring completely.",
 )
 @click.option(
     "--fail-if",
     "fail_if",
     multiple=True,
     metavar="THRESHOLD",
-    help="End with 99 if it is so: 'p99>50ms', 'failed>1%', 'upload.p50>=5ms', 'pages/s<1000'. "
-    f"May be given several times. Figures: {', '.join(FIGURES)}.",
+    help="Exit with status 99 if this condition is true: 'p99>50ms', 'failed>1%', 'upload.p50>=5ms', "
+    f"'pages/s<1000'. Can be repeated. Metrics: {', '.join(FIGURES)}.",
 )
 @click.option(
     "--baseline",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="A JSON report of another run: say by how much this one is faster.",
+    help="JSON report of an earlier run. The new report shows the speed-up relative to that run.",
 )
 @click.option(
     "--json",
     "json_path",
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the report here as JSON; `-`: to standard output, the text then to standard error.",
+    help="Write the report to this file as JSON. With `-`, JSON goes to standard output and the text "
+    "report to standard error.",
 )
 @click.option(
     "--html",
     "html_path",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write the report here as one HTML file, with charts.",
+    help="Write the report to this file as self-contained HTML with charts.",
 )
 @click.option(
     "--record-trace",
     "record",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write here what was asked for, request by request: for --choice trace, and for other programs.",
+    help="Record every request in this trace file, for use with --choice trace:FILE or by other programs.",
 )
 def run(
     balancer: str, http: str, directory: Path | None, names: Path | None, size: str, timeout_s: float,
@@ -351,22 +374,22 @@ def run(
     expect: tuple[str, ...], insecure: bool, cacert: Path | None, stages: str | None, think: str | None,
     **flags: Any,
 ) -> int:  # fmt: skip
-    """Make load on a running cluster, or on any HTTP server: client processes that send requests.
+    """Run a load test against a running cluster or any HTTP server.
 
-    Every page's digest is checked; a wrong one is a failed request. Uploads go
-    below /load/ and a fresh name, so that each run stores pages that are new.
-    Ctrl-C ends a run early, with what was measured until then.
+    The digest of every downloaded page is verified, and a mismatch counts as
+    a failed request. Uploads go to a new directory under /load/, so each run
+    stores new pages. Ctrl-C stops the run early and reports the results so far.
 
     \b
-    Pages at random, 10 a request:      run --count 5000
-    The rate of durable small puts:     run --request upload --files 100 --size 4KiB --count 50 --threads 4
-    Response times at a given load:     run --rate 500 --files 1 --threads 16 --duration 30
-    Many callers in one program:        run --one-client --clients 1 --threads 16 --files 1
-    Through the gateway, by HTTP:       run --http http://127.0.0.1:8080 --duration 10 --html report.html
+    Random pages, 10 per request:       run --count 5000
+    Throughput of small durable puts:   run --request upload --files 100 --size 4KiB --count 50 --threads 4
+    Response times at a fixed rate:     run --rate 500 --files 1 --threads 16 --duration 30
+    Many threads sharing one client:    run --one-client --clients 1 --threads 16 --files 1
+    Over HTTP, through the gateway:     run --http http://127.0.0.1:8080 --duration 10 --html report.html
     Any HTTP server:                    run 'http://127.0.0.1:8000/search?q=a' --duration 30s --rate 1k
-    Users who come and go:              run http://127.0.0.1:8000/ --stages 30s:10,1m:50,30s:0 --think 1s..3s
-    Whatever you can ask in Python:     run --scenario my.py --duration 30s
-    For CI:                             run --fail-if 'p99>50ms' --fail-if 'failed>0'
+    Ramp users up and down:             run http://127.0.0.1:8000/ --stages 30s:10,1m:50,30s:0 --think 1s..3s
+    A custom scenario in Python:        run --scenario my.py --duration 30s
+    Thresholds for CI:                  run --fail-if 'p99>50ms' --fail-if 'failed>0'
     """
     from loadgen import runner
     from loadgen.cli_http import is_any_server, url_and_access
@@ -375,7 +398,7 @@ def run(
     from loadgen.live import LiveTable
 
     if url and http:
-        raise PlanError("a URL and --http URL: only one is possible")
+        raise PlanError("give either a URL argument or --http URL, not both")
     url, access = url_and_access(url or http, cacert, insecure=insecure)
     if stages is not None:
         flags |= _staged(stages, flags["clients"])
@@ -385,7 +408,7 @@ def run(
     if (plan.max_stale_s or plan.one_client) and (url or scenario):
         own = "--max-stale" if plan.max_stale_s else "--one-client"
         other = "--http" if url else "--scenario"
-        raise PlanError(f"{own} is for a cluster's own clients, and {other} for others")
+        raise PlanError(f"{own} applies only to dws clients and cannot be used with {other}")
     begin = when(start_at, datetime.now().astimezone()) if start_at else None
     thresholds = [parse(text) for text in fail_if]
     base = read_report(baseline) if baseline else None
@@ -394,7 +417,10 @@ def run(
     try:
         if scenario:
             if data or expect:
-                raise PlanError("--data and --expect are for a URL: a scenario makes and checks its requests")
+                raise PlanError(
+                    "--data and --expect cannot be used with --scenario: a scenario builds and checks "
+                    "its own requests"
+                )
             given = _options(scenario, url, options)
             with LiveTable(plan) as on_progress:
                 report = runner.run_scenario(
@@ -422,7 +448,7 @@ def run(
             site = runner.survey(balancer, plan, read_names(names) if names else None, timeout_s, url, access)
             if site.too_large:
                 pages, are = ("page", "is") if site.too_large == 1 else ("pages", "are")
-                click.echo(f"{site.too_large:,} {pages} over 64 MiB {are} left out.", err=True)
+                click.echo(f"{site.too_large:,} {pages} over 64 MiB {are} skipped.", err=True)
             with LiveTable(plan) as on_progress:
                 report = runner.run(
                     plan,
@@ -441,7 +467,7 @@ def run(
     except RunError as error:
         return _failed(str(error), 4 if error.unreachable else 1)
     except OSError as error:
-        return _failed(f"the load could not be made: {error}", 1)
+        return _failed(f"cannot run the load test: {error}", 1)
     report.command = _repeating(balancer if report.target == "cluster" else None)
     judge(report, thresholds, (baseline.name, base) if baseline and base else None)
     return _tell(report, json_path, html_path)
@@ -456,11 +482,11 @@ def _staged(text: str, clients: int) -> dict[str, Any]:
         ("threads", "--threads or --connections"),
     ):
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise PlanError(f"--stages says how many ask, and for how long: leave out {flag}")
+            raise PlanError(f"--stages sets the number of users and the duration; remove {flag}")
     stages = parse_stages(text)
     users = max(stage.users for stage in stages)
     if not users:
-        raise PlanError(f"--stages {text!r} has no users at any time")
+        raise PlanError(f"--stages {text!r} must have at least one stage with more than 0 users")
     if context.get_parameter_source("clients") is ParameterSource.DEFAULT:
         clients = max(min(clients, users), ceil(users / THREADS_MAX))
     return {
@@ -476,15 +502,15 @@ def _options(scenario: str, url: str, options: Sequence[str]) -> dict[str, str]:
     path = scenario if scenario.endswith(".py") else scenario.rpartition(":")[0]
     if not path:
         raise PlanError(
-            f"--scenario {scenario!r} is not of the form my.py, my.py:Name or package.module:Name"
+            f"--scenario must look like my.py, my.py:Name or package.module:Name, got {scenario!r}"
         )
     if path.endswith(".py") and not Path(path).is_file():
-        raise PlanError(f"there is no file {path!r}")
+        raise PlanError(f"scenario file not found: {path!r}")
     if url:
-        raise PlanError("--scenario says itself what is asked: give it an --endpoint, not --http")
+        raise PlanError("--scenario cannot be used with a URL or --http; pass the target with --endpoint")
     for one in options:
         if "=" not in one:
-            raise PlanError(f"--option {one!r} is not of the form NAME=VALUE")
+            raise PlanError(f"--option must look like NAME=VALUE, got {one!r}")
     return {name: value for name, _, value in (one.partition("=") for one in options)}
 
 
@@ -519,11 +545,15 @@ def judge(report: Report, thresholds: Sequence[Threshold], base: tuple[str, Repo
     type=click.Path(dir_okay=False, path_type=Path),
     show_default=True,
     default=Path("dws-demo-report.html"),
-    help="Where the report goes as an HTML file.",
+    help="Write the HTML report to this file.",
 )
-@click.option("--keys", is_flag=True, help="On a cluster with keys.")
+@click.option("--keys", is_flag=True, help="Run the cluster with keys (authentication and encryption).")
 def demo(html_path: Path, keys: bool) -> int:
-    """A whole cluster for half a minute: start it, store a site twice, load it, print the analysis."""
+    """Run a 30-second demo on a temporary cluster.
+
+    Starts a cluster, stores a site with two copies of each page, runs a load
+    test and prints the analysis.
+    """
     from loadgen.demo import Options
     from loadgen.demo import main as tell
 
@@ -536,7 +566,7 @@ def _tell(report: Report, json_path: Path | None, html_path: Path | None) -> int
     to_stdout = str(json_path) == "-"
     click.echo(to_text(report), err=to_stdout)
     if report.prefix:
-        hint = f"Uploads are below {report.prefix}; `dws rm -r {report.prefix}` removes them."
+        hint = f"Uploaded pages are under {report.prefix}; remove them with `dws rm -r {report.prefix}`."
         click.echo(f"\n{hint}", err=to_stdout)
     to_file(report, json_path, html_path)
     return _code(report)

@@ -32,7 +32,7 @@ def url_and_access(typed: str, cacert: Path | None, *, insecure: bool) -> tuple[
     """The URL without its credentials, empty if none was typed, and what it takes to be served there."""
     url, authorization = split_credentials(typed.strip())
     if not url and (typed or cacert or insecure):
-        raise PlanError("credentials, -k and --cacert are for HTTP servers: name one by its URL")
+        raise PlanError("credentials, -k and --cacert apply only to HTTP servers; give the server's URL")
     access = Access(authorization, str(cacert or ""), insecure)
     if cacert:
         access.tls()  # a wrong file is told now, not by each client process
@@ -48,17 +48,19 @@ def is_any_server(context: click.Context, url: str, timeout_s: float, access: Ac
     if file_of(choice):
         pages.append(f"--choice {choice}")
     if requests and not url:
-        raise PlanError(f"{requests[0]} is for HTTP servers: name one by --http URL")
+        raise PlanError(f"{requests[0]} applies only to HTTP servers; give the server's URL with --http URL")
     if "?" in url:
         requests.append("a URL with a query")
     if requests and pages:
-        raise PlanError(f"{requests[0]} is for any HTTP server, {pages[0]} for pages: only one is possible")
+        raise PlanError(
+            f"{requests[0]} (for plain HTTP requests) cannot be combined with {pages[0]} (for dws pages)"
+        )
     if requests or pages or not url:
         return bool(requests)
     may_be_gateway = bool(context.params["http"])
     if may_be_gateway and runner.leads_to_cluster(url, timeout_s, access):
         return False
-    why = f"no dws gateway answers at {url}" if may_be_gateway else f"{url} is asked for as it stands"
+    why = f"no dws gateway responds at {url}" if may_be_gateway else f"{url} is requested exactly as given"
     for flag, is_given in (
         (f"--choice {choice}", choice != "uniform"),
         ("--files", context.params["files"] > 1 and _given(context, {"files": ""})),
@@ -66,8 +68,8 @@ def is_any_server(context: click.Context, url: str, timeout_s: float, access: Ac
     ):
         if is_given:
             raise PlanError(
-                f"{flag} is for pages, and {why}: say which pages by --names FILE, "
-                "or --balancer, which lists them"
+                f"{flag} needs a list of pages, but {why}; list the pages with --names FILE, or get them "
+                "from the cluster with --balancer"
             )
     return True
 

@@ -30,13 +30,13 @@ _HTML = click.option(
     "--html",
     "html_path",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write it here as one HTML file, with charts.",
+    help="Write the result to this file as self-contained HTML with charts.",
 )
 _JSON = click.option(
     "--json",
     "json_path",
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write it here as JSON; `-`: to standard output.",
+    help="Write the result to this file as JSON, or to standard output with `-`.",
 )
 
 
@@ -44,7 +44,7 @@ _JSON = click.option(
 @click.argument("report", type=_FILE)
 @_HTML
 def show(report: Path, html_path: Path | None) -> int:
-    """Print a JSON report as text again; with --html make its HTML file.
+    """Print a JSON report as text, or convert it to HTML.
 
     \b
     show report.json --html report.html
@@ -61,10 +61,11 @@ def show(report: Path, html_path: Path | None) -> int:
 @_JSON
 @_HTML
 def merge_reports(reports: tuple[Path, ...], json_path: Path | None, html_path: Path | None) -> int:
-    """One report of the JSON reports of several hosts that made one load together.
+    """Merge JSON reports from several hosts into one.
 
-    Start them with the same --start-at, and different --seed. Percentiles are of all
-    requests: the histograms are added up.
+    Use it for a load test that ran on several hosts at once, with the same --start-at
+    and a different --seed on each. The histograms are added up, so the percentiles
+    cover all requests.
 
     \b
     On each host:    run --start-at 12:00:00 --duration 30 --seed 1 --json a.json
@@ -83,7 +84,9 @@ def merge_reports(reports: tuple[Path, ...], json_path: Path | None, html_path: 
 @click.argument("second", type=_FILE)
 @_HTML
 def compare_reports(first: Path, second: Path, html_path: Path | None) -> int:
-    """Two JSON reports side by side: what changed, by how much, and whether they can be compared.
+    """Compare two JSON reports side by side.
+
+    Shows how much each metric changed, and warns if the runs are not comparable.
 
     \b
     compare before.json after.json --html change.html
@@ -117,7 +120,7 @@ def read_report(path: Path) -> Report:
     except OSError as error:
         raise ReportError(f"{path}: {error.strerror}") from None
     if len(text) > REPORT_MAX_BYTES:
-        raise ReportError(f"{path}: over {REPORT_MAX_BYTES:,} bytes, no report is as large")
+        raise ReportError(f"{path}: too large to be a report (limit: {REPORT_MAX_BYTES:,} bytes)")
     try:
         return from_json(text)
     except ReportError as error:
@@ -130,9 +133,9 @@ def writable(path: Path | None) -> None:
         return
     directory = path.absolute().parent
     if not directory.is_dir():
-        raise ReportError(f"{path}: its directory does not exist")
+        raise ReportError(f"cannot write {path}: its directory does not exist")
     if not os.access(path if path.exists() else directory, os.W_OK):
-        raise ReportError(f"{path}: may not be written")
+        raise ReportError(f"cannot write {path}: permission denied")
 
 
 def to_file(report: Report, json_path: Path | None, html_path: Path | None) -> None:

@@ -17,9 +17,13 @@ from loadgen.sizes import parse_size
 
 
 @click.command("scale")
-@click.option("--webservers", default="1,2,4,8", show_default=True, help="The sizes of the clusters.")
-@click.option("--pages", type=int, default=2000, show_default=True, help="Pages to make up and read.")
-@click.option("--size", default="4KiB", show_default=True, help="Of each of them.")
+@click.option(
+    "--webservers", default="1,2,4,8", show_default=True, help="Cluster sizes to test, in web servers."
+)
+@click.option(
+    "--pages", type=int, default=2000, show_default=True, help="Number of pages to generate and read."
+)
+@click.option("--size", default="4KiB", show_default=True, help="Size of each page.")
 @click.option(
     "--duration",
     "duration_s",
@@ -27,7 +31,7 @@ from loadgen.sizes import parse_size
     default=10.0,
     show_default=True,
     metavar="SECONDS",
-    help="Of the load on each cluster.",
+    help="Duration of the load test on each cluster.",
 )
 @click.option(
     "--warmup",
@@ -36,33 +40,35 @@ from loadgen.sizes import parse_size
     default=2.0,
     show_default=True,
     metavar="SECONDS",
-    help="The same load before it, not counted.",
+    help="Run the same load for this long before measuring starts.",
 )
-@click.option("--clients", type=int, default=2, show_default=True, help="Client processes.")
-@click.option("--threads", type=int, default=4, show_default=True, help="Threads a client.")
-@click.option("--files", type=int, default=10, show_default=True, help="Pages a request.")
+@click.option("--clients", type=int, default=2, show_default=True, help="Number of client processes.")
+@click.option("--threads", type=int, default=4, show_default=True, help="Threads per client.")
+@click.option("--files", type=int, default=10, show_default=True, help="Pages per request.")
 @click.option("--choice", default="uniform", show_default=True, metavar="uniform|zipf:S")
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option(
     "--json",
     "json_path",
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the figures here as JSON; `-`: to standard output, and the text to standard error.",
+    help="Write the results to this file as JSON. With `-`, JSON goes to standard output and the text "
+    "report to standard error.",
 )
 @click.option(
     "--html",
     "html_path",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write them here as one HTML file.",
+    help="Write the results to this file as self-contained HTML.",
 )
 def scale_clusters(
     webservers: str, pages: int, size: str, json_path: Path | None, html_path: Path | None, **flags: Any
 ) -> int:  # fmt: skip
-    """The same load on clusters of more and more web servers: speed-up and efficiency.
+    """Measure how throughput scales with more web servers.
 
-    Each cluster runs on this machine, on free ports and in a directory of its own that is
-    removed at its end. One server keeps one copy of each page, more keep two. It says how
-    many cores there were: what a machine cannot run at once, it cannot speed up.
+    Runs the same load on clusters of increasing size, and reports speed-up and efficiency.
+    Each cluster runs on this machine, on free ports, in a temporary directory. A cluster
+    of one server keeps one copy of each page; larger clusters keep two. The report shows
+    the number of CPU cores, because more servers cannot help once all cores are busy.
 
     \b
     scale --webservers 1,2,4 --duration 5 --html scale.html
@@ -82,7 +88,7 @@ def scale_clusters(
     found.command = list(click.get_current_context().obj or [])
     to_stdout = str(json_path) == "-"
     click.echo(scaling.to_text(found), err=to_stdout)
-    click.echo(f"\nTo repeat it: {shlex.join(found.command)}", err=to_stdout)
+    click.echo(f"\nTo reproduce: {shlex.join(found.command)}", err=to_stdout)
     if to_stdout:
         click.echo(scaling.to_json(found), nl=False)
     elif json_path:

@@ -74,7 +74,7 @@ class Process:
                 raise RunError(text, unreachable=said.kind in UNREACHABLE)
             yield said
         if self._lines.ended:
-            raise RunError(f"client {self.number + 1} ended early: {self._last_words()}")
+            raise RunError(f"client {self.number + 1} exited early: {self._last_words()}")
 
     def end(self) -> None:
         """Make sure that it has ended, and close the pipes."""
@@ -93,7 +93,7 @@ class Process:
         status = self.popen.wait()
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").split("\n")
-        said = next((line.strip() for line in reversed(lines) if line.strip()), "it said nothing")
+        said = next((line.strip() for line in reversed(lines) if line.strip()), "no error output")
         return f"status {status}: {said}"
 
 

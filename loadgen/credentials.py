@@ -37,7 +37,10 @@ def split_credentials(url: str) -> tuple[str, str]:
     if match is None:
         return url, ""
     if match[2] is None:
-        raise PlanError("the URL's port is no number, or its password has a /, ? or #: write %2F, %3F, %23")
+        raise PlanError(
+            "invalid URL: the port is not a number, or the password contains /, ? or # (write these as "
+            "%2F, %3F, %23)"
+        )
     name, _, password = match[2].partition(":")
     pair = unquote_to_bytes(f"{name}:{password}".encode(errors="surrogateescape"))
     return (match[1] or "") + url[match.end() :], f"Basic {b64encode(pair).decode()}"

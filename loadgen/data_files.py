@@ -36,9 +36,9 @@ def read_rows(path: Path, names: Sequence[str]) -> list[Row]:
     read = _json_rows(path, bare, names) if _JSON.match(bare) else _csv_rows(path, text, names)
     rows = list(islice(read, LINES_MAX + 1)) if text.strip() else []
     if not rows:
-        raise PlanError(f"{path} holds no rows")
+        raise PlanError(f"{path} contains no rows")
     if len(rows) > LINES_MAX:
-        raise PlanError(f"{path} holds more than {LINES_MAX:,} rows")
+        raise PlanError(f"{path} contains too many rows (limit: {LINES_MAX:,})")
     return rows
 
 
@@ -75,7 +75,9 @@ def _objects(path: Path, text: str) -> Iterator[tuple[str, _Object]]:
             if line.strip():
                 yield where, msgspec.json.decode(line, type=_Object)
     except msgspec.DecodeError as error:
-        raise PlanError(f"{where}: {error}; wanted is an object a line, or an array of objects") from None
+        raise PlanError(
+            f"{where}: {error}; expected one JSON object per line, or an array of objects"
+        ) from None
 
 
 def _csv_rows(path: Path, text: str, names: Sequence[str]) -> Iterator[Row]:
@@ -92,12 +94,14 @@ def _csv_rows(path: Path, text: str, names: Sequence[str]) -> Iterator[Row]:
                 continue
             if len(cells) <= max(columns.values()) or any(cells[len(header) :]):
                 raise PlanError(
-                    f"{where}: the header has {len(header)} cells, this row {len(cells)}; "
-                    f"{delimiter!r} parts them, unless it is in quotes"
+                    f"{where}: the header has {len(header)} cells but this row has {len(cells)}; put cells "
+                    f"that contain the delimiter {delimiter!r} in quotes"
                 )
             yield {name: _value(cells[column]) for name, column in columns.items()}
     except csv.Error as error:
-        raise PlanError(f"{path}, line {above + read + 1} is no CSV: {error}; look at its quotes") from None
+        raise PlanError(
+            f"{path}, line {above + read + 1} is not valid CSV: {error}; check its quotes"
+        ) from None
 
 
 def _header(path: Path, lines: Sequence[str], names: Sequence[str]) -> tuple[int, str, list[str]]:
@@ -110,7 +114,7 @@ def _header(path: Path, lines: Sequence[str], names: Sequence[str]) -> tuple[int
             if not missing:
                 return number, delimiter, [cell.strip() for cell in cells]
             fewest = min(fewest, missing, key=len)
-    raise PlanError(f"{path} has no column for {{{fewest[0]}}}: its first line is to name the columns")
+    raise PlanError(f"{path} has no column for {{{fewest[0]}}}; the first line must contain the column names")
 
 
 def _value(cell: str) -> str:

@@ -83,7 +83,7 @@ def main(options: Options | None = None) -> int:
             print(f"\ndws-loadgen: error: {error}", file=sys.stderr)
             code = 1
         except KeyboardInterrupt:
-            print("\ninterrupted; everything is stopped", file=sys.stderr)
+            print("\ninterrupted; all processes have been stopped", file=sys.stderr)
             code = interrupts.INTERRUPTED
         if code == 1:
             _keep_logs(directory / "cluster" / "logs")
@@ -103,13 +103,14 @@ class Story:
         began_s = time.monotonic()
         options = self._options
         self._say(
-            "A web site, stored twice on four servers, under load. All of it runs on this machine, on free\n"
-            f"ports; the data lie in {self._directory} and are removed at the end. Ctrl-C stops it."
+            "This demo stores a web site on four servers, with two copies of each file, and load-tests it.\n"
+            "Everything runs on this machine, on free ports. Press Ctrl-C to stop.\n"
+            f"The data is stored in {self._directory} and removed at the end."
         )
         self._begin(
             "Start the cluster",
-            "A balancer, which knows where each page is, and web servers, which hold the pages.",
-            "Each is a process of its own; they talk over ZeroMQ sockets.",
+            "The web servers store the pages (files). The balancer tracks where each page is stored.",
+            "Each runs as a separate process, and they communicate over ZeroMQ sockets.",
         )
         wanted = ClusterOptions(
             data=self._directory / "cluster",
@@ -137,14 +138,15 @@ class Story:
         rows = [("", "process", "endpoint")]
         rows += [(node.name, str(node.pid), node.endpoint) for node in cluster.nodes]
         self._lines(table(rows, left=(0, 2)))
-        self._go_on(f"All are up and in sync after {took_s:.1f} s.")
+        self._go_on(f"All nodes are up and in sync after {took_s:.1f} s.")
 
     def _store(self, client: dws.Client) -> dict[str, Path]:
         """Upload everything; name → file."""
         self._begin(
             "Store the site",
-            f"Pages go up in batches, here of {_BATCH_PAGES}; the pages of a batch appear all at once. A put",
-            "returns when two servers have it safely on their disks and the balancer has noted it.",
+            f"Pages are uploaded in atomic batches, here of {_BATCH_PAGES} pages. An upload is "
+            "acknowledged once",
+            "two servers have written it to disk and the balancer has recorded it.",
         )
         sources: dict[str, Path] = {}
         for title, pages in self._collections():
@@ -162,23 +164,23 @@ class Story:
         if options.site and options.site.is_dir():
             yield "pages of the example site", _pages_below(options.site, "")
         else:
-            self._go_on("(the example site is not installed here; the rest makes do without it)")
+            self._go_on("(the example site is not installed; continuing without it)")
         if options.library:
             library = _pages_below(options.library, "/python")
             large = {name: path for name, path in library.items() if path.stat().st_size > CHUNK_BYTES}
             small = {name: path for name, path in library.items() if name not in large}
-            yield "files of Python's own library", small
+            yield "files of the Python standard library", small
         noise = self._directory / "noise.bin"
         with noise.open("wb") as file:
             drawn = Random(options.seed)
             for written in range(0, options.large_bytes, MIB):
                 file.write(drawn.randbytes(min(MIB, options.large_bytes - written)))
-        yield "files of over 1 MiB, one of them made up", {**large, "/large/noise.bin": noise}
+        yield "files over 1 MiB (one is generated)", {**large, "/large/noise.bin": noise}
 
     def _check_copies(self, client: dws.Client, sources: dict[str, Path]) -> Check:
         self._begin(
             "Count the copies",
-            "Page by page: which live servers hold it, and is its digest that of the file it came from?",
+            "For each page, check which live servers store it and that its digest matches the source file.",
         )
         stats = _stats(client, list(sources))
         copies = Counter(_live_copies(one) for one in stats.values())
@@ -186,12 +188,17 @@ class Story:
         wrong = [name for name, one in stats.items() if one and one.record.digest != _digest(sources[name])]
         for count, pages in sorted(copies.items()):
             self._go_on(f"{pages:,} pages have {count} copies")
-        self._go_on("pages on " + ", ".join(f"{name}: {count:,}" for name, count in sorted(holders.items())))
+        self._go_on(
+            "pages per server: " + ", ".join(f"{name}: {count:,}" for name, count in sorted(holders.items()))
+        )
         twice = sum(pages for count, pages in copies.items() if count >= 2)
         as_seen = client.status().page_copies
         good = twice == len(sources) and as_seen[0] == as_seen[1] == 0 and not wrong
-        text = f"{twice:,} of {len(sources):,} pages have two copies or more on live servers"
-        return Check(text + (f"; {len(wrong)} differ from their files: {wrong[0]}" if wrong else ""), good)
+        text = f"{twice:,} of {len(sources):,} pages have at least two copies on live servers"
+        return Check(
+            text + (f"; {len(wrong)} differ from their source files, such as {wrong[0]}" if wrong else ""),
+            good,
+        )
 
     def _load(self, balancer: str, client: dws.Client) -> Report:
         options = self._options
@@ -201,10 +208,11 @@ class Story:
             files=min(options.files, len(names)), seed=options.seed,
         )  # fmt: skip
         self._begin(
-            "Load",
-            f"For {options.load_s:g} s two client processes of {plan.threads} threads ask for random pages,",
-            f"{plan.files} a request, out of the {len(names):,} of up to 1 MiB. A thread asks the balancer",
-            "where they are, fetches them straight from the web servers and checks every digest.",
+            "Run a load test",
+            f"For {options.load_s:g} s, two client processes with {plan.threads} threads each download "
+            f"random pages, {plan.files} per request,",
+            f"from the {len(names):,} pages of up to 1 MiB. Each thread asks the balancer where the pages",
+            "are, fetches them directly from the web servers and verifies every digest.",
         )
         servers = [server.name for server in client.status().servers]
         site = runner.Site(servers, in_order_of_popularity(names, plan.seed))
@@ -218,8 +226,9 @@ class Story:
         """Download what the load left out; the names of pages that did not come back as they were."""
         large = [name for name, path in sources.items() if path.stat().st_size > CHUNK_BYTES]
         self._begin(
-            "The large pages",
-            f"{len(large)} pages are over 1 MiB: they come in chunks of 1 MiB, each checked as it arrives.",
+            "Download the large pages",
+            f"{len(large)} pages are over 1 MiB. They are streamed in 1 MiB chunks, each verified on "
+            "arrival.",
         )
         began_s, size, wrong = time.monotonic(), 0, []
         for name in large:
@@ -236,20 +245,27 @@ class Story:
         return wrong
 
     def _analyse(self, report: Report, status: ClusterStatus) -> None:
-        self._begin("The analysis")
+        self._begin("Analyse the results")
         self._lines(to_text(report))
         for rates in summarise(report).clients:
             number = (rates.client or 0) + 1
             self._go_on(
-                f"client {number}: {rates.pages_per_s * 60:,.0f} page requests a minute "
+                f"client {number}: {rates.pages_per_s * 60:,.0f} page requests per minute "
                 f"({rates.requests_per_s * 60:,.0f} requests of {report.plan.files} pages)"
             )
         self._go_on("")
         none, one, two, more = status.page_copies
-        self._go_on(f"Copies per page: {two:,} have two, {more:,} more, {one:,} one, {none:,} none.")
+        self._go_on(
+            f"Copies per page: {two:,} pages have two, {more:,} have more, {one:,} have one, {none:,} "
+            "have none."
+        )
         self._go_on("")
-        self._go_on("The load table, by which the balancer chooses: whom to read from (least download load)")
-        self._go_on("and where to store (least upload load). Visits: this period's, and the last one's.")
+        self._go_on(
+            "The balancer's load table. Reads go to the server with the lowest download load, and writes"
+        )
+        self._go_on(
+            "to those with the lowest upload load. Visits are for the current and the last statistics period."
+        )
         self._lines(load_table(status))
 
     # -- the verdict -------------------------------------------------------------------------
@@ -262,7 +278,7 @@ class Story:
         )
         total = summary.together.requests + summary.together.failed
         return [
-            Check(f"{wrong:,} of {summary.together.pages:,} pages came with a wrong digest", not wrong),
+            Check(f"{wrong:,} of {summary.together.pages:,} downloaded pages had a wrong digest", not wrong),
             Check(f"{other:,} of {total:,} requests failed", not other and total > 0),
         ]
 
@@ -272,26 +288,26 @@ class Story:
         made = " and ".join(f"{rate:,.0f}" for rate in rates)
         return [
             Check(
-                f"each client made {REQUESTS_A_MINUTE:,} requests a minute or more: {made}",
+                f"each client made at least {REQUESTS_A_MINUTE:,} requests per minute: {made}",
                 least >= REQUESTS_A_MINUTE,
                 must=False,
             ),
             Check(
-                f"no server served more than {SPREAD} times the mean: the busiest {summary.spread or 0:.3f}",
+                f"no server served more than {SPREAD} times the mean (busiest: {summary.spread or 0:.3f})",
                 summary.spread is not None and summary.spread <= SPREAD,
                 must=False,
             ),
         ]
 
     def _conclude(self, checks: Sequence[Check], took_s: float) -> int:
-        self._begin("Verdict")
+        self._begin("Summary")
         for check in checks:
             mark = "ok  " if check.passed else ("FAIL" if check.must else "not reached:")
             self._go_on(f"{mark} {check.text}")
         failed = any(check.failed for check in checks)
         self._go_on(f"{'Failed' if failed else 'Done'} after {took_s:.1f} s. The cluster is stopped.")
         if not failed:
-            self._go_on("`dws cluster run` starts one that stays; `dws --help` says what to do with it.")
+            self._go_on("Next, start a long-running cluster with `dws cluster run`, and see `dws --help`.")
         return int(failed)
 
     def _write_html(self, report: Report, checks: Sequence[Check]) -> None:
@@ -304,9 +320,9 @@ class Story:
         try:
             path.write_bytes(to_html(report).encode())
         except OSError as error:
-            self._go_on(f"(no HTML report: {path}: {error.strerror})")
+            self._go_on(f"(cannot write the HTML report to {path}: {error.strerror})")
         else:
-            self._go_on(f"The report, with charts, for a browser: {path.resolve()}")
+            self._go_on(f"HTML report with charts: {path.resolve()}")
 
     # -- telling -----------------------------------------------------------------------------
 
@@ -341,7 +357,10 @@ def load_table(status: ClusterStatus) -> str:
         for one in sorted(status.servers, key=lambda server: server.name)
     ]  # fmt: skip
     fullest = even([one.bytes_stored for one in status.servers])
-    return f"{table(rows, left=(0, 1))}\n  The fullest stores {fullest:.3f} times the mean of bytes."
+    return (
+        f"{table(rows, left=(0, 1))}\n  The fullest server stores {fullest:.3f} times the mean number of "
+        "bytes."
+    )
 
 
 def _read(client: dws.Client, name: str) -> tuple[int, bytes]:

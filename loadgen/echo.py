@@ -111,7 +111,7 @@ def generated(endpoint: str, window: int, size_bytes: int, seconds: float) -> Re
     type=click.IntRange(1, 10_000),
     default=100,
     show_default=True,
-    help="Requests under way at once.",
+    help="Number of requests in flight at once.",
 )
 @click.option(
     "--bytes",
@@ -119,10 +119,10 @@ def generated(endpoint: str, window: int, size_bytes: int, seconds: float) -> Re
     type=click.IntRange(8, 1 << 20),
     default=64,
     show_default=True,
-    help="Of a request, one frame.",
+    help="Size of each request, which is a single frame.",
 )
 def cli(rounds: int, seconds: float, window: int, size_bytes: int) -> int:
-    """Measure how much of a bare DEALER loop's rate the generator reaches; 0 if it is 70 % or more."""
+    """Compare the generator's request rate with a bare DEALER loop. Exit with 0 if it reaches 70 %."""
     rates: list[tuple[float, float]] = []
     with echoing() as endpoint:
         for number in range(rounds):

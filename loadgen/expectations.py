@@ -34,10 +34,10 @@ class Expected(Struct, frozen=True):
         """What is wrong with a body in which these texts were found; empty if nothing is."""
         for text in self.present:
             if text not in found:
-                return f"the body lacks {text.decode(errors='replace')!r}"
+                return f"the body does not contain {text.decode(errors='replace')!r}"
         for text in self.absent:
             if text in found:
-                return f"the body has {text.decode(errors='replace')!r}"
+                return f"the body contains {text.decode(errors='replace')!r}"
         return ""
 
 
@@ -53,7 +53,9 @@ def parse_expected(texts: Sequence[str]) -> Expected:
         elif match := _BODY.fullmatch(text):
             (absent if match[1] else present).append(match[2].encode(errors="surrogateescape"))
         else:
-            raise PlanError(f"--expect {text!r} is none of status=200, status=2xx,404, body~TEXT, body!~TEXT")
+            raise PlanError(
+                f"--expect must look like status=200, status=2xx,404, body~TEXT or body!~TEXT, got {text!r}"
+            )
     return Expected(frozenset(statuses) or Expected().statuses, tuple(present), tuple(absent))
 
 

@@ -92,15 +92,19 @@ class Histogram:
 def from_plain(plain: Plain) -> Histogram:
     """The histogram that `plain` describes; ValueError if its buckets are not those of this module."""
     if (plain.ratio, plain.shortest_s) != (RATIO, SHORTEST_S):
-        raise ValueError(f"a histogram of buckets of ratio {plain.ratio} from {plain.shortest_s} s on")
+        raise ValueError(
+            f"unsupported histogram layout: bucket ratio {plain.ratio}, starting at {plain.shortest_s} s"
+        )
     made = Histogram()
     for index, count in plain.buckets:
         if not (0 <= index < _BUCKETS and count > 0):
-            raise ValueError(f"a histogram with {count} times in bucket {index}, of {_BUCKETS}")
+            raise ValueError(
+                f"invalid histogram bucket: index {index} (of {_BUCKETS} buckets), count {count}"
+            )
         made._counts[index] += count
     made.count = sum(made._counts)
     if made.count != plain.count:
-        raise ValueError(f"a histogram of {plain.count} times holds {made.count}")
+        raise ValueError(f"histogram declares {plain.count} samples but contains {made.count}")
     made.total_s, made.least_s, made.most_s = plain.total_s, plain.least_s, plain.most_s
     return made
 

@@ -36,7 +36,7 @@ ANONYMOUS: Final = Access()
 
 def no_answer(where: str, error: Exception) -> str:
     """One line on why no connection was made."""
-    said = " ".join(f"no answer from {where}: {str(error) or type(error).__name__}".split())
+    said = " ".join(f"no response from {where}: {str(error) or type(error).__name__}".split())
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"{said}; --cacert FILE says whom to trust, -k takes any certificate"
+        return f"{said}; use --cacert FILE to trust its CA, or -k to skip certificate verification"
     return said

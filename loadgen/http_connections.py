@@ -246,7 +246,9 @@ class Connection:
             self.drop()
             return True
         if self._head or self._is_fresh:
-            raise BadAnswer(f"{self.message.name}: the connection was closed before the answer was whole")
+            raise BadAnswer(
+                f"{self.message.name}: the connection was closed before the response was complete"
+            )
         self._again()
         return False
 

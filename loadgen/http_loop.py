@@ -165,7 +165,9 @@ class HttpLoop:
                     self._counts.late.record(late_s)
                 self._send(idle.pop(), moment_s)
             elif self._measured is not None:
-                text = f"no connection was free for it within {self._timeout_s:g} s of its intended start"
+                text = (
+                    f"no connection became free within {self._timeout_s:g} s of the request's scheduled start"
+                )
                 self._counts.has_failed(_KIND, moment_s, clock(), NotSent(text))
         self._await_all()
 
@@ -266,5 +268,5 @@ class HttpLoop:
         """Give up requests that have waited for too long."""
         for connection in self._load.connections:
             if connection.is_busy and now_s - connection.begun_s > self._timeout_s:
-                text = f"{connection.message.name}: no answer within {self._timeout_s:g} s"
+                text = f"{connection.message.name}: no response within {self._timeout_s:g} s"
                 self._has_failed(connection, TimedOut(text))

@@ -81,23 +81,25 @@ def requests_of(
     except ValueError:
         host = ""
     if not host or parts.scheme not in ("http", "https") or parts.port == 0:
-        raise PlanError(f"{url!r} is no URL of the form http://HOST:PORT/PATH?QUERY")
+        raise PlanError(f"invalid URL {url!r}: expected http://HOST:PORT/PATH?QUERY")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     bodies: dict[int, bytes] = {}
     asked = [((method or ("GET" if body is None else "POST")).upper(), path)]
     if listed is not None:
         if path != "/" or method:
-            raise PlanError("a file of requests says methods and paths: the URL names the server alone")
+            raise PlanError(
+                "with --requests, methods and paths come from the file; remove --method and the URL's path"
+            )
         asked, bodies = _listed(listed)
     if not _TOKEN.fullmatch(asked[0][0]):
-        raise PlanError(f"{method!r} is no method, such as GET or POST")
+        raise PlanError(f"invalid HTTP method {method!r}: expected a name such as GET or POST")
     authority = parts.netloc if parts.netloc.isascii() else f"{host}:{port}"
     fields = [_field(text) for text in headers]
     expected = parse_expected(expect)
     if expected.texts and any(
         name.lower() == "accept-encoding" and value != "identity" for name, value in fields
     ):
-        raise PlanError("--expect cannot search a body that is compressed: leave out Accept-Encoding")
+        raise PlanError("--expect cannot search a compressed body; remove the Accept-Encoding header")
     load = HttpRequests(
         host,
         port,
@@ -126,13 +128,17 @@ def _rows(load: HttpRequests, data: Path) -> list[Row]:
     texts = [path for _, path in load.requests] + list(map(body_text, [load.body, *load.bodies.values()]))
     names = list(dict.fromkeys([name for text in texts for name in names_in(text)] + in_fields))
     if not names:
-        raise PlanError("--data FILE fills {name} in paths, fields and bodies, and none has one; see --body")
+        raise PlanError(
+            "--data needs a {name} placeholder in a path, header or body, but there is none; to send a "
+            "file as the body, use --body"
+        )
     rows = read_rows(data, names)
     for number, row in enumerate(rows, 1):
         for name in in_fields:
             if not text_of(row[name]).isprintable():
                 raise PlanError(
-                    f"{data}, row {number}: {{{name}}} has a character that no header field takes"
+                    f"{data}, row {number}: {{{name}}} contains a character that is not allowed in an HTTP "
+                    "header"
                 )
     return rows
 
@@ -149,7 +155,7 @@ def _body(text: str | None, directory: Path = Path()) -> bytes:
     try:
         return (directory / text[1:]).read_bytes()
     except OSError as error:
-        raise PlanError(f"the body {text[1:]!r} cannot be read: {error.strerror or error}") from None
+        raise PlanError(f"cannot read the body file {text[1:]!r}: {error.strerror or error}") from None
 
 
 def _field(text: str) -> tuple[str, str]:
@@ -157,9 +163,9 @@ def _field(text: str) -> tuple[str, str]:
     name, value = name.strip(), value.strip()
     if not colon or not _TOKEN.fullmatch(name) or not value.isprintable():
         shown = re.sub(r"(?s)([\s:=]).+", r"\1…", text.strip())  # the rest may be a credential
-        raise PlanError(f"{shown!r} is no header field of the form 'Name: value'")
+        raise PlanError(f"invalid header {shown!r}: expected 'Name: value'")
     if name.lower() in _WORKED_OUT:
-        raise PlanError(f"{name} is worked out from the body; it cannot be given")
+        raise PlanError(f"the {name} header is computed from the body and cannot be set")
     return name, value
 
 
@@ -170,7 +176,7 @@ def _listed(path: Path) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
     for number, line in read_lines(path):
         match = _LINE.fullmatch(line)
         if match is None:
-            raise PlanError(f"{path}, line {number}: {line!r} is no request of the form 'GET /path?query'")
+            raise PlanError(f"{path}, line {number}: invalid request {line!r}: expected 'GET /path?query'")
         method, target = (match[1] or "GET").upper(), match[2]
         parts = _PATH_AND_REST.fullmatch(target)
         if parts and _is_body(method, parts["rest"]):
@@ -178,7 +184,7 @@ def _listed(path: Path) -> tuple[list[tuple[str, str]], dict[int, bytes]]:
             method = method if match[1] else "POST"
         found.append((method, target))
     if not found:
-        raise PlanError(f"{path} holds no requests")
+        raise PlanError(f"{path} contains no requests")
     return found, bodies
 
 

@@ -39,7 +39,7 @@ class HttpError(Exception):
     """An answer that is no success. `kind` says which."""
 
     def __init__(self, status: int, path: str, text: str = "") -> None:
-        super().__init__(f"{path}: {text or 'the answer was ' + str(status)}")
+        super().__init__(f"{path}: {text or 'the response status was ' + str(status)}")
         self.kind = f"HTTP {status}"
 
 
@@ -51,7 +51,7 @@ def check_url(url: str) -> str:
     except ValueError:
         fault = True
     if fault or parts.query or parts.fragment:
-        raise PlanError(f"{url!r} is no URL of the form http://HOST:PORT")
+        raise PlanError(f"invalid URL {url!r}: expected http://HOST:PORT")
     return url.rstrip("/")
 
 
@@ -209,4 +209,4 @@ def open_http(turns: Turns | None, work: Work, thread: int) -> Scenario:
 def _check(name: str, data: bytes, etag: str) -> None:
     digest = etag.strip('"')
     if len(digest) == _DIGEST_CHARS and blake3(data).hexdigest() != digest:
-        raise IntegrityError(f"{name} is not what its ETag says")
+        raise IntegrityError(f"the content of {name} does not match its ETag")

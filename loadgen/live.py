@@ -63,7 +63,7 @@ class LiveTable:
 
     def table(self, elapsed_s: float, progress: Progress) -> Group:
         if elapsed_s < 0:
-            return Group(Text(f"warming up: {-elapsed_s:.0f} s to the start"))
+            return Group(Text(f"warming up: measuring starts in {-elapsed_s:.0f} s"))
         table = Table(box=None, pad_edge=False)
         requests_per_s, pages_per_s = self.rates()
         cells: dict[str, str | Text] = {
@@ -74,12 +74,12 @@ class LiveTable:
         if self._has_pages:
             cells |= {"pages": f"{progress.pages:,}", "pages/s": f"{pages_per_s:,.0f}"}
         cells["failed"] = Text(f"{progress.failed:,}", "red" if progress.failed else "")
-        for name in [*cells, "lately"]:
-            table.add_column(name, justify="left" if name == "lately" else "right")
+        for name in [*cells, "trend"]:
+            table.add_column(name, justify="left" if name == "trend" else "right")
         table.add_row(*cells.values(), self.sparks())
         done = self.done(elapsed_s, progress)
         bar = ProgressBar(total=1.0, completed=done, width=60) if done is not None else Text("")
-        return Group(table, bar, Text("Ctrl-C ends it early, with a report.", "dim"))
+        return Group(table, bar, Text("Press Ctrl-C to stop early and get a report.", "dim"))
 
     def done(self, elapsed_s: float, progress: Progress) -> float | None:
         """0 to 1: by requests or by time, whichever is nearer to the end; None if neither is bounded."""

@@ -20,7 +20,7 @@ def parse_stages(text: str) -> tuple[Stage, ...]:
         duration, _, target = part.partition(":")
         duration_s, users = seconds_of(duration), count_of(target)
         if duration_s is None or users is None:
-            raise PlanError(f"stage {part.strip()!r} is not of the form TIME:USERS, as in 30s:10,1m:50,30s:0")
+            raise PlanError(f"invalid stage {part.strip()!r}: expected TIME:USERS, as in 30s:10,1m:50,30s:0")
         stages.append(Stage(duration_s, users))
     return tuple(stages)
 
@@ -33,7 +33,7 @@ def parse_think(text: str) -> tuple[float, float]:
         least += most.lstrip("0123456789.,")  # one unit for both
     least_s, most_s = seconds_of(least), seconds_of(most)
     if least_s is None or most_s is None:
-        raise PlanError(f"think time {text!r} is not of the form 2s, 500ms or 1s..3s")
+        raise PlanError(f"invalid think time {text!r}: expected a value such as 2s, 500ms or 1s..3s")
     return least_s, most_s
 
 

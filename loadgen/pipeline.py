@@ -117,7 +117,7 @@ class Pipeline:
             else:
                 self._socket.send_multipart(frames, flags)
         except zmq.Again:
-            fault = NotSent("the socket's queue was full: nobody takes what is sent")
+            fault = NotSent("the socket's send queue was full: no peer is receiving")
             self._has_failed(self._sent.pop(number), fault)
 
     def _send_late(self, moment_s: float, now_s: float, *, is_warm: bool) -> None:
@@ -125,7 +125,7 @@ class Pipeline:
         late_s, timeout_s = now_s - moment_s, self._timeout_s
         if late_s > timeout_s:
             kind = next(self._kinds)
-            fault = NotSent(f"the window was full for {timeout_s:g} s after its intended start")
+            fault = NotSent(f"the request window stayed full for {timeout_s:g} s after the scheduled start")
             self._has_failed((moment_s, kind, self._measured[kind]), fault)
             return
         if not is_warm:

@@ -103,63 +103,68 @@ class Plan(Struct, frozen=True, kw_only=True):
         users = max((stage.users for stage in self.stages), default=1)
         least_s, most_s = self.think_s or (0.0, 0.0)
         for possible, text in (
-            (self.request in get_args(Request), f"request {self.request!r} is none of {get_args(Request)}"),
-            (self.count is None or self.count >= 1, f"{self.count} requests: at least 1 is needed"),
-            (self.count is not None or self.duration_s is not None, "neither a count nor a duration"),
+            (
+                self.request in get_args(Request),
+                f"request must be one of {get_args(Request)}, got {self.request!r}",
+            ),
+            (self.count is None or self.count >= 1, f"count must be at least 1, got {self.count}"),
+            (self.count is not None or self.duration_s is not None, "a count or a duration is required"),
             (
                 self.duration_s is None or (isfinite(self.duration_s) and self.duration_s > 0),
-                f"a duration of {self.duration_s} s: more than 0 is needed",
+                f"duration must be more than 0 s, got {self.duration_s}",
             ),
             (
                 isfinite(self.warmup_s) and 0 <= self.warmup_s <= WARMUP_MAX_S,
-                f"{self.warmup_s} s of warm-up: 0 to {WARMUP_MAX_S:,.0f} are possible",
+                f"warm-up must be 0 to {WARMUP_MAX_S:,.0f} s, got {self.warmup_s}",
             ),
             (
                 isfinite(self.max_stale_s) and self.max_stale_s >= 0,
-                f"pages as of {self.max_stale_s} s ago: 0 or more are possible",
+                f"maximum staleness must be 0 s or more, got {self.max_stale_s}",
             ),
-            (1 <= self.clients <= CLIENTS_MAX, f"{self.clients} clients: 1 to {CLIENTS_MAX} are possible"),
-            (1 <= self.threads <= THREADS_MAX, f"{self.threads} threads: 1 to {THREADS_MAX} are possible"),
+            (1 <= self.clients <= CLIENTS_MAX, f"clients must be 1 to {CLIENTS_MAX}, got {self.clients}"),
+            (1 <= self.threads <= THREADS_MAX, f"threads must be 1 to {THREADS_MAX}, got {self.threads}"),
             (
                 1 <= users <= self.clients * self.threads,
-                f"stages of up to {users:,} users: 1 to {self.clients * self.threads:,} are possible with "
-                f"{self.clients} clients",
+                f"with {self.clients} clients, stages must peak at 1 to {self.clients * self.threads:,} "
+                f"users, got {users:,}",
             ),
-            (not self.stages or self.duration_s is not None, "stages without a duration"),
+            (not self.stages or self.duration_s is not None, "stages require a duration"),
             (
                 all(min(one.duration_s, one.users) >= 0 for one in self.stages),
-                "a stage with a figure below 0",
+                "a stage cannot have a negative duration or number of users",
             ),
             (
                 not (self.stages and self.warmup_s),
-                "stages begin with no users: there is no load to warm up with",
+                "a warm-up cannot be combined with stages, because stages start with no users",
             ),
             (
                 0 <= least_s <= most_s <= THINK_MAX_S,
-                f"think time from {least_s:g} to {most_s:g} s: 0 to {THINK_MAX_S:,.0f} are possible, "
-                "the least first",
+                f"think time must be 0 to {THINK_MAX_S:,.0f} s with the lower value first, got {least_s:g} "
+                f"to {most_s:g} s",
             ),
             (
                 not (self.is_paced and self.is_open),
-                "a rate says when requests start, and so do stages and think time: only one is possible",
+                "a rate cannot be combined with stages or think time, because each controls when requests "
+                "start",
             ),
-            (1 <= self.window <= WINDOW_MAX, f"a window of {self.window}: 1 to {WINDOW_MAX:,} are possible"),
+            (1 <= self.window <= WINDOW_MAX, f"window must be 1 to {WINDOW_MAX:,}, got {self.window}"),
             (
                 1 <= self.files <= min(LOCATE_MAX_NAMES, BATCH_MAX_PAGES),
-                f"{self.files} pages a request: 1 to {min(LOCATE_MAX_NAMES, BATCH_MAX_PAGES):,} are possible",
+                f"pages per request must be 1 to {min(LOCATE_MAX_NAMES, BATCH_MAX_PAGES):,}, got "
+                f"{self.files}",
             ),
             (
                 self.rate is None or 0 < self.rate <= RATE_MAX_CLIENT * self.clients,
-                f"a rate of {self.rate} requests a second: more than 0 and at most "
-                f"{RATE_MAX_CLIENT:,} a client process are possible",
+                f"rate must be more than 0 and at most {RATE_MAX_CLIENT:,} requests per second per client "
+                f"process, got {self.rate}",
             ),
             (
                 0 <= self.size_bytes <= BATCH_MAX_BYTES,
-                f"pages of {self.size_bytes} bytes: 0 to {BATCH_MAX_BYTES:,} can be made up",
+                f"page size must be 0 to {BATCH_MAX_BYTES:,} bytes, got {self.size_bytes}",
             ),
             (
                 self.request == "download" or self.files * self.size_bytes <= BATCH_MAX_BYTES,
-                f"{self.files} pages of {self.size_bytes:,} bytes are over the bound of one batch, "
+                f"{self.files} pages of {self.size_bytes:,} bytes exceed the batch size limit of "
                 f"{BATCH_MAX_BYTES:,} bytes",
             ),
         ):
@@ -180,11 +185,13 @@ def when(text: str, now: datetime) -> datetime:
         else:
             moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
-        raise PlanError(f"{text!r} is no moment of the form 12:00:05, 2030-01-31T12:00:05 or +30") from None
+        raise PlanError(
+            f"invalid start time {text!r}: expected 12:00:05, 2030-01-31T12:00:05 or +30"
+        ) from None
     if moment.tzinfo is None:
         moment = moment.replace(tzinfo=now.tzinfo)
     if moment <= now:
-        raise PlanError(f"{text} has passed: it is {now:%Y-%m-%dT%H:%M:%S%z}")
+        raise PlanError(f"start time {text} is in the past: it is now {now:%Y-%m-%dT%H:%M:%S%z}")
     return moment
 
 
@@ -213,7 +220,7 @@ def upload_name(prefix: str, client: int, thread: int, request: int, leaf: str) 
 def arrivals(plan: Plan, client: int, draw: str = "") -> Iterator[float]:
     """When one client's requests start, in seconds from the run's start: a Poisson process, for ever."""
     if plan.rate is None:
-        raise ValueError("closed load has no arrivals")
+        raise ValueError("a closed-loop load has no arrival schedule")
     drawn = Random(f"{plan.seed}/{client}/arrivals{draw}")
     rate = plan.rate / plan.clients
     at_s = 0.0
@@ -258,8 +265,8 @@ def zipf_exponent(choice: str) -> float | None:
         exponent = -1.0
     if kind != "zipf" or not 0 < exponent <= ZIPF_MAX:
         raise PlanError(
-            f"choice {choice!r} is none of 'uniform', 'zipf:S' with S above 0 and at most {ZIPF_MAX:g}, "
-            "'list:FILE' and 'trace:FILE'"
+            f"choice must be 'uniform', 'zipf:S' (S above 0 and at most {ZIPF_MAX:g}), 'list:FILE' or "
+            f"'trace:FILE', got {choice!r}"
         )
     return exponent
 
@@ -276,7 +283,9 @@ def chooser(
 ) -> Callable[[], list[str]]:
     """A function that draws the pages of one thread's next download: `plan.files` different ones."""
     if plan.files > len(names):
-        raise PlanError(f"{plan.files} pages a request, but there are {len(names)} to choose from")
+        raise PlanError(
+            f"each request needs {plan.files} pages, but there are only {len(names)} to choose from"
+        )
     drawn = Random(f"{plan.seed}/{client}/{thread}/pages{draw}")
     wanted = plan.files
     exponent = zipf_exponent(plan.choice)

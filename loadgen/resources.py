@@ -257,16 +257,16 @@ class Node:
         notes = []
         if not self.is_local():
             notes.append(
-                "not on this machine: CPU and bytes sent as its heartbeats tell them"
+                "not on this machine: CPU and bytes sent are taken from its heartbeats"
                 if self._remote
-                else "not on this machine, or another user's: its use is not known"
+                else "not on this machine, or run by another user: resource usage is unknown"
             )
         if self.deaths and self.back_s is None:
-            notes.append("it did not come back while the load lasted")
+            notes.append("it did not come back during the run")
         elif self.deaths:
             notes.append(f"it was back {(self.back_s or 0.0) - start_s:.1f} s after the start")
         if self.deaths > 1:
-            notes.append(f"it died {self.deaths} times in all")
+            notes.append(f"it died {self.deaths} times in total")
         return "; ".join(notes)
 
 

@@ -75,5 +75,5 @@ class EchoScenario(RouterScenario):
     def check(self, number: int, reply: list[bytes]) -> Done:
         (frame,) = reply
         if not frame.endswith(self._filling) or len(frame) != self._done.bytes:
-            raise ValueError(f"{len(frame)} bytes came back, and not those that were sent")
+            raise ValueError(f"the reply ({len(frame)} bytes) does not match the data that was sent")
         return self._done

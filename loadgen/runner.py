@@ -71,7 +71,9 @@ def survey(
     rounds: list[list[str]] = []
     if (source := file_of(plan.choice)) and plan.request != "upload":
         if wanted is not None:
-            raise PlanError(f"a list of names and {plan.choice!r}: only one of them can say what to load")
+            raise PlanError(
+                f"--names cannot be combined with --choice {plan.choice!r}: both list the pages to request"
+            )
         rounds = downloads_of(source, plan.files)
         wanted = [name for names in rounds for name in names]
     site = _survey(balancer, plan, wanted, timeout_s, http, access)
@@ -101,7 +103,7 @@ def _survey(
     except DwsError as error:
         raise RunError(str(error), unreachable=type(error).__name__ in UNREACHABLE) from error
     if not found:
-        raise PlanError(f"{balancer} has no pages to download: put some there first, `dws put DIRECTORY`")
+        raise PlanError(f"{balancer} has no pages to download; upload some first with `dws put DIRECTORY`")
     names = [name for name, size in found.items() if size <= GET_MAX_BYTES]
     return Site(servers, in_order_of_popularity(names, plan.seed), too_large=len(found) - len(names))
 
@@ -132,7 +134,7 @@ def _checked(wanted: Sequence[str]) -> list[str]:
         raise PlanError("the list of names is empty")
     faults = [(name, fault) for name in wanted if (fault := name_error(name))]
     if faults:
-        raise PlanError(f"{faults[0][0]!r} in the list of names is none: it {faults[0][1]}")
+        raise PlanError(f"invalid page name {faults[0][0]!r} in the list of names: it {faults[0][1]}")
     return list(dict.fromkeys(wanted))
 
 
@@ -144,7 +146,7 @@ def _known(client: "dws.Client", names: Sequence[str]) -> list[str]:
         missing += [name for name, stat in zip(part, client.stat(part), strict=True) if stat is None]
     if missing:
         raise PlanError(
-            f"{len(missing):,} of {len(wanted):,} names are not in the cluster, the first: {missing[0]}"
+            f"{len(missing):,} of {len(wanted):,} names are not in the cluster; the first is {missing[0]}"
         )
     return wanted
 
@@ -157,20 +159,20 @@ def files_below(directory: Path, plan: Plan, prefix: str) -> list[tuple[str, str
     for path in sorted(directory.rglob("*")):
         leaf = path.relative_to(directory).as_posix()
         if path.is_symlink() or not (path.is_file() or path.is_dir()):
-            raise PlanError(f"{path} is no regular file; symbolic links and devices are not uploaded")
+            raise PlanError(f"{path} is not a regular file; symbolic links and devices cannot be uploaded")
         if path.is_file():
             fault = name_error(longest + leaf)
             if fault:
-                raise PlanError(f"{leaf!r} in {directory} makes no page name: it {fault}")
+                raise PlanError(f"{leaf!r} in {directory} is not a valid page name: it {fault}")
             found.append((leaf, str(path)))
             sizes.append(path.stat().st_size)
     if not found:
-        raise PlanError(f"{directory} holds no files to upload")
+        raise PlanError(f"{directory} contains no files to upload")
     most = sum(sorted(sizes)[-plan.files :])
     if plan.files > 1 and most > BATCH_MAX_BYTES:
         raise PlanError(
-            f"{plan.files} files of {directory} can be {most:,} bytes, over the bound of one batch, "
-            f"{BATCH_MAX_BYTES:,} bytes: ask for fewer a request"
+            f"{plan.files} files from {directory} can total {most:,} bytes, which exceeds the batch size "
+            f"limit of {BATCH_MAX_BYTES:,} bytes; lower --files"
         )
     return found
 
@@ -209,7 +211,9 @@ def run(
     if the trace cannot be written.
     """
     if plan.request != "upload" and not site.rounds and plan.files > len(site.names):
-        raise PlanError(f"{plan.files} pages a request, but there are {len(site.names):,} to choose from")
+        raise PlanError(
+            f"each request needs {plan.files} pages, but there are only {len(site.names):,} to choose from"
+        )
     http = check_url(http) if http else ""
     work = Work(
         plan, 0, balancer, timeout_s, site.names, list(files), prefix, http, rounds=site.rounds, access=access
@@ -223,7 +227,7 @@ def run(
                 report = _run(work, watch, idle_s, start_at, on_progress)
                 merge(parts, record, Header(VERSION, report.made_by, report.started, plan=plan))
         except OSError as error:
-            raise RunError(f"the trace {record} cannot be written: {error.strerror or error}") from error
+            raise RunError(f"cannot write the trace {record}: {error.strerror or error}") from error
     else:
         report = _run(work, watch, idle_s, start_at, on_progress)
     report.servers = site.servers
@@ -322,8 +326,8 @@ def _start(plan: Plan, start_at: datetime | None) -> tuple[float, datetime]:
     in_s = soonest_s if start_at is None else (start_at - now).total_seconds()
     if in_s < soonest_s:
         raise RunError(
-            f"the clients were ready {soonest_s - in_s:.1f} s too late to start at {start_at}; "
-            f"connecting takes some seconds, and the warm-up {plan.warmup_s:g} s"
+            f"the clients were ready {soonest_s - in_s:.1f} s too late to start at {start_at}; allow a few "
+            f"seconds for connecting, plus {plan.warmup_s:g} s for the warm-up"
         )
     return now_s + in_s, now + timedelta(seconds=in_s)
 

@@ -34,9 +34,9 @@ def parse_webservers(text: str) -> list[int]:
     try:
         found = [int(part) for part in text.split(",")]
     except ValueError:
-        raise PlanError(f"web servers {text!r} are not of the form 1,2,4,8") from None
+        raise PlanError(f"--webservers must be a list such as 1,2,4,8, got {text!r}") from None
     if found != sorted(set(found)) or not 1 <= found[0] <= found[-1] <= WEBSERVERS_MAX:
-        raise PlanError(f"web servers {text!r}: wanted rising numbers from 1 to {WEBSERVERS_MAX}")
+        raise PlanError(f"--webservers must be increasing numbers from 1 to {WEBSERVERS_MAX}, got {text!r}")
     return found
 
 
@@ -62,17 +62,23 @@ def _add_step(found: Scaling, count: int, say: Say) -> None:
         raise KeyboardInterrupt
     found.steps = compared([*found.steps, step_of(count, copies, report)])
     last = found.steps[-1]
-    say(f"  {last.pages_per_s:,.0f} pages a second, {last.speed_up:.2f} times the first")
+    say(f"  {last.pages_per_s:,.0f} pages per second, {last.speed_up:.2f} times the first cluster")
 
 
 def check_pages(plan: Plan, pages: int, page_bytes: int) -> None:
     """PlanError where the plan cannot be made with so many pages of this size."""
     if file_of(plan.choice):
-        raise PlanError(f"choice {plan.choice!r}: the pages are made up, so only uniform and zipf:S can be")
+        raise PlanError(
+            f"choice must be uniform or zipf:S because the pages are generated, got {plan.choice!r}"
+        )
     if pages < plan.files:
-        raise PlanError(f"{plan.files} pages a request, but there would be {pages:,} to choose from")
+        raise PlanError(
+            f"each request needs {plan.files} pages, but there would be only {pages:,} to choose from"
+        )
     if not 0 <= page_bytes <= BATCH_MAX_BYTES // _BATCH_PAGES:
-        raise PlanError(f"pages of {page_bytes:,} bytes: at most {BATCH_MAX_BYTES // _BATCH_PAGES:,}")
+        raise PlanError(
+            f"page size must be at most {BATCH_MAX_BYTES // _BATCH_PAGES:,} bytes, got {page_bytes:,}"
+        )
 
 
 def cores() -> int:

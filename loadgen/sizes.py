@@ -30,7 +30,7 @@ def parse_size(text: str) -> int:
     try:
         return parse_bytes(text)
     except ValueError:
-        raise PlanError(f"size {text!r} is not of the form 4096, 4KiB or 1MiB") from None
+        raise PlanError(f"invalid size {text!r}: expected a value such as 4096, 4KiB or 1MiB") from None
 
 
 def seconds_of(text: str) -> float | None:
@@ -58,7 +58,7 @@ class _Typed(click.ParamType[Any]):
         if isinstance(value, str):
             found = seconds_of(value) if self.units is None else _parsed(value, self.units)
             if found is None and ("," in value or not _is_number(value)):
-                self.fail(f"{value!r} is not of the form {self.like}", param, ctx)
+                self.fail(f"expected a value such as {self.like}, got {value!r}", param, ctx)
             # A whole number that is none is told by click, which is given it as it was typed.
             if found is not None and (found.is_integer() or not isinstance(self, click.types.IntParamType)):
                 value = found

@@ -31,7 +31,10 @@ def open_text(path: str | Path) -> TextIO:
         start = file.read(_START_BYTES)
     encoding = next((name for mark, name in _MARKS if start.startswith(mark)), "utf-8")
     if encoding == "utf-8" and b"\0" in start:
-        raise PlanError(f"{path} holds zero bytes: it is no text, or UTF-16 without a mark; save it as UTF-8")
+        raise PlanError(
+            f"{path} contains NUL bytes, so it is binary or UTF-16 without a byte order mark; save it as "
+            "UTF-8"
+        )
     return Path(path).open(encoding=encoding)
 
 
@@ -47,7 +50,7 @@ def read_text(path: str | Path) -> str:
     for _, line in _lines(path):
         text.write(line)
         if text.tell() > TEXT_MAX_CHARS:
-            raise PlanError(f"{path} holds more than {TEXT_MAX_CHARS:,} characters")
+            raise PlanError(f"{path} is too large (limit: {TEXT_MAX_CHARS:,} characters)")
     return text.getvalue()
 
 
@@ -58,8 +61,8 @@ def _lines(path: str | Path) -> Iterator[tuple[int, str]]:
             for number, line in enumerate(file, 1):
                 yield number, line
     except UnicodeDecodeError as error:
-        what = f"{error.object[error.start : error.start + 1].hex()} is no {error.encoding.upper()}"
-        where = f"after line {number:,}" if number else "at its beginning"
+        what = f"{error.object[error.start : error.start + 1].hex()} is not valid {error.encoding.upper()}"
+        where = f"after line {number:,}" if number else "at the start of the file"
         raise PlanError(f"{path} cannot be read as text: byte {what}, {where}; save it as UTF-8") from None
     except OSError as error:
         raise PlanError(f"{path} cannot be read: {error.strerror or error}") from None
@@ -69,5 +72,5 @@ def read_lines(path: str | Path) -> list[tuple[int, str]]:
     """As `numbered`, of a list, without lines that start with #."""
     found = [(number, line) for number, line in numbered(path) if not line.startswith("#")]
     if len(found) > LINES_MAX:
-        raise PlanError(f"{path} holds more than {LINES_MAX:,} lines")
+        raise PlanError(f"{path} contains too many lines (limit: {LINES_MAX:,})")
     return found

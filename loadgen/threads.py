@@ -143,7 +143,10 @@ class LoadThread(threading.Thread):
             late_s = time.monotonic() - moment_s
             if late_s > self._work.timeout_s:
                 # So that a rate beyond what is possible does not go on for ever.
-                text = f"no thread was free for it within {self._work.timeout_s:g} s of its intended start"
+                text = (
+                    f"no thread became free within {self._work.timeout_s:g} s of the request's scheduled "
+                    "start"
+                )
                 self.counts.has_failed(kind, moment_s, time.monotonic(), NotSent(text))
             else:
                 self.counts.late.record(late_s)

@@ -89,7 +89,7 @@ def check_recordable(plan: Plan) -> None:
     """PlanError if its threads are too many."""
     threads = plan.clients * plan.threads
     if threads > THREADS_MAX:
-        raise PlanError(f"a trace of {threads:,} threads: {THREADS_MAX} at most can be recorded")
+        raise PlanError(f"cannot record a trace of {threads:,} threads (limit: {THREADS_MAX})")
 
 
 def merge(directory: Path, path: Path, header: Header) -> None:
@@ -125,7 +125,7 @@ def read_trace(path: str) -> list[Asked]:
     _check_header(path, next(lines, (1, ""))[1])
     for number, line in lines:
         if len(found) >= REQUESTS_MAX:
-            raise PlanError(f"{path} holds more than {REQUESTS_MAX:,} requests")
+            raise PlanError(f"{path} contains too many requests (limit: {REQUESTS_MAX:,})")
         found.append(_asked(path, number, line))
     return found
 
@@ -134,7 +134,7 @@ def _check_header(path: str, line: str) -> None:
     try:
         version = msgspec.json.decode(line, type=Header).trace
     except (msgspec.MsgspecError, PlanError):
-        raise PlanError(f"{path} is no trace: its first line is none of a trace's") from None
+        raise PlanError(f"{path} is not a trace file: its first line is not a trace header") from None
     if version != VERSION:
         raise PlanError(f"{path} is a trace of version {version}; this program reads version {VERSION}")
 
@@ -145,7 +145,7 @@ def _asked(path: str, number: int, line: str) -> Asked:
     except msgspec.MsgspecError as error:
         raise PlanError(f"{path}, line {number}: {' '.join(str(error).split())}") from None
     if not asked.names:
-        raise PlanError(f"{path}, line {number}: a request for nothing")
+        raise PlanError(f"{path}, line {number}: the request has no page names")
     return asked
 
 
@@ -164,11 +164,11 @@ def downloads_of(choice: tuple[str, str], files: int) -> list[list[str]]:
     if source == "trace":
         found = [asked.names for asked in read_trace(path) if asked.kind == "download"]
         if not found:
-            raise PlanError(f"{path} holds no downloads")
+            raise PlanError(f"{path} contains no downloads")
         return [_different(names) for names in found]
     names = read_names(path)
     if files > len(set(names)):
-        raise PlanError(f"{files} pages a request, but {path} names {len(set(names)):,}")
+        raise PlanError(f"each request needs {files} pages, but {path} lists only {len(set(names)):,}")
     return [_different(_from(names, first, files)) for first in range(0, len(names), files)]
 
 

@@ -255,7 +255,7 @@ def find_scenario(named: str) -> Callable[..., Scenario]:
     try:
         made: Callable[..., Scenario] = getattr(found, name)
     except AttributeError:
-        raise ImportError(f"there is no {name} in {module}") from None
+        raise ImportError(f"{module} does not define {name}") from None
     return made
 
 
@@ -267,7 +267,9 @@ def _only_scenario(module: ModuleType, path: str) -> Callable[..., Scenario]:
     ]
     if len(found) != 1:
         names = ", ".join(one.__name__ for one in found) or "none"
-        raise ImportError(f"{path} is to have one class of Scenario and has {names}; {path}:NAME says which")
+        raise ImportError(
+            f"{path} must define exactly one Scenario class (found: {names}); select one with {path}:NAME"
+        )
     return found[0]
 
 
@@ -276,7 +278,7 @@ def _import_file(path: Path) -> ModuleType:
     name = f"scenario_{path.stem}"
     spec = spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
-        raise ImportError(f"{path} is no Python module")
+        raise ImportError(f"{path} is not a Python module")
     sys.path.append(str(path.resolve().parent))  # for what lies beside it; last, as above
     module = sys.modules[name] = module_from_spec(spec)
     spec.loader.exec_module(module)

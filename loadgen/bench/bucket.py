@@ -33,7 +33,7 @@ class Bucket:
             from botocore.config import Config
             from botocore.credentials import Credentials
         except ImportError:
-            raise Missing("botocore (in the extra bench)") from None
+            raise Missing("botocore (install the `bench` extra)") from None
         self.url = url
         self._host = urlsplit(url).netloc
         self._signer = S3SigV4Auth(Credentials(access_key, secret_key), "s3", "us-east-1")
@@ -64,7 +64,7 @@ class Bucket:
             "POST", upload, f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
         )
         if b"<Error>" in told:
-            raise DriverFailed(f"{key} was not completed: {told[-300:]!r}")
+            raise DriverFailed(f"the multipart upload of {key} failed: {told[-300:]!r}")
 
     def download(self, key: str, original: Path, *, compare: bool) -> None:
         """In ranges, which are thrown away."""
@@ -74,7 +74,7 @@ class Bucket:
             with self._answer("GET", key, b"", wanted) as answer:
                 content = answer.read()
             if compare and content != _part(original, start):
-                raise DriverFailed(f"{key} is not what was uploaded: {wanted['Range']}")
+                raise DriverFailed(f"{key} differs from the uploaded data in range {wanted['Range']}")
 
         with ThreadPoolExecutor(_PARTS_AT_ONCE) as pool:
             list(pool.map(fetch, range(0, original.stat().st_size, _PART_BYTES)))

@@ -16,7 +16,7 @@ from loadgen.bench.table import ALL, GROUPS, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
 _DATA_HELP: Final = (
-    "Where a directory for all data is made, and removed.  [default: the one for temporary files]"
+    "Create the temporary data directory under this directory.  [default: the system's temporary directory]"
 )
 
 
@@ -28,23 +28,23 @@ Examples:
   dws-loadgen bench --only reads --rounds 3
   dws-loadgen bench --only lookup-1 --only weed-lookup
   dws-loadgen bench --only growth
-  dws-loadgen bench --small --rounds 1 --show-unbelieved     (two minutes; to try the bench itself)
+  dws-loadgen bench --small --rounds 1 --show-unbelieved     (a two-minute smoke test)
 
 \b
 Keys for --only:
 {chr(10).join(f"  {key:<20} {title}" for key, (title, _) in ALL.items())}
 
 \b
-Groups of them:
+Groups for --only:
   {", ".join(GROUPS)}
 
 \b
 Exit codes:
-    0  everything that is wanted was reached
-    1  something was missed
-    2  wrong usage
+    0  all targets were met
+    1  a target was missed
+    2  usage error
     3  a program to compare with is missing, or a server did not start
-    4  not to be believed: the machine was busy with other work
+    4  unreliable results: the machine was busy with other work, or --small was used
   130  interrupted""",
 )
 @click.option(
@@ -52,31 +52,39 @@ Exit codes:
     type=click.IntRange(1, 1000),
     default=5,
     show_default=True,
-    help="Each round measures everything once, one server after the other.",
+    help="Number of rounds. Each round takes every measurement once, one server at a time.",
 )
 @click.option(
     "--seconds",
     type=click.FloatRange(0.2, 600),
     default=3.0,
     show_default=True,
-    help="How long each measurement takes.",
+    help="Duration of each measurement.",
 )
-@click.option("--only", multiple=True, metavar="KEY", help="Only this key or group; repeatable. See below.")
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="KEY",
+    help="Run only this measurement or group (listed below). Can be repeated.",
+)
 @click.option(
     "--growth",
     is_flag=True,
-    help="Also what grows with pages, overwrites and servers: two minutes more a round.",
+    help="Also measure scaling with the number of pages, overwrites and servers. Adds two minutes per round.",
 )
 @click.option(
     "--keys",
     is_flag=True,
-    help="What keys cost: the same paths on a cluster with keys, beside one without. As --only keys.",
+    help="Measure the overhead of keys (encryption) by comparing clusters with and without them. Same as "
+    "--only keys.",
 )
-@click.option("--small", is_flag=True, help="Less of everything. Its ratios are never believed.")
+@click.option(
+    "--small", is_flag=True, help="Use small data sets. The results are always marked as unreliable."
+)
 @click.option(
     "--show-unbelieved",
     is_flag=True,
-    help="Print ratios though they are not to be believed, labelled so. The exit code stays.",
+    help="Print ratios even if they are unreliable, labelled as such. Does not change the exit code.",
 )
 @click.option(
     "--data", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path), help=_DATA_HELP
@@ -85,24 +93,27 @@ Exit codes:
     "--json",
     "json_path",
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the result here as JSON; `-`: to standard output, and the text to standard error.",
+    help="Write the results to this file as JSON. With `-`, JSON goes to standard output and the text "
+    "report to standard error.",
 )
 @click.option(
     "--html",
     "html_path",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write it here as one HTML file, with charts.",
+    help="Write the results to this file as self-contained HTML with charts.",
 )
 def bench(
     rounds: int, seconds: float, only: tuple[str, ...], growth: bool, keys: bool, small: bool,
     show_unbelieved: bool, data: Path | None, json_path: Path | None, html_path: Path | None,
 ) -> int:  # fmt: skip
-    """Measure dws beside SeaweedFS and nginx, and beside what bare sockets and disk give.
+    """Benchmark dws against SeaweedFS and nginx.
 
-    All of it runs on this machine: in each round the bare limits, a cluster of one balancer and four
-    web servers, then the peers, with --growth also clusters that grow; each is started, measured and
-    stopped before the next. Medians of all rounds count. It wants a machine that does nothing else: what
-    other processes use is measured, and if that is too much it says so instead of telling ratios.
+    Everything runs on this machine. Each round measures bare sockets and disk, then a dws cluster of one
+    balancer and four web servers, then the other servers, and with --growth also growing clusters. Each is
+    stopped before the next one starts. Results are medians over all rounds.
+
+    The machine must be otherwise idle. If other processes use too much CPU, the results are marked as
+    unreliable and no ratios are printed.
     """
     from loadgen.bench.bench import Options
     from loadgen.bench.bench import bench as measure
@@ -113,7 +124,7 @@ def bench(
     try:
         wanted = chosen((*only, "keys") if keys else only, growth=growth)
     except KeyError as error:
-        raise click.UsageError(f"--only {error.args[0]}: see `bench --help` for keys and groups") from None
+        raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
     for path in (json_path, html_path):
         writable(path)
     options = Options(
@@ -123,7 +134,7 @@ def bench(
         command = list(click.get_current_context().obj or [])
         result = measure(options, command, lambda line: click.echo(line, err=True))
     except OSError as error:
-        raise OutputError(f"the bench could not be run: {error}") from error
+        raise OutputError(f"cannot run the benchmark: {error}") from error
     to_stdout = str(json_path) == "-"
     click.echo(to_text(result), err=to_stdout)
     made = msgspec.json.format(msgspec.json.encode(result), indent=1) + b"\n"

@@ -93,7 +93,7 @@ def _ask(job: Lookups, dealer: "zmq.Socket[bytes]", frames: Iterator[bytes]) -> 
     elapsed_s = now_s - began_s
     for _ in range(job.window):
         receive()
-    problem = "the balancer answered a lookup with something else" if bad else ""
+    problem = "the balancer sent an unexpected reply to a lookup" if bad else ""
     return Done(counted * pages, elapsed_s, total * pages, bad=bad, problem=problem,
                 p50_s=latency.percentile(50), p99_s=latency.percentile(99))  # fmt: skip
 

@@ -162,18 +162,18 @@ def doubts(result: Result) -> list[str]:
     """Why no ratio of this run is to be believed; empty if there is no reason."""
     found = []
     if result.interrupted:
-        found.append(f"interrupted after {result.rounds} whole rounds")
+        found.append(f"interrupted after {result.rounds} complete rounds")
     machine = result.machine
     for shares, when in ((machine.foreign, "before"), (machine.foreign_during, "during")):
         busy = [share for share in shares if share > BUSY_SHARE]
         if len(busy) > BUSY_ROUNDS * len(shares):
             who = f": {', '.join(machine.busiest)}" if machine.busiest else ""
             found.append(
-                f"busy: other processes had over {BUSY_SHARE:.0%} of the machine {when} {len(busy)} of "
-                f"{len(shares)} rounds, {max(busy):.0%} at most{who}"
+                f"busy: other processes used over {BUSY_SHARE:.0%} of the CPU {when} {len(busy)} of "
+                f"{len(shares)} rounds, peaking at {max(busy):.0%}{who}"
             )
     if result.small:
-        found.append("small: made with less of everything, to try the bench itself")
+        found.append("small: --small uses reduced data sets and is only a smoke test")
     return found
 
 
@@ -188,7 +188,7 @@ def notes(result: Result) -> list[str]:
     for one in result.series:
         if one.bad:
             what = f": {one.problem}" if one.problem else ""
-            found.append(f"{one.title}: {one.bad:,} answers were errors{what}")
+            found.append(f"{one.title}: {one.bad:,} requests failed{what}")
     return found + (result.doubts or doubts(result))
 
 

@@ -93,8 +93,8 @@ def _fill(run: Run, running: Supervisor, prefix: str, pages: int) -> Measured:
     job = Puts(running.endpoint, prefix, _FILL_PAGES, _FILL_WINDOW, _TINY_BYTES, 0.0, 0.0, count=pages)
     measured = drive([job])
     if measured.bad:
-        raise DwsError(f"{prefix} could not be filled: {measured.problem}")
-    run.say(f"  {pages:,} pages stored, {measured.rate:,.0f} a second")
+        raise DwsError(f"cannot store the test pages under {prefix}: {measured.problem}")
+    run.say(f"  {pages:,} pages stored, {measured.rate:,.0f} per second")
     return measured
 
 

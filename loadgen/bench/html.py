@@ -17,7 +17,7 @@ _FULL: Final = 2.0
 
 
 def to_html(result: Result) -> str:
-    title = result.title or "dws beside its peers and its limits"
+    title = result.title or "dws compared with other servers and with bare sockets and disk"
     marks = [(_kind(one), outcome_line(one, result.believed)) for one in result.outcomes]
     marks += [("warn", text) for text in notes(result)]
     machine = result.machine
@@ -27,7 +27,7 @@ def to_html(result: Result) -> str:
         html_page.head(f"dws-loadgen bench · {result.started}", title, sub),
         verdict_list(marks),
         _chart(result),
-        section("Figures", html_table(_rows(result)), "Medians, and (largest − smallest) / median."),
+        section("Results", html_table(_rows(result)), "Spread is (largest − smallest) / median."),
         section(f"CPU seconds {CPU_UNIT}", html_table(cpu), "Medians, by process.") if len(cpu) > 1 else "",
         repeat(
             [
@@ -57,9 +57,10 @@ def _chart(result: Result) -> str:
     if not rows:
         return ""
     caption = (
-        "What came out, over what is wanted: from the middle on it is enough; where less is better, up to it."
+        "Each bar shows a result relative to its target, which is at the midpoint. The bar should reach "
+        "the midpoint or, where lower is better, stay below it."
     )
-    return figure("Ratios", caption, bars("Ratios against what is wanted", rows, _FULL))
+    return figure("Ratios", caption, bars("Ratios relative to their targets", rows, _FULL))
 
 
 def _rows(result: Result) -> list[tuple[str, ...]]:

@@ -344,9 +344,7 @@ class SeaweedFS(Child):
 
     def __init__(self, directory: Path, volumes: int = 1, volumes_each: int = 2) -> None:
         super().__init__()
-        self._program = find(
-            "weed", "conda-forge package seaweedfs", Path(sys.executable).parent
-        )
+        self._program = find("weed", "conda-forge package seaweedfs", Path(sys.executable).parent)
         self.version = _version([self._program, "version"])
         self._directory = directory
         self._volumes = volumes
@@ -503,7 +501,7 @@ def self_signed(directory: Path) -> Path:
     ]
     done = _run_to_its_end(command, _START_S)
     if done.returncode:
-        raise Missing(f"openssl made no certificate: {done.stderr.strip()[-300:]}")
+        raise Missing(f"openssl failed to create a certificate: {done.stderr.strip()[-300:]}")
     return pem
 
 
@@ -540,7 +538,7 @@ def _run_to_its_end(command: Sequence[str], within_s: float) -> "subprocess.Comp
                 except subprocess.TimeoutExpired:
                     interrupts.check()
                 if time.monotonic() > until:
-                    raise Missing(f"{Path(command[0]).name} did not end in {within_s:g} s")
+                    raise Missing(f"{Path(command[0]).name} did not finish within {within_s:g} s")
         finally:
             process.kill()
 

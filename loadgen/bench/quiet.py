@@ -48,7 +48,7 @@ class Looks:
     def end(self) -> Others:
         elapsed_s = max(time.monotonic() - self._began_s, 1e-3)
         found = others(self._before, _processes(), self._own)
-        found["other guests of this host"] = max(0.0, _stolen() - self._stolen_s)
+        found["other virtual machines (steal time)"] = max(0.0, _stolen() - self._stolen_s)
         most = sorted(found.items(), key=lambda one: -one[1])[:_TOLD]
         busiest = [(name, used_s / elapsed_s) for name, used_s in most if used_s > 0]
         # Both looks are of a moment that lasts: what comes to more than the whole is the whole.

@@ -36,7 +36,7 @@ _WITHIN_S: Final = 120.0
 
 
 def measure_releases(run: Run, place: Path) -> None:
-    run.say("dws with a released site and an ordinary one: a gateway of each mode")
+    run.say("dws with a released and an ordinary site: one gateway in each mode")
     run.result.versions["dws"] = dws.__version__
     wrk, site = Wrk(place), place / "site"
     site.mkdir()
@@ -63,7 +63,7 @@ def _dws(*words: str) -> None:
         capture_output=True, text=True, timeout=_WITHIN_S, check=False,
     )  # fmt: skip
     if done.returncode:
-        raise DriverFailed(f"the site was not stored: {done.stderr.strip()}")
+        raise DriverFailed(f"cannot store the site: {done.stderr.strip()}")
 
 
 def _cookie_of(url: str) -> str:

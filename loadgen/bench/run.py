@@ -149,7 +149,7 @@ class Run:
     def _remember(self, busiest: dict[str, float], share: float) -> None:
         machine = self.result.machine
         if share > BUSY_SHARE:
-            self.say(f"  (others have {share:.0%} of the machine)")
+            self.say(f"  (other processes are using {share:.0%} of the CPU)")
             names = sorted(busiest, key=lambda name: -busiest[name])[:_TOLD]
             machine.busiest = list(dict.fromkeys([*machine.busiest, *names]))[:_TOLD]
 

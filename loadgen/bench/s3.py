@@ -46,7 +46,7 @@ _LISTED: Final = {
 
 
 def measure_door(run: Run, place: Path) -> None:
-    run.say("dws by S3, with keys: a door, 2 web servers")
+    run.say("dws over S3, with keys: 1 S3 gateway, 2 web servers")
     run.result.versions["dws"] = dws.__version__
     keys = place / KEYS_FILE
     options = ClusterOptions(data=place / "dws", webservers=2, port=0, s3_port=0, keys=keys, restart=False)
@@ -60,7 +60,7 @@ def measure_door(run: Run, place: Path) -> None:
 
 
 def measure_weed(run: Run, place: Path) -> None:
-    run.say("SeaweedFS by S3: weed s3, a filer, 2 volume servers")
+    run.say("SeaweedFS over S3: weed s3, a filer, 2 volume servers")
     with SeaweedS3(place / "weed") as weed:
         run.result.versions["SeaweedFS"] = weed.version
         _measure_objects(

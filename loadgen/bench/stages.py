@@ -117,7 +117,7 @@ def in_a_place(run: Run) -> Iterator[Path]:
 
 def measure_limits(run: Run, place: Path) -> None:
     warm_s, seconds, sizes = run.warm_s, run.seconds, run.sizes
-    run.say("bare limits")
+    run.say("baselines: bare sockets and disk")
     if run.wants("echo", "echo-idle"):
         with serving("echo") as echo:
             run.drive("echo", [Echoes(echo, _LOOKUPS_WINDOW, _ECHO_BYTES, seconds, warm_s)])
@@ -166,7 +166,7 @@ def measure_keyed(run: Run, place: Path) -> None:
 
 
 def measure_callers(run: Run, place: Path) -> None:
-    run.say(f"dws for the callers of one program: 1 balancer, {WEBSERVERS} web servers")
+    run.say(f"dws with concurrent callers in one process: 1 balancer, {WEBSERVERS} web servers")
     run.result.versions["dws"] = dws.__version__
     with cluster(place, WEBSERVERS) as running:
         Cluster(run, place, running).measure_callers()
@@ -400,7 +400,7 @@ def _asked_large(run: Run, key: str, wrk: Wrk, url: str, paths: Path) -> None:
 
 
 def measure_http(run: Run, place: Path) -> None:
-    run.say(f"dws by HTTP: a gateway, {_HTTP_WEBSERVERS} web servers with endpoints")
+    run.say(f"dws over HTTP: a gateway, {_HTTP_WEBSERVERS} web servers with endpoints")
     wrk = Wrk(place)
     options = ClusterOptions(
         data=place / "dws", webservers=_HTTP_WEBSERVERS, port=0, http_port=0, restart=False
@@ -539,7 +539,7 @@ def proxy_gateway(balancer: str, place: Path, *more: str) -> Iterator[NodeProces
 
 
 def measure_http_weed(run: Run, place: Path) -> None:
-    run.say("SeaweedFS by HTTP: a volume server")
+    run.say("SeaweedFS over HTTP: a volume server")
     wrk = Wrk(place)
     with SeaweedFS(place / "weed") as weed:
         run.result.versions["SeaweedFS"] = weed.version
@@ -574,7 +574,7 @@ def measure_nginx(run: Run, place: Path) -> None:
 
 
 def measure_app(run: Run, place: Path) -> None:
-    run.say("dws with an app: a proxy gateway, and a process of the app")
+    run.say("dws with an app: 1 proxy gateway, 1 app process")
     options = ClusterOptions(data=place / "dws", webservers=2, port=0, restart=False)
     running = Supervisor(options)
     try:

@@ -9,7 +9,7 @@ from typing import Final
 from loadgen.bench.figures import Outcome, Result, Series, notes, spread, typical
 from loadgen.reports.text import table
 
-CPU_UNIT: Final = "a million pages, names or requests, or a GB"
+CPU_UNIT: Final = "per million pages, names or requests, or per GB"
 
 
 def to_text(result: Result) -> str:
@@ -18,8 +18,8 @@ def to_text(result: Result) -> str:
         f"{machine.cores} cores, {machine.processor}, {machine.system}; load average "
         f"{machine.load_before:.2f} before, {machine.load_after:.2f} after"
         + (f"; data on {machine.storage}" if machine.storage else ""),
-        f"{result.rounds} rounds of {result.seconds:g} s each, one server at a time; medians, and "
-        "(largest − smallest) / median",
+        f"{result.rounds} rounds of {result.seconds:g} s each, one server at a time; values are medians, "
+        "and ± is (largest − smallest) / median",
         "; ".join(f"{name} {version}" for name, version in result.versions.items()),
         "",
     ]
@@ -29,22 +29,22 @@ def to_text(result: Result) -> str:
         lines += [f"CPU seconds {CPU_UNIT}, by process:", table(cpu), ""]
     lines += [outcome_line(one, result.believed) for one in result.outcomes]
     if not result.believed:
-        lines += ["", "NOT TO BE BELIEVED, and so without a verdict:"]
+        lines += ["", "UNRELIABLE RESULTS, so there is no verdict:"]
     return "\n".join([*lines, *(f"note: {text}" for text in notes(result))])
 
 
 def outcome_line(one: Outcome, believed: bool = True) -> str:
     said = "not measured" if one.ratio is None else f"{one.ratio:.2f}"
     if one.ratio is None and not believed:
-        said = "not told"
+        said = "withheld"
     if one.low is not None and one.high is not None and one.low != one.high:
-        said += f" ({one.low:.2f} to {one.high:.2f} by round)"
+        said += f" ({one.low:.2f} to {one.high:.2f} across rounds)"
     if one.wanted is None:
         wanted = ""
     else:
-        verb = "aim" if one.aim else "wanted"
+        verb = "optional target" if one.aim else "target"
         wanted = f" ({verb}: {one.wanted:g} or {'less' if one.at_most else 'more'})"
-    flag = "  [not believed]" if one.ratio is not None and not believed else ""
+    flag = "  [unreliable]" if one.ratio is not None and not believed else ""
     return f"{one.mark} {one.title}: {said}{wanted}{flag}"
 
 
@@ -68,7 +68,7 @@ def cpu_rows(result: Result) -> list[tuple[str, ...]]:
     """A heading, then a row for each series whose processes' CPU is known: medians."""
     known = [one for one in result.series if one.cpu]
     names = list(dict.fromkeys(name for one in known for name in one.cpu))
-    rows: list[tuple[str, ...]] = [("", *names, "all")]
+    rows: list[tuple[str, ...]] = [("", *names, "total")]
     for one in known:
         scale = 1e3 if one.unit == "bytes/s" else 1.0
         used = {name: scale * median(values) for name, values in one.cpu.items() if values}

@@ -28,8 +28,10 @@ def number_of(name: str, data: bytes) -> int:
     try:
         number, size = int(data[:16]), int(data[17:31])
     except ValueError:
-        raise WrongBytesError(f"{name}: begins with {data[:HEAD_BYTES]!r}") from None
+        raise WrongBytesError(f"{name}: invalid content, starting with {data[:HEAD_BYTES]!r}") from None
     # Never a body of a size that was misread: it may be any.
     if size != len(data) or number < 0 or data != body(name, number, size):
-        raise WrongBytesError(f"{name}: {len(data):,} bytes that put {number} did not store")
+        raise WrongBytesError(
+            f"{name}: the content ({len(data):,} bytes) differs from what put {number} stored"
+        )
     return number

@@ -32,7 +32,10 @@ class Census(NamedTuple):
 
     def __str__(self) -> str:
         copies = f"{self.none}/{self.one}/{self.two}/{self.more}"
-        return f"{copies} pages with 0/1/2/3+ copies, {self.missing} to repair, {self.too_near} too near"
+        return (
+            f"{copies} pages with 0/1/2/3+ copies, {self.missing} to repair, {self.too_near} in only one "
+            "region"
+        )
 
     def is_between(self, before: "Census", after: "Census") -> bool:
         """Counting takes time, in which copies come and go. Where none did, all three must be the same."""

@@ -53,96 +53,117 @@ Faults:
 \b
 Exit codes:
     0  passed
-    1  failed: a page was lost or wrong, a read failed, or the fault was not seen to happen
-    2  wrong usage
-    3  the drill could not be run here
+    1  failed: a page was lost or corrupted, a read failed, or the fault had no visible effect
+    2  usage error
+    3  the drill cannot run on this machine
   130  interrupted""",
 )
-@click.option("--fault", type=click.Choice(list(FAULTS)), required=True, metavar="FAULT", help="See below.")
+@click.option(
+    "--fault",
+    type=click.Choice(list(FAULTS)),
+    required=True,
+    metavar="FAULT",
+    help="The fault to inject (listed below).",
+)
 @click.option(
     "--rounds",
     type=click.IntRange(1, _ROUNDS_MOST),
-    help="[default: 1, of `line` 6, of `region` 4, of `gateways` 3; with --minutes any number]",
+    help="Number of times to inject the fault.  [default: 1; 6 for `line`, 4 for `region`, 3 for "
+    "`gateways`; unlimited with --minutes]",
 )
-@click.option("--minutes", type=click.FloatRange(0, 1440), help="No round begins after so long.")
-@click.option("--seed", type=int, help="Repeats the choice of victims and pages.  [default: a random one]")
+@click.option(
+    "--minutes", type=click.FloatRange(0, 1440), help="Do not start new rounds after this many minutes."
+)
+@click.option(
+    "--seed", type=int, help="Random seed that selects the nodes and pages to hit.  [default: random]"
+)
 @click.option(
     "--seconds",
     type=click.FloatRange(1, 86_400),
     default=60.0,
     show_default=True,
-    help="How long `busy` lasts.",
+    help="Duration of the `busy` fault.",
 )
 @click.option(
     "--line",
     "lines",
     metavar="RATE,TIME",
     multiple=True,
-    help="Of `line`: this one alone, in bytes a second, and there and back, as 64KB,300ms; repeatable.",
+    help="For the `line` fault: test only this network link, given as bytes per second and round-trip "
+    "time, such as 64KB,300ms. Can be repeated.",
 )
 @click.option(
     "--slower",
     type=click.FloatRange(1, 100),
     default=1.0,
     show_default=True,
-    help="Of `line`: how many times as long all may take, on a machine that has other work.",
+    help="For the `line` fault: multiply all time limits by this factor, for use on a busy machine.",
 )
 @click.option(
     "--webservers",
     type=click.IntRange(3, 16),
-    help=f"[default: {_WEBSERVERS}; of `hosts` one on each, which are as many as balancers; of `line` 3]",
+    help=f"Number of web servers.  [default: {_WEBSERVERS}; 3 for `line`; for `hosts`, one per balancer]",
 )
 @click.option(
     "--balancers",
     type=click.IntRange(1, BALANCERS_MOST),
-    help="Several take etcd.  [default: as many as the fault takes]",
+    help="Number of balancers. More than one requires etcd.  [default: the minimum for the fault]",
 )
 @click.option(
     "--pages",
     type=click.IntRange(1, 1_000_000),
     default=400,
     show_default=True,
-    help="Pages stored before the load, and only read in it.",
+    help="Number of read-only pages to store before the load starts.",
 )
-@click.option("--size", default="16KiB", show_default=True, help="Of each of them, up to 1 MiB.")
+@click.option("--size", default="16KiB", show_default=True, help="Size of each read-only page, up to 1 MiB.")
 @click.option(
     "--large",
     default="24MiB",
     show_default=True,
-    help="Of one page more, which is downloaded again and again; up to 64 MiB.",
+    help="Size of one additional page that is downloaded repeatedly, up to 64 MiB.",
 )
 @click.option(
-    "--threads", type=click.IntRange(1, 64), default=4, show_default=True, help="Clients that read and write."
+    "--threads",
+    type=click.IntRange(1, 64),
+    default=4,
+    show_default=True,
+    help="Number of clients that read and write.",
 )
 @click.option(
     "--callers",
     type=click.IntRange(0, 64),
     default=0,
     show_default=True,
-    help="So many more threads share one client, and as many tasks one asyncio client. "
-    "balancer-disk and line have none.",
+    help="Add this many threads that share one client, and this many tasks that share one asyncio client. "
+    "Ignored by the `balancer-disk` and `line` faults.",
 )
-@click.option("--copies", type=click.IntRange(2, 3), default=2, show_default=True)
+@click.option(
+    "--copies", type=click.IntRange(2, 3), default=2, show_default=True, help="Copies of each page."
+)
 @click.option(
     "--set",
     "pairs",
     metavar="KEY=VALUE",
     multiple=True,
-    help="Any field of dws.config.Config, such as dead_s=4; repeatable.",
+    help="Set a field of dws.config.Config, such as dead_s=4. Can be repeated.",
 )
-@click.option("--keys", is_flag=True, help="Of a cluster with keys.")
-@click.option("--log-level", default="info", show_default=True, metavar="LEVEL", help="Of the nodes.")
+@click.option("--keys", is_flag=True, help="Run the cluster with keys (authentication and encryption).")
+@click.option(
+    "--log-level", default="info", show_default=True, metavar="LEVEL", help="Log level of the nodes."
+)
 @click.option(
     "--keep",
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Where the nodes' directories go if the drill fails.",
+    help="If the drill fails, copy the nodes' data directories here.",
 )
 @click.option(
     "--json",
     "json_path",
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
-    help="Write the report here; `-`: to standard output, and the text to standard error.",
+    help="Write the report to this file as JSON. With `-`, JSON goes to standard output and the text "
+    "report to standard error.",
 )
 def drill(
     fault: str, rounds: int | None, minutes: float | None, seed: int | None, seconds: float,
@@ -150,12 +171,14 @@ def drill(
     copies: int, pairs: tuple[str, ...], log_level: str, keep: Path | None, json_path: Path | None,
     keys: bool, lines: tuple[str, ...], slower: float, callers: int,
 ) -> int:  # fmt: skip
-    """Bring a loaded cluster through a fault, and check all that it promised.
+    """Inject a fault into a test cluster under load.
 
-    It runs on this machine, on free ports, in a directory of its own that is removed at the end; of a drill
-    that failed the nodes' logs are kept, and it says where. Nodes that die stay down until the drill starts
-    them again. Clients read and write all the while; what they saw is
-    recorded and judged, and at the end every page is read back from every server that holds it.
+    The drill checks that the cluster keeps its guarantees. Clients read and write throughout, and their
+    history is checked for consistency. At the end, every copy of every page is read back. Killed nodes stay
+    down until the drill restarts them.
+
+    The cluster runs on this machine, on free ports, in a temporary directory that is removed at the end.
+    If the drill fails, it keeps the nodes' logs and prints their location.
     """
     from loadgen.drill.drill import DrillOptions, run
     from loadgen.drill.report import to_json, to_text
@@ -192,7 +215,7 @@ def drill(
     try:
         report = run(options, list(click.get_current_context().obj or []), say)
     except (DwsError, OSError) as error:
-        click.echo(f"dws-loadgen: error: the drill could not be run: {error}", err=True)
+        click.echo(f"dws-loadgen: error: cannot run the drill: {error}", err=True)
         return NOT_RUN
     say("\n" + to_text(report))
     if to_stdout:
@@ -216,32 +239,47 @@ def _config(fault: str, copies: int, pairs: tuple[str, ...]) -> Config:
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
     if FAULTS[fault].cluster is RegionsCluster and config.copies != 2:
-        raise click.UsageError(f"--copies {config.copies}: {fault} takes 2, as a region has two web servers")
+        raise click.UsageError(
+            f"--copies {config.copies}: the {fault} fault requires 2, because each region has two web servers"
+        )
     return config
 
 
 def _lines(fault: str, texts: tuple[str, ...]) -> tuple[tuple[float, float], ...]:
     if texts and FAULTS[fault].cluster is not LineCluster:
-        raise click.UsageError(f"--line: {fault} has none")
+        raise click.UsageError(f"--line cannot be used with the {fault} fault")
     found = []
     for text in texts:
         rate, _, time = text.partition(",")
         try:
             found.append((float(parse_size(rate)), float(Seconds().convert(time, None, None))))
         except (PlanError, click.BadParameter) as error:
-            raise click.UsageError(f"--line {text}: wanted RATE,TIME, as 64KB,300ms: {error}") from error
+            raise click.UsageError(
+                f"--line {text}: expected RATE,TIME, such as 64KB,300ms: {error}"
+            ) from error
         if not _RATES[0] <= found[-1][0] <= _RATES[1] or not 0 <= found[-1][1] <= 1:
-            raise click.UsageError(f"--line {text}: from 16 KB to 1 GB a second, up to 1 s there and back")
+            raise click.UsageError(
+                f"--line {text}: the rate must be 16 KB to 1 GB per second, and the round-trip time at "
+                "most 1 s"
+            )
     return tuple(found)
 
 
 def _webservers(fault: str, wanted: int | None) -> int:
     if wanted and FAULTS[fault].cluster is HostsCluster:
-        raise click.UsageError(f"--webservers: {fault} has one on each host; say how many by --balancers")
+        raise click.UsageError(
+            f"--webservers cannot be used with the {fault} fault, which runs one per host; set the number "
+            "of hosts with --balancers"
+        )
     if wanted and FAULTS[fault].cluster is LineCluster:
-        raise click.UsageError(f"--webservers: {fault} has as many as a page can have copies")
+        raise click.UsageError(
+            f"--webservers cannot be used with the {fault} fault, which runs one for each possible copy "
+            "of a page"
+        )
     if wanted and FAULTS[fault].cluster is RegionsCluster:
-        raise click.UsageError(f"--webservers: {fault} has two in each region")
+        raise click.UsageError(
+            f"--webservers cannot be used with the {fault} fault, which runs two in each region"
+        )
     return wanted or _WEBSERVERS
 
 
@@ -250,12 +288,12 @@ def _balancers(fault: str, wanted: int | None) -> int:
     count = wanted or least
     if not least <= count <= most:
         takes = f"{least} to {most}" if least < most else least
-        raise click.UsageError(f"--balancers {count}: {fault} takes {takes}")
+        raise click.UsageError(f"--balancers {count}: the {fault} fault requires {takes}")
     return count
 
 
 def _size(flag: str, text: str, most: int) -> int:
     size = parse_size(text)
     if not HEAD_BYTES <= size <= most:
-        raise click.UsageError(f"{flag} {text}: wanted {HEAD_BYTES} bytes to {most:,}")
+        raise click.UsageError(f"{flag} must be {HEAD_BYTES} to {most:,} bytes, got {text}")
     return size

@@ -203,7 +203,7 @@ class DrillCluster:
             node = self.nodes[name]
             node.reap()
             if node.exit_code() != -signal.SIGKILL:
-                raise DwsError(f"{name} ended with {node.exit_code()} before it could be killed")
+                raise DwsError(f"{name} exited with status {node.exit_code()} before it could be killed")
             node.wait(time.monotonic())
 
     def pause(self, name: str) -> None:
@@ -221,7 +221,7 @@ class DrillCluster:
         give_up = time.monotonic() + _STOP_WITHIN_S
         while not condition(process.status()):
             if time.monotonic() > give_up:
-                raise TimedOut(f"{name} is {process.status()} in spite of the signal")
+                raise TimedOut(f"{name} is still {process.status()} after the signal")
             interrupts.sleep(_POLL_S)
 
     def leader_of_etcd(self) -> str:
@@ -233,7 +233,7 @@ class DrillCluster:
                 told = json.load(link.getresponse())
                 if told["header"]["member_id"] == told.get("leader"):
                     return member.name
-        raise TimedOut("no member of etcd leads")
+        raise TimedOut("etcd has no leader")
 
     def ports(self, name: str) -> list[int]:
         """At which a node listens; it runs where this thread is."""
@@ -260,7 +260,7 @@ class DrillCluster:
         """Nodes that ended by themselves, how, and their last words; empty if there is none."""
         codes = {name: node.exit_code() for name, node in self.nodes.items()}
         return "\n".join(
-            "\n  ".join([f"{name} ended by itself with {code}", *self.nodes[name].tail()[-3:]])
+            "\n  ".join([f"{name} exited unexpectedly with status {code}", *self.nodes[name].tail()[-3:]])
             for name, code in codes.items()
             if code is not None
         )

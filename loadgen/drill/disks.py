@@ -94,7 +94,7 @@ class SmallDisk:
         if done.returncode:
             interrupts.leftovers.remove(self._unmount)
             said = done.stderr.strip().splitlines()
-            raise OSError(errno.EPERM, f"a small file system cannot be mounted: {said[0] if said else '?'}")
+            raise OSError(errno.EPERM, f"cannot mount a small file system: {said[0] if said else '?'}")
 
     def free_bytes(self) -> int:
         found = os.statvfs(self.directory)

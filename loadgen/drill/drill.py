@@ -122,7 +122,8 @@ def _play(
             return
         shape = workload.shape
         say(
-            f"storing {shape.pages:,} pages of {shape.page_bytes:,} bytes, each {options.config.copies} times"
+            f"storing {shape.pages:,} pages of {shape.page_bytes:,} bytes, {options.config.copies} copies "
+            "each"
         )
         workload.preload()
         fault.preload(workload, cluster.endpoint)
@@ -135,7 +136,7 @@ def _play(
             workload.stop()
         report.requests = workload.requests
         report.requests_s = report.requests / (workload.now() - began)
-        say("the load has ended; reading every page back from every holder")
+        say("load stopped; reading back every copy of every page")
         _settle(stage, report)
         read_back(cluster.endpoint, workload, report, options.config.copies)
         report.problems += [ended] if (ended := cluster.ended()) else []
@@ -176,7 +177,7 @@ def _settle(stage: Stage, report: DrillReport) -> None:
         # Where pages are lost already there is no rest to wait for.
         within_s = WITHIN_S if report.passed else 0.0
         stage.await_settled(within_s)
-        stage.watch.until(lambda told: not told.garbage, "all garbage dropped", within_s)
+        stage.watch.until(lambda told: not told.garbage, "garbage collection to finish", within_s)
     except NotObserved as error:
         report.problems.append(str(error))
 

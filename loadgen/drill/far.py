@@ -96,13 +96,18 @@ def listening_ports() -> list[int]:
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
-@click.option("--rate", default="0", help="Bytes a second each way, such as 64KB; 0: unbounded.")
-@click.option("--round-trip", type=Seconds(), default=0.0, help="Such as 300ms.")
+@click.option(
+    "--rate",
+    default="0",
+    help="Bandwidth in each direction, in bytes per second, such as 64KB. 0 means unlimited.",
+)
+@click.option("--round-trip", type=Seconds(), default=0.0, help="Round-trip time, such as 300ms.")
 @click.argument("command", nargs=-1, required=True)
 def main(rate: str, round_trip: float, command: tuple[str, ...]) -> None:
-    """Run a command as if all that listens on this machine's loopback by now were far away.
+    """Run a command that reaches this machine's loopback services through an emulated slow network link.
 
-    At the end it says on standard error how many bytes went over the line.
+    Only ports that are already listening are reachable. When the command exits, the number of bytes
+    transferred is printed to standard error.
     """
     with Far(parse_size(rate), round_trip) as far:
         far.show_there(listening_ports())
@@ -110,7 +115,9 @@ def main(rate: str, round_trip: float, command: tuple[str, ...]) -> None:
             running = subprocess.Popen(command)
         code = running.wait()
         passed = far.line.passed_bytes()
-        click.echo(f"from there {passed[FORWARD]:,} bytes, to there {passed[BACK]:,} bytes", err=True)
+        click.echo(
+            f"the command sent {passed[FORWARD]:,} bytes and received {passed[BACK]:,} bytes", err=True
+        )
     sys.exit(code)
 
 

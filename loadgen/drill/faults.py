@@ -54,12 +54,12 @@ class Kill(Fault):
 
 
 class Hang(Fault):
-    title = "SIGSTOP of a web server: its connections stand and nobody answers"
+    title = "SIGSTOP of a web server: its connections stay open, but it does not respond"
     settled = True
 
     def play(self, stage: Stage) -> None:
         name = stage.victim()
-        stage.strike(f"{name} is stopped")
+        stage.strike(f"{name} is paused (SIGSTOP)")
         stage.cluster.pause(name)
         stage.await_routed_away(name, SILENT_ROUTED_S)
         stage.await_dead(name)
@@ -70,14 +70,14 @@ class Hang(Fault):
 
 
 class Partition(Fault):
-    title = "a web server is cut off: from all, only away from it, or only towards it"
+    title = "network partition of a web server: in both directions, outbound only or inbound only"
     proxies = WEBSERVER
     settled = True
     #: What it is called, and which ways are cut.
     KINDS: ClassVar = (
-        ("cut off from everybody", True, True),
-        ("mute: nothing that it sends to the balancer or answers comes through", False, True),
-        ("deaf: nothing that is sent to it comes through", True, False),
+        ("cut off in both directions", True, True),
+        ("cut off outbound: its heartbeats and responses are dropped", False, True),
+        ("cut off inbound: all traffic to it is dropped", True, False),
     )
 
     def play(self, stage: Stage) -> None:
@@ -90,7 +90,7 @@ class Partition(Fault):
         stage.await_routed_away(name, SILENT_ROUTED_S if away else 2 * stage.cluster.config.probe_s + 3)
         if towards and away:
             before = stage.cluster.links.passed_bytes(name)
-            stage.await_requests("while it was cut off")
+            stage.await_requests("during the partition")
             if stage.cluster.links.passed_bytes(name) != before:
                 raise NotObserved(f"bytes passed to or from {name}, which was cut off")
         if away:
@@ -113,7 +113,7 @@ class Wipe(Fault):
         before = stage.watch.look()
         server = server_of(before, name) if before else None
         if server is None or not server.pages:
-            raise NotObserved(f"{name} holds no pages: to wipe it would show nothing")
+            raise NotObserved(f"{name} stores no pages, so wiping it would test nothing")
         stage.strike(f"{name} is killed and its disk wiped")
         stage.cluster.kill(name)
         stage.await_routed_away(name)
@@ -124,14 +124,14 @@ class Wipe(Fault):
         after = stage.watch.look()
         fresh = server_of(after, name) if after else None
         if fresh is None or fresh.number == server.number:
-            raise NotObserved(f"{name} came back as what it was: its disk was not wiped")
+            raise NotObserved(f"{name} came back with its old identity, so its disk was not wiped")
         stage.await_repaired()
 
         def is_filled(told: ClusterStatus) -> bool:
             found = server_of(told, name)
             return found is not None and found.pages > 0
 
-        stage.watch.until(is_filled, f"pages on the new disk of {name}", WITHIN_S)
+        stage.watch.until(is_filled, f"pages to be copied to the new disk of {name}", WITHIN_S)
         with connect(stage.cluster.endpoint) as client:
             client.forget(name, server.number)
 
@@ -141,7 +141,7 @@ class Corrupt(Fault):
     without looking at the others has lost the page. Then one copy of some pages.
     """
 
-    title = "bytes change on a web server's disk behind its back"
+    title = "silent data corruption on a web server's disk"
     # Without weights the loads of all servers are the same, and the copy too many is known: that of the
     # server with the highest number. It has to stay for so long as it takes to damage the others.
     config: ClassVar = {
@@ -173,29 +173,31 @@ class Corrupt(Fault):
         }
         holders = [name for name, pages in steady.items() if pages]
         if not holders:
-            raise NotObserved("no web server holds a page that the load reads")
+            raise NotObserved("no web server stores a page that the clients read")
         name = stage.rng.choice(holders)
         pages = steady[name][:_DAMAGED_PAGES]
         before = self._damaged(stage, name)
-        stage.strike(f"{len(pages)} pages are damaged on {name}")
+        stage.strike(f"{len(pages)} pages are corrupted on {name}")
         self._damage(stage, name, pages)
         self._read(stage, pages)
         at = stage.watch.until(
-            lambda told: self._count(told, name) >= before + len(pages), f"damage found on {name}",
-            WITHIN_S,
+            lambda told: self._count(told, name) >= before + len(pages),
+            f"the corruption on {name} to be detected", WITHIN_S,
         )  # fmt: skip
-        stage.round.notes.append(f"all of it found after {time_text(stage.since_strike(at))}")
+        stage.round.notes.append(f"all corruption detected after {time_text(stage.since_strike(at))}")
         stage.await_repaired(goal=False)
 
     def _all_but_one(self, stage: Stage) -> None:
         told = stage.watch.look()
         if told is None:
-            raise NotObserved("the balancer does not answer")
+            raise NotObserved("the balancer does not respond")
         last = max((server for server in told.servers if server.state == ALIVE), key=lambda one: one.number)
         before = self._count_but(told, last.name)
         stage.strike(f"{last.name} is killed, and comes back when its pages have two copies again")
         stage.cluster.kill(last.name)
-        stage.watch.until(lambda told: state_of(told, last.name) == DEAD, f"{last.name} is dead", WITHIN_S)
+        stage.watch.until(
+            lambda told: state_of(told, last.name) == DEAD, f"{last.name} to be declared dead", WITHIN_S
+        )
         stage.await_repaired(goal=False)
         stage.cluster.start(last.name)
         # Copies too many stay for garbage_s after it has joined, however long its process took to start.
@@ -207,18 +209,20 @@ class Corrupt(Fault):
         }
         pages = [*held][:_DAMAGED_PAGES]
         if not pages:
-            raise NotObserved("no page has a copy too many")
-        stage.strike(f"{len(pages)} pages are damaged wherever they lie but on {last.name}")
+            raise NotObserved("no page is over-replicated")
+        stage.strike(f"{len(pages)} pages are corrupted on every server except {last.name}")
         struck = self._damage_all_but(stage, last.name, {name: held[name] for name in pages})
         took_s = stage.workload.now() - begun
-        stage.round.notes.append(f"damaged {time_text(took_s)} after {last.name} was back")
+        stage.round.notes.append(f"corrupted {time_text(took_s)} after {last.name} came back")
         if took_s > stage.cluster.config.garbage_s:
-            raise NotObserved("copies too many may be gone already; give more time: --set garbage_s=30")
+            raise NotObserved(
+                "the surplus copies may already have been removed; allow more time with --set garbage_s=30"
+            )
         within_s = WITHIN_S + 2 * stage.cluster.config.garbage_s
-        stage.watch.until(lambda told: not told.repair.surplus, "no page has a copy too many", within_s)
+        stage.watch.until(lambda told: not told.repair.surplus, "surplus copies to be removed", within_s)
         stage.await_repaired(goal=False)
         self._read(stage, pages)
-        found = f"damage found on others than {last.name}"
+        found = f"the corruption on servers other than {last.name} to be detected"
         stage.watch.until(
             lambda told: self._count_but(told, last.name) >= before + struck, found, WITHIN_S
         )  # fmt: skip
@@ -264,7 +268,7 @@ class Corrupt(Fault):
         with connect(stage.cluster.endpoint, timeout_s=WITHIN_S) as client:
             for name, data in client.get_many(pages).items():
                 if data != body(name, initial[name], len(data)):
-                    stage.round.problems.append(f"{name} was delivered with wrong bytes")
+                    stage.round.problems.append(f"{name} was returned with wrong content")
 
     def _damaged(self, stage: Stage, name: str) -> int:
         told = stage.watch.look()
@@ -279,7 +283,7 @@ class Corrupt(Fault):
 
 
 class FullDisk(Fault):
-    title = "a web server's disk is filled up by something else"
+    title = "another program fills a web server's disk"
 
     def __init__(self, seconds: float) -> None:
         super().__init__(seconds)
@@ -296,18 +300,18 @@ class FullDisk(Fault):
     def play(self, stage: Stage) -> None:
         name = self._victim
         if self._why_quota:
-            stage.round.notes.append(f"by quota, since {self._why_quota}")
+            stage.round.notes.append(f"simulated with a quota, because {self._why_quota}")
             self._by_quota(stage, name)
             return
         disk = stage.cluster.disks[name]
         stage.strike(f"the disk of {name} is filled up")
         disk.fill()
         if disk.free_bytes() > _FREE_ENOUGH:
-            raise NotObserved(f"{disk.free_bytes():,} bytes of {disk.directory} are free still")
+            raise NotObserved(f"{disk.directory} still has {disk.free_bytes():,} bytes free")
         self._await_full(stage, name)
         told = server_of(stage.watch.last, name) if stage.watch.last else None
         if told is None or not told.disk_full:
-            raise NotObserved(f"{name} is not told to have a full disk")
+            raise NotObserved(f"the cluster status does not report a full disk on {name}")
         disk.empty()
         self._await_room(stage, name)
 
@@ -315,7 +319,7 @@ class FullDisk(Fault):
         told = stage.watch.look()
         server = server_of(told, name) if told else None
         flags = ("--set", f"quota_bytes={server.bytes_stored if server else 0}")
-        stage.strike(f"{name} starts again with a quota that is used up")
+        stage.strike(f"{name} is restarted with an exhausted quota")
         stage.cluster.kill(name)
         stage.cluster.set_argument(name, *flags)
         stage.cluster.start(name)
@@ -331,8 +335,8 @@ class FullDisk(Fault):
             server = server_of(told, name)
             return server is not None and server.state == ALIVE and server.bytes_free < _FREE_ENOUGH
 
-        at = stage.watch.until(is_full, f"{name} says that it has no room", WITHIN_S)
-        stage.round.notes.append(f"told to be full after {time_text(stage.since_strike(at))}")
+        at = stage.watch.until(is_full, f"{name} to report that it is full", WITHIN_S)
+        stage.round.notes.append(f"reported as full after {time_text(stage.since_strike(at))}")
         stage.await_requests("while the disk was full")
         stage.await_repaired(goal=False)
 
@@ -341,7 +345,7 @@ class FullDisk(Fault):
             server = server_of(told, name)
             return server is not None and server.state == ALIVE and server.bytes_free > _FREE_ENOUGH
 
-        stage.watch.until(has_room, f"{name} has room again", WITHIN_S)
+        stage.watch.until(has_room, f"{name} to have free space again", WITHIN_S)
         stage.await_repaired(goal=False)
 
 
@@ -350,7 +354,7 @@ _STALL_S: Final = 0.5
 
 
 class BalancerKilled(Fault):
-    title = "kill -9 of the balancer while its disk is slow; every second time a web server is down, too"
+    title = "kill -9 of the balancer while its disk is slow; in even rounds a web server is down too"
     balancers_most = 1
 
     def play(self, stage: Stage) -> None:
@@ -367,13 +371,13 @@ class BalancerKilled(Fault):
         stage.cluster.start(BALANCER)
         self.await_answer(stage, began)
         if other:
-            stage.await_requests("by a balancer that was started while a server was down")
+            stage.await_requests("after the balancer restarted with a web server down")
             stage.bring_back(other)
         stage.await_alive(began)
         stage.await_repaired(goal=False)
 
     def await_answer(self, stage: Stage, began_s: float) -> None:
-        at = stage.watch.until(lambda told: True, "an answer of the balancer", WITHIN_S)
+        at = stage.watch.until(lambda told: True, "the balancer to respond", WITHIN_S)
         stage.round.answering_s = at - began_s
 
 
@@ -383,10 +387,10 @@ _WRITE_AGAIN_S: Final = 3.0
 
 
 class BalancerCrash(BalancerKilled):
-    title = "kill -9 of the balancer, started again at once, as by `dws cluster run`"
+    title = "kill -9 of the balancer with an immediate restart, as `dws cluster run` does"
 
     def play(self, stage: Stage) -> None:
-        stage.strike("the balancer is killed, and started again")
+        stage.strike("the balancer is killed and restarted")
         stage.cluster.kill(BALANCER)
         began = stage.workload.now()
         stage.cluster.start(BALANCER)
@@ -398,7 +402,7 @@ class BalancerCrash(BalancerKilled):
 
 
 class BalancerDisk(BalancerKilled):
-    title = "the balancer's disk is lost: a catalog is made anew from the web servers' records"
+    title = "the balancer's disk is lost, and the catalog is rebuilt from the web servers' records"
     config: ClassVar = {"rebuild_quiet_s": 2.0}
 
     def shape(self, shape: Shape) -> Shape:
@@ -423,11 +427,11 @@ class BalancerDisk(BalancerKilled):
             stage.round.problems.append("the rebuilt catalog is empty")
         stage.await_alive(began)
         stage.await_repaired(goal=False)
-        stage.await_requests("by the rebuilt catalog")
+        stage.await_requests("after the catalog rebuild")
 
 
 class RandomKill(Fault):
-    title = "kill -9 of a random process, of several balancers' etcd too, started again at once"
+    title = "kill -9 of a random process (including etcd, if used) with an immediate restart"
 
     def play(self, stage: Stage) -> None:
         name = stage.rng.choice([*stage.cluster.nodes])
@@ -465,11 +469,11 @@ _LOOP: Final = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
 
 
 class Busy(Fault):
-    title = "every core is taken by other work; nobody may be declared dead for it"
+    title = "other processes saturate every CPU core; no server may be declared dead"
 
     def play(self, stage: Stage) -> None:
         cores = len(os.sched_getaffinity(0))
-        stage.strike(f"{cores} processes take {cores} cores for {self.seconds:g} s")
+        stage.strike(f"{cores} processes saturate {cores} cores for {self.seconds:g} s")
         loops: list[subprocess.Popen[bytes]] = []
         try:
             command = [sys.executable, "-c", _LOOP, str(os.getpid())]
@@ -477,7 +481,7 @@ class Busy(Fault):
             loops.extend(subprocess.Popen(command, start_new_session=True) for _ in range(cores))
             self._look(stage)
             if any(loop.poll() is not None for loop in loops):
-                raise NotObserved("a process that was to take a core ended before the end of it")
+                raise NotObserved("one of the CPU-burning processes exited early")
         finally:
             for loop in loops:
                 loop.kill()
@@ -496,10 +500,10 @@ class Busy(Fault):
                     suspected.add(server.name)
 
         stage.watch.until(
-            lambda told: stage.workload.now() >= until, "the end of it", self.seconds + WITHIN_S, note
+            lambda told: stage.workload.now() >= until, "the CPU load to end", self.seconds + WITHIN_S, note
         )
-        stage.round.notes.append(f"suspected meanwhile: {', '.join(sorted(suspected)) or 'nobody'}")
-        stage.round.problems += [f"{name} was declared dead, and lived" for name in sorted(dead)]
+        stage.round.notes.append(f"servers suspected of failure: {', '.join(sorted(suspected)) or 'none'}")
+        stage.round.problems += [f"{name} was declared dead although it was running" for name in sorted(dead)]
 
 
 FAULTS: Final[dict[str, type[Fault]]] = {

@@ -44,7 +44,7 @@ class GatewaysCluster(DrillCluster):
 
 
 class GatewayFails(Fault):
-    title = "a gateway that answers from memory is stopped, cut off from the balancer, or killed"
+    title = "a caching gateway is paused, cut off from the balancer, or killed"
     cluster = GatewaysCluster
     rounds = 3
 
@@ -81,7 +81,7 @@ class GatewayFails(Fault):
         self._victim = ""
 
     def _stop(self, stage: Stage, name: str) -> None:
-        stage.strike(f"{name} is stopped")
+        stage.strike(f"{name} is paused (SIGSTOP)")
         self._cluster.pause(name)
         _await_writes(stage)
         # Of the family whose pages are never removed.
@@ -132,8 +132,10 @@ def _await_writes(stage: Stage) -> None:
     stage.await_time(_AWAY_S)
     stage.await_requests("without that gateway")
     stage.round.goals += [
-        Goal("the slowest write", _slowest_write_s(load, struck_s), _DELAYED_WRITE_S),
-        Goal("the slowest after the lease", _slowest_write_s(load, struck_s + LEASE_MAX_S), _LATER_WRITE_S),
+        Goal("slowest write", _slowest_write_s(load, struck_s), _DELAYED_WRITE_S),
+        Goal(
+            "slowest write after lease expiry", _slowest_write_s(load, struck_s + LEASE_MAX_S), _LATER_WRITE_S
+        ),
     ]
 
 

@@ -63,7 +63,7 @@ class HostOff(Fault):
         turn, before = divmod(stage.round.number - 1, len(cluster.hosts))
         number = 1 + before
         leads = stage.leader() in cluster.hosts[number]
-        stage.strike(f"host {number} is switched off" + (", which leads" if leads else ""))
+        stage.strike(f"host {number} is switched off" + (" (it runs the leader)" if leads else ""))
         cluster.switch_off(number)
         stage.struck()
         stage.await_served(READ, READ_AGAIN_S)

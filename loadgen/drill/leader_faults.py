@@ -36,16 +36,16 @@ class _OfSeveral(Fault):
 
 
 class LeaderGone(_OfSeveral):
-    title = "kill -9 of the balancer that leads; every second time SIGSTOP, until another one leads"
+    title = "kill -9 of the leading balancer; in even rounds, SIGSTOP until another one takes over"
 
     def play(self, stage: Stage) -> None:
         name = stage.leader()
         cluster = stage.cluster
         if stage.round.number % 2:
-            stage.strike(f"{name}, which leads, is killed")
+            stage.strike(f"the leader {name} is killed")
             cluster.kill(name)
         else:
-            stage.strike(f"{name}, which leads, is stopped")
+            stage.strike(f"the leader {name} is paused (SIGSTOP)")
             cluster.pause(name)
         stage.struck()
         self.await_next(stage, name)
@@ -60,9 +60,7 @@ class LeaderGone(_OfSeveral):
 
 
 class LeadersHostGone(_OfSeveral):
-    title = (
-        "the balancer that leads, a member of etcd and a web server are killed at one moment: a lost machine"
-    )
+    title = "host failure: the leading balancer, an etcd member and a web server are killed at once"
 
     def play(self, stage: Stage) -> None:
         """The member is in turn the one that the balancer asks, and the one that leads etcd."""
@@ -77,22 +75,22 @@ class LeadersHostGone(_OfSeveral):
         cluster.kill(*names)
         stage.struck()
         self.await_next(stage, name)
-        stage.await_requests("without that machine")
+        stage.await_requests("without that host")
         stage.bring_back(*names)
         stage.await_repaired(goal=False)
 
 
 class LeaderSplit(_OfSeveral):
-    title = "the balancer that leads is cut off from etcd; every second time from all others"
+    title = "the leading balancer is cut off from etcd; in even rounds, from everything except etcd"
     proxies = BALANCER
 
     def play(self, stage: Stage) -> None:
         name = stage.leader()
         if stage.round.number % 2:
-            stage.strike(f"{name}, which leads, is cut off from etcd")
+            stage.strike(f"the leader {name} is cut off from etcd")
             self._from_etcd(stage, name)
         else:
-            stage.strike(f"{name}, which leads, is cut off from clients, web servers and other balancers")
+            stage.strike(f"the leader {name} is cut off from clients, web servers and other balancers")
             self._from_others(stage, name)
         stage.await_repaired(goal=False)
 
@@ -105,7 +103,7 @@ class LeaderSplit(_OfSeveral):
         stage.workload.count_served_anew()
         self.await_service(stage)
         before = links.passed_bytes(way)
-        stage.await_requests("while it was cut off")
+        stage.await_requests("during the partition")
         if links.passed_bytes(way) != before:
             raise NotObserved(f"bytes passed between {name} and etcd, from which it was cut off")
         began = stage.workload.now()

@@ -49,11 +49,11 @@ _READ_BYTES: Final = 1 << 20
 _BEGUN_BYTES: Final = 8192
 _FAR: Final = "web-far"
 _GATEWAY: Final = "gateway-far"
-_GIVEN_UP: Final = "was not there in time, and given up"
+_GIVEN_UP: Final = "did not finish in time and was aborted"
 
 
 class Line(Fault):
-    title = "pages over slow and long lines: put, got, by a gateway, from a holder that hangs, copied again"
+    title = "slow, high-latency network links: put, get, get via a gateway or a hung server, repair"
     cluster = LineCluster
     has_load = False
     rounds = len(RATES)
@@ -93,9 +93,9 @@ class _OneLine:
             client.put({self._name: self._file}, copies=COPIES_MOST)
             if self._stage.round.number % 2:
                 self._put("dws put", self._dws("put", str(self._file)))
-                self._get("get by the library", self._library("get", "1", self._name))
+                self._get("library get", self._library("get", "1", self._name))
             else:
-                self._put("put by the library", self._library("put", f"{self._name}/put", str(self._file)))
+                self._put("library put", self._library("put", f"{self._name}/put", str(self._file)))
                 self._get("dws get", self._getting())
             self._get_by_gateway()
             self._get_from_one_that_hangs()
@@ -140,7 +140,7 @@ class _OneLine:
         with connect(self._cluster.endpoint) as client:
             client.put({name: os.urandom(size)})
         command = self._library("get", str(_MANY), name)
-        told = self._run(f"{_MANY} gets at once", self._meter(BACK, size * _MANY), command)
+        told = self._run(f"{_MANY} concurrent gets", self._meter(BACK, size * _MANY), command)
         if told and (problem := uneven(json.loads(told))):
             self._stage.round.problems.append(problem)
 
@@ -157,9 +157,9 @@ class _OneLine:
                 self._cluster.pause(victim)
                 meter.hangs()
 
-        self._run("dws get, its holder hangs", meter, self._getting(), hang)
+        self._run("dws get, server hangs", meter, self._getting(), hang)
         if not victim:
-            raise NotObserved("the page came so fast that its holder could not be stopped")
+            raise NotObserved("the download finished before its web server could be paused")
         began = self._stage.workload.now()
         self._cluster.resume(victim)
         self._stage.await_alive(began)
@@ -230,18 +230,18 @@ class _OneLine:
             error = f"{failure!r} after {size:,} bytes"
         finally:
             link.close()
-        self._note(meter.transfer("get by a gateway there", error))
+        self._note(meter.transfer("get via a remote gateway", error))
         self._cluster.kill_there(_GATEWAY)
 
     def _repair(self) -> None:
         """A holder dies, and the only web server without a copy is there."""
         watch, cluster = self._stage.watch, self._cluster
         cluster.start_there(WEBSERVER, _FAR)
-        watch.until(lambda told: state_of(told, _FAR) == ALIVE, f"{_FAR} in sync", WITHIN_S)
+        watch.until(lambda told: state_of(told, _FAR) == ALIVE, f"{_FAR} to be in sync", WITHIN_S)
         victim = self._stage.rng.choice(cluster.webservers)
         meter = self._meter(BACK, begun_bytes=_BEGUN_BYTES)
         cluster.kill(victim)
-        watch.until(lambda told: state_of(told, victim) == DEAD, f"{victim} is dead", WITHIN_S)
+        watch.until(lambda told: state_of(told, victim) == DEAD, f"{victim} to be declared dead", WITHIN_S)
         error = ""
         while (told := watch.look()) is None or told.repair.missing:
             meter.look()
@@ -249,7 +249,7 @@ class _OneLine:
                 error = _GIVEN_UP
                 break
             interrupts.sleep(_LOOK_EVERY_S)
-        self._note(meter.transfer("repair of a web server there", error))
+        self._note(meter.transfer("repair to a remote web server", error))
         cluster.kill_there(_FAR)
         self._forget()
         began = self._stage.workload.now()
@@ -258,7 +258,7 @@ class _OneLine:
 
     def _forget(self) -> None:
         watch = self._stage.watch
-        watch.until(lambda told: state_of(told, _FAR) == DEAD, f"{_FAR} is dead", WITHIN_S)
+        watch.until(lambda told: state_of(told, _FAR) == DEAD, f"{_FAR} to be declared dead", WITHIN_S)
         found = server_of(watch.last, _FAR) if watch.last else None
         assert found is not None
         with connect(self._cluster.endpoint) as client:
@@ -267,4 +267,4 @@ class _OneLine:
 
 def line_text(bytes_s: float, round_trip_s: float) -> str:
     rate = f"{bytes_s / 1e6:g} MB/s" if bytes_s >= 1e6 else f"{bytes_s / 1e3:g} KB/s"
-    return f"a line of {rate}, {round_trip_s * 1000:g} ms there and back"
+    return f"a link of {rate} with a round-trip time of {round_trip_s * 1000:g} ms"

@@ -99,10 +99,10 @@ class LineProcess:
         except (BrokenPipeError, ValueError):  # the other end is closed, or this one
             answer = ""
         if not answer:
-            raise DwsError("the process of an emulated line has ended")
+            raise DwsError("the network link emulator has exited")
         found = json.loads(answer)
         if "error" in found:
-            raise DwsError(f"emulated line: {found['error']}")
+            raise DwsError(f"network link emulator: {found['error']}")
         return found["is"]
 
 

@@ -27,7 +27,9 @@ def new() -> int:
 
     def make() -> None:
         if _libc.unshare(_CLONE_NEWNET):
-            found.append(NotPossible(f"hosts of their own take root: {os.strerror(ctypes.get_errno())}"))
+            found.append(
+                NotPossible(f"creating network namespaces requires root: {os.strerror(ctypes.get_errno())}")
+            )
             return
         try:
             ip("link", "set", "lo", "up")
@@ -46,7 +48,7 @@ def new() -> int:
 def enter(namespace: int) -> None:
     """From now on this thread is there, and so is what it starts."""
     if _libc.setns(namespace, _CLONE_NEWNET):
-        raise OSError(ctypes.get_errno(), "a network namespace cannot be entered")
+        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
 
 
 @contextmanager
@@ -68,6 +70,6 @@ def ip(*arguments: str) -> None:
     try:
         done = subprocess.run(["ip", *arguments], capture_output=True, text=True, check=False)
     except FileNotFoundError:
-        raise NotPossible("there is no program ip (Debian: apt install iproute2)") from None
+        raise NotPossible("the `ip` command was not found (on Debian: apt install iproute2)") from None
     if done.returncode:
         raise NotPossible(f"ip {' '.join(arguments)}: {done.stderr.strip()}")

@@ -44,7 +44,7 @@ Put = tuple[float, float]
 
 
 class PairCut(Fault):
-    title = "two of four hosts cannot talk, and all others can"
+    title = "partial partition: two of four hosts cannot reach each other, but all other pairs can"
     cluster = HostsCluster
     balancers_least = 4
     settled = True
@@ -62,13 +62,11 @@ class PairCut(Fault):
         leader = stage.leader()
         others = [number for number in cluster.hosts if leader not in cluster.hosts[number]]
         one, other, third = stage.rng.sample(others, 3)
-        stage.strike(f"hosts {one} and {other} cannot talk")
+        stage.strike(f"hosts {one} and {other} cannot reach each other")
         cluster.cut(one, other)
         try:
             if cluster.reaches(one, other) or not cluster.reaches(one, third):
-                raise NotObserved(
-                    f"hosts {one} and {other}, and no others, were to be cut off from each other"
-                )
+                raise NotObserved(f"could not set up a partition between only hosts {one} and {other}")
             began = stage.workload.now()
             puts = self._put(stage)
             until = stage.workload.now()
@@ -103,8 +101,8 @@ class PairCut(Fault):
     def _judge(self, stage: Stage, puts: list[Put]) -> None:
         first_s, later_s, problem = judge_puts(puts)
         stage.round.notes.append(
-            f"{len(puts):,} puts; the first that found the pair took {time_text(first_s)}, the slowest after"
-            f" it {time_text(later_s)}"
+            f"{len(puts):,} puts; the first to hit the partition took {time_text(first_s)}, the slowest "
+            f"after it {time_text(later_s)}"
         )
         stage.round.problems += [problem] if problem else []
         if failed := stage.workload.tally.failed[WRITE]:
@@ -126,7 +124,7 @@ class PairCut(Fault):
                     told, _ = doctor.communicate(timeout=_DOCTOR_WITHIN_S)
                 if not is_named(told, names):
                     stage.round.problems.append(
-                        f"doctor on host {number} does not name {' and '.join(names)}"
+                        f"`dws doctor` on host {number} does not report {' and '.join(names)}"
                     )
         finally:
             for doctor in asked.values():
@@ -152,7 +150,9 @@ def judge_puts(puts: list[Put]) -> tuple[float, float, str]:
     # Those that were under way have as long from that moment on.
     later = [ended - max(began, found[1]) for began, ended in puts if ended > found[1]]
     slow = [each for each in later if each > _PUT_MOST_S]
-    text = f"{len(slow)} of {len(later)} puts took more than {_PUT_MOST_S:g} s after the first one"
+    text = (
+        f"{len(slow)} of {len(later)} puts took more than {_PUT_MOST_S:g} s after the partition was detected"
+    )
     return found[1] - found[0], max(later, default=0.0), text if slow else ""
 
 

@@ -118,7 +118,7 @@ def read_back(endpoint: str, workload: Workload, report: DrillReport, copies: in
     try:
         _look(endpoint, workload, found, copies)
     except DwsError as error:
-        found.problems.append(f"reading back from every holder: {error!r}")
+        found.problems.append(f"reading back all copies failed: {error!r}")
     del found.problems[PROBLEMS_KEPT:]
     _judge(workload, report)
 
@@ -177,14 +177,18 @@ def _located(reader: Reader, names: list[str], found: ReadBack) -> list[Page]:
 def _fault(page: Page, data: bytes | None, wanted: int | None) -> str:
     """What is wrong with a copy; empty if nothing is."""
     if data is None:
-        return "is not there, though the balancer names it as a holder"
+        return "is missing, although the balancer lists a copy on this server"
     if blake3(data).digest() != page.digest:
         return "has a wrong digest"
     try:
         number = number_of(page.name, data)
     except WrongBytesError as error:
         return str(error)
-    return f"is put {number}'s, not {wanted}'s" if wanted is not None and number != wanted else ""
+    return (
+        f"has the content of put {number}, expected put {wanted}"
+        if wanted is not None and number != wanted
+        else ""
+    )
 
 
 def _judge(workload: Workload, report: DrillReport) -> None:

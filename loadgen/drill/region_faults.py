@@ -65,9 +65,11 @@ class RegionLost(Fault):
         self._count_reads(stage)
         self._check_status(stage, "before")
         # The round's own tally begins with the fault.
-        stage.round.problems += [f"failed while all was well: {each}" for each in stage.workload.tally.errors]
+        stage.round.problems += [f"failed before the fault: {each}" for each in stage.workload.tally.errors]
         leads = self._cluster.region_of(stage.leader()) == region
-        stage.strike(f"{region}{', which leads,' if leads else ''} is {'cut' if is_cut else 'switched'} off")
+        stage.strike(
+            f"{region}{' (with the leader)' if leads else ''} is {'cut' if is_cut else 'switched'} off"
+        )
         back_at = self._cut_off(stage, region) if is_cut else self._switch_off(stage, region)
         self._mend(stage, back_at)
         if is_cut:
@@ -86,7 +88,7 @@ class RegionLost(Fault):
             finally:
                 self._cluster.reconnect(region)
             back_at = stage.workload.now()
-            stage.round.notes.append(f"the line was down for {time_text(stage.since_strike(back_at))}")
+            stage.round.notes.append(f"the link was down for {time_text(stage.since_strike(back_at))}")
             stage.await_alive(back_at)
         return back_at
 
@@ -111,7 +113,7 @@ class RegionLost(Fault):
             """A new leader takes them to be joining at first."""
             return all(state_of(told, name) in (JOINING, DEAD) for name in gone)
 
-        stage.watch.until(are_missed, f"the copies in {region} count no more", WITHIN_S)
+        stage.watch.until(are_missed, f"the servers in {region} to be marked as down", WITHIN_S)
         self._check_status(stage, "lost", region)
         stage.await_repaired(goal=False)
         self._upload(stage)
@@ -123,11 +125,15 @@ class RegionLost(Fault):
 
     def _mend(self, stage: Stage, back_at: float) -> None:
         at = stage.watch.until(_is_apart, "a copy of every page in each region", 2 * WITHIN_S)
-        stage.round.notes.append(f"every page in both regions {time_text(at - back_at)} after the return")
+        stage.round.notes.append(
+            f"every page was in both regions {time_text(at - back_at)} after the region came back"
+        )
         self._check_status(stage, "back")
         stage.await_settled()
         if too_near := self._check_status(stage, "settled").too_near:
-            stage.round.problems.append(f"{too_near:,} pages are in one region after copies were dropped")
+            stage.round.problems.append(
+                f"{too_near:,} pages are in only one region after surplus copies were removed"
+            )
 
     # -- what is measured and judged -----------------------------------------------------------------
 
@@ -135,12 +141,15 @@ class RegionLost(Fault):
         began = time.monotonic()
         is_reached = self._cluster.reaches(CLIENTS[NORTH], HOSTS[SOUTH][0])
         if not is_reached or time.monotonic() - began < ROUND_TRIP_S:
-            raise NotObserved(f"the regions were to be {time_text(ROUND_TRIP_S)} apart")
+            raise NotObserved(
+                "the regions are not connected with the expected round-trip time of "
+                f"{time_text(ROUND_TRIP_S)}"
+            )
 
     def _count_reads(self, stage: Stage) -> None:
         before = stage.workload.served()
         stage.await_time(_CALM_S)
-        stage.await_requests("while all is well")
+        stage.await_requests("before the fault")
         for (region, server), pages in (stage.workload.served() - before).items():
             if self._cluster.region_of(server) == region:
                 stage.round.near_reads += pages
@@ -165,9 +174,9 @@ class RegionLost(Fault):
                     continue
                 after = census.as_told(stage.status())
                 if held.is_between(census.as_told(told), after):
-                    stage.round.notes.append(f"{step}: {held}, as status says (count {counts})")
+                    stage.round.notes.append(f"{step}: {held}; matches the cluster status (attempt {counts})")
                     return held
-                why = f"status says {after}; the web servers have {held}"
+                why = f"the cluster status reports {after}, but the web servers have {held}"
         raise NotObserved(f"{step}: {why}")
 
 

@@ -142,9 +142,9 @@ def round_text(found: Round) -> str:
     """A few lines on one round."""
     times = [
         ("routed away after", found.detected_s),
-        ("dead after", found.dead_s),
-        ("answering after", found.answering_s),
-        ("repair begun after", found.began_s),
+        ("declared dead after", found.dead_s),
+        ("responding after", found.answering_s),
+        ("repair started after", found.began_s),
         ("repaired after", found.repaired_s),
         ("back in sync after", found.back_s),
     ]
@@ -153,22 +153,22 @@ def round_text(found: Round) -> str:
     if found.repaired_pages:
         speed = f", {found.repair_bytes_s / 1e6:,.0f} MB/s" if found.repair_bytes_s else ""
         amount = f"{found.repaired_pages:,} pages, {found.repaired_bytes / 1e6:,.1f} MB"
-        lines.append(f"copied again: {amount}{speed}")
+        lines.append(f"re-replicated: {amount}{speed}")
     if found.transfers:
         lines += transfers_text(found.transfers).splitlines()
     else:
         lines.append(_requests_text(found))
     lines += [f"failed: {error}" for error in found.errors[:_ERRORS_SHOWN]]
     lines += [
-        f"{'goal reached' if goal.reached else 'goal NOT reached'}: {goal.text}"
-        f" {time_text(goal.is_s)}, wanted {time_text(goal.at_most_s)}"
+        f"{'goal reached' if goal.reached else 'goal NOT reached'}: {goal.text} {time_text(goal.is_s)}, "
+        f"target {time_text(goal.at_most_s)}"
         for goal in found.goals
     ]
     if reads := found.near_reads + found.far_reads:
         share = found.far_reads / reads
         lines.append(
-            f"goal {'reached' if share < _FAR_SHARE else 'NOT reached'}: {found.far_reads:,} of {reads:,}"
-            f" reads crossed over while all was well, {share:.1%}, wanted under {_FAR_SHARE:.0%}"
+            f"goal {'reached' if share < _FAR_SHARE else 'NOT reached'}: {found.far_reads:,} of {reads:,} "
+            f"reads went to the other region before the fault ({share:.1%}), target under {_FAR_SHARE:.0%}"
         )
     lines += found.notes
     lines += [f"PROBLEM: {problem}" for problem in found.problems]
@@ -183,8 +183,8 @@ def _requests_text(found: Round) -> str:
             f", {what} {time_text(slowest_s)}"
             for what, slowest_s in (
                 ("large download", found.slowest_download_s),
-                ("visit by HTTP", found.slowest_visit_s),
-                ("reload in a browser", found.slowest_reload_s),
+                ("HTTP request", found.slowest_visit_s),
+                ("browser reload", found.slowest_reload_s),
             )
             if slowest_s
         )
@@ -201,7 +201,9 @@ def to_text(report: DrillReport) -> str:
     rounds = counted(len(report.rounds), "round")
     if report.interrupted:
         parts += [f"PROBLEM: {problem}" for problem in report.all_problems]
-        parts.append(f"interrupted after {rounds}; nothing was read back or judged; everything is stopped")
+        parts.append(
+            f"interrupted after {rounds}; nothing was read back or checked; all processes have been stopped"
+        )
         return "\n\n".join(part for part in parts if part)
     if has_load:
         parts += [_read_back_text(report), _speed_text(report)]
@@ -218,7 +220,11 @@ def _read_back_text(report: DrillReport) -> str:
     return (
         f"read back: {back.pages:,} pages, {back.copies:,} copies, {back.bytes / 1e6:,.1f} MB, every digest"
         f" checked\nhistory: {report.operations:,} operations on changing pages"
-        + (f", {report.undecided:,} families judged page by page" if report.undecided else "")
+        + (
+            f", {report.undecided:,} page groups checked page by page (too many batches to check atomicity)"
+            if report.undecided
+            else ""
+        )
     )
 
 
@@ -229,8 +235,8 @@ def _speed_text(report: DrillReport) -> str:
     if largest.repaired_bytes >= _TELLING_BYTES and repair_bytes_s:
         plain = report.plain_copy_bytes_s
         speed += (
-            f"\nrepair: {repair_bytes_s / 1e6:,.0f} MB/s, of {largest.repaired_bytes / 1e6:,.0f} MB; copied"
-            f" and fsynced without the cluster: {plain / 1e6:,.0f} MB/s ({repair_bytes_s / plain:.0%})"
+            f"\nrepair: {largest.repaired_bytes / 1e6:,.0f} MB at {repair_bytes_s / 1e6:,.0f} MB/s, "
+            f"{repair_bytes_s / plain:.0%} of a plain file copy with fsync ({plain / 1e6:,.0f} MB/s)"
         )
     return speed
 
@@ -243,7 +249,7 @@ def _copies_of(report: DrillReport) -> str:
     worst = max(shown, key=lambda each: max(copies.none + copies.one for copies in each.copies))
     step = max(1, -(-len(worst.copies) // _COPIES_SHOWN))
     some = [*worst.copies[::step], *([worst.copies[-1]] if (len(worst.copies) - 1) % step else [])]
-    rows = [("copies over time", "0", "1", "2", "3+")]
+    rows = [("pages by number of copies", "0", "1", "2", "3+")]
     rows += [
         (f"{each.at_s:+.2f} s", f"{each.none:,}", f"{each.one:,}", f"{each.two:,}", f"{each.more:,}")
         for each in some
@@ -256,8 +262,8 @@ def _summary(report: DrillReport) -> str:
     columns: dict[str, list[float]] = {}
     for title, field in (
         ("routed away", "detected_s"),
-        ("answering", "answering_s"),
-        ("repair begun", "began_s"),
+        ("responding", "answering_s"),
+        ("repair started", "began_s"),
         ("repaired", "repaired_s"),
         ("back in sync", "back_s"),
         ("slowest read", "slowest_read_s"),

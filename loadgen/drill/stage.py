@@ -96,9 +96,7 @@ class Stage:
             for each in changes
         ]
         if found.failed_reads:
-            found.problems.append(
-                f"{found.failed_reads:,} reads failed, which another copy could have served"
-            )
+            found.problems.append(f"{found.failed_reads:,} reads failed although another copy was available")
         return found
 
     # -- victims ----------------------------------------------------------------------------------
@@ -107,7 +105,7 @@ class Stage:
         """A web server, of those that hold so much that it matters."""
         told = self.watch.look()
         if told is None:
-            raise NotObserved("the balancer does not answer")
+            raise NotObserved("the balancer does not respond")
         pages = {name: server.pages for name in self.cluster.webservers if (server := server_of(told, name))}
         return self.rng.choice(
             [name for name in pages if 2 * pages[name] * len(pages) >= sum(pages.values())]
@@ -115,7 +113,7 @@ class Stage:
 
     def leader(self) -> str:
         """Which of several balancers leads."""
-        self.watch.until(lambda told: bool(leader_of(told)), "a balancer that leads", WITHIN_S)
+        self.watch.until(lambda told: bool(leader_of(told)), "a balancer to become leader", WITHIN_S)
         assert self.watch.last is not None
         return leader_of(self.watch.last)
 
@@ -137,47 +135,53 @@ class Stage:
         """The load goes on: so many requests more are answered."""
         load = self.workload
         wanted = load.answered + _PROGRESS
-        self.watch.until(lambda _: load.answered >= wanted, f"requests answered {when}", WITHIN_S)
+        self.watch.until(lambda _: load.answered >= wanted, f"requests to succeed {when}", WITHIN_S)
 
     def await_stalled_requests(self) -> None:
         """The load meets a disk that stalls."""
         load = self.workload
         wanted, until = load.answered + _STALLED_PROGRESS, load.now() + _STALLED_MAX_S
         self.watch.until(
-            lambda _: load.answered >= wanted or load.now() >= until, "the end of a stall", WITHIN_S
+            lambda _: load.answered >= wanted or load.now() >= until, "the disk stall to end", WITHIN_S
         )
 
     def await_time(self, seconds: float) -> None:
         """So long."""
         until = self.workload.now() + seconds
-        self.watch.until(lambda _: self.workload.now() >= until, "the time to pass", seconds + WITHIN_S)
+        self.watch.until(lambda _: self.workload.now() >= until, "a fixed delay to pass", seconds + WITHIN_S)
 
     def await_settled(self, within_s: float = 2 * WITHIN_S) -> None:
         """No copy is one too few or too many. Raises NotObserved."""
         within_s += 4 * self.cluster.config.garbage_s
-        self.watch.until(is_settled, "no copy too few or too many", within_s)
+        self.watch.until(is_settled, "every page to have exactly the configured number of copies", within_s)
 
     def await_routed_away(self, name: str, at_most_s: float = ROUTED_S) -> None:
         at = self.watch.until(
-            lambda told: state_of(told, name) != ALIVE, f"{name} is not chosen any more", WITHIN_S
+            lambda told: state_of(told, name) != ALIVE, f"traffic to be routed away from {name}", WITHIN_S
         )
         self.round.detected_s = self.since_strike(at)
         self.round.goals.append(Goal("routed away after", self.round.detected_s, at_most_s))
 
     def await_dead(self, name: str) -> None:
-        at = self.watch.until(lambda told: state_of(told, name) == DEAD, f"{name} is declared dead", WITHIN_S)
+        at = self.watch.until(
+            lambda told: state_of(told, name) == DEAD, f"{name} to be declared dead", WITHIN_S
+        )
         self.round.dead_s = self.since_strike(at)
 
     def await_served(self, kind: str, at_most_s: float) -> None:
         """A request that began after the fault was answered."""
         load = self.workload
-        self.watch.until(lambda _: kind in load.tally.served_s, f"a {kind} after the fault", WITHIN_S)
+        self.watch.until(
+            lambda _: kind in load.tally.served_s, f"a successful {kind} after the fault", WITHIN_S
+        )
         is_s = self.since_strike(load.tally.served_s[kind])
-        self.round.goals.append(Goal(f"a first {kind} after", is_s, at_most_s))
+        self.round.goals.append(Goal(f"first {kind} after", is_s, at_most_s))
 
     def await_other_leader(self, gone: str) -> None:
         at = self.watch.until(
-            lambda told: leader_of(told) not in ("", gone), f"another balancer than {gone} leads", WITHIN_S
+            lambda told: leader_of(told) not in ("", gone),
+            f"a balancer other than {gone} to become leader",
+            WITHIN_S,
         )
         self.round.answering_s = self.since_strike(at)
 
@@ -187,7 +191,7 @@ class Stage:
         size_bytes = told.bytes_visible if told else 0
         within_s = WITHIN_S + size_bytes / _SLOW_BYTES_S
         try:
-            at = self.watch.until(is_repaired, "copies of everything as wanted", within_s, self._note_repair)
+            at = self.watch.until(is_repaired, "repair to finish", within_s, self._note_repair)
         except NotObserved as error:
             self.round.problems.append(str(error))
             raise
@@ -195,7 +199,9 @@ class Stage:
         if self.round.began_s < 0 or not goal:
             return
         dead_s = max(self.round.dead_s, 0.0)
-        self.round.goals.append(Goal("repair begun, after death,", self.round.began_s - dead_s, BEGUN_S))
+        self.round.goals.append(
+            Goal("time from declared dead to repair start,", self.round.began_s - dead_s, BEGUN_S)
+        )
 
     def _note_repair(self, told: ClusterStatus) -> None:
         pages, size_bytes = self._copied
@@ -222,7 +228,7 @@ class Stage:
                 server is not None and server.state == ALIVE and server.bytes_free for server in found
             )
 
-        at = self.watch.until(are_alive, "all web servers in sync, and all balancers", WITHIN_S)
+        at = self.watch.until(are_alive, "all web servers and balancers to be in sync", WITHIN_S)
         self.round.back_s = max(self.round.back_s, at - began_s)
 
     def _can_lead(self, told: ClusterStatus) -> bool:

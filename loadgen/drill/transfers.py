@@ -45,12 +45,12 @@ class Transfer(Struct, kw_only=True):
         silent_most_s = slower * SILENT_MOST_S
         most_s = slower * (SLOWER_MOST * self.needed_s + LATER_MOST_S) + (silent_most_s if self.hung else 0.0)
         if self.took_s > most_s:
-            found.append(f"took {self.took_s:.1f} s, at most {most_s:.1f} s")
+            found.append(f"took {self.took_s:.1f} s (limit: {most_s:.1f} s)")
         # What a holder that hung had sent may have to come again.
         if self.line_bytes > LINE_BYTES_MOST * self.size_bytes and not self.hung:
-            found.append(f"{self.line_bytes:,} bytes on the line for {self.size_bytes:,}")
+            found.append(f"sent {self.line_bytes:,} bytes over the link for a payload of {self.size_bytes:,}")
         if self.silent_s > silent_most_s:
-            found.append(f"left a holder that hung after {self.silent_s:.1f} s, at most {silent_most_s:g} s")
+            found.append(f"took {self.silent_s:.1f} s to abandon a hung server (limit: {silent_most_s:g} s)")
         return [f"{self.what}: {each}" for each in found]
 
 
@@ -59,13 +59,13 @@ def uneven(took_s: list[float]) -> str:
     share = max(took_s) * len(took_s) / sum(took_s)
     if share <= UNEVEN_MOST:
         return ""
-    return f"of {len(took_s)} downloads at once the slowest took {share:.2f} times the mean"
+    return f"the slowest of {len(took_s)} concurrent downloads took {share:.2f} times the mean"
 
 
 def transfers_text(transfers: list[Transfer]) -> str:
-    rows = [("", "bytes", "line needs", "took", "bytes on the line")]
+    rows = [("", "bytes", "ideal time", "actual time", "bytes on the link")]
     for each in transfers:
-        took = f"{each.took_s:.2f} s" + (f", silent {each.silent_s:.2f} s" if each.hung else "")
+        took = f"{each.took_s:.2f} s" + (f", stalled {each.silent_s:.2f} s" if each.hung else "")
         share = f"{each.line_bytes / each.size_bytes:.3f}"
         rows.append((each.what, f"{each.size_bytes:,}", f"{each.needed_s:.2f} s", took, share))
     return table(rows, left=(0,))

@@ -63,7 +63,9 @@ def _tap(name: str, stack: ExitStack) -> int:
         fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _TAP_WITH_VNET_HEADER))
         fcntl.ioctl(tap, _TUNSETOFFLOAD, _CHECKSUM_AND_TSO4)
     except OSError as error:
-        raise NotPossible(f"a distance between hosts takes /dev/net/tun: {error.strerror}") from error
+        raise NotPossible(
+            f"emulating latency between hosts requires /dev/net/tun: {error.strerror}"
+        ) from error
     ip("link", "set", name, "up")
     return tap
 

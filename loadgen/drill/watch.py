@@ -82,7 +82,9 @@ class Watch:
             if trouble := self._trouble():
                 raise NotObserved(f"while waiting for {what}: {trouble}")
             if now > give_up:
-                raise NotObserved(f"not seen in {within_s:g} s: {what}; {_state_text(self.last)}")
+                raise NotObserved(
+                    f"timed out after {within_s:g} s waiting for {what}; {_state_text(self.last)}"
+                )
             interrupts.sleep(_EVERY_S)
 
 
@@ -108,10 +110,10 @@ def leader_of(told: ClusterStatus) -> str:
 
 def _state_text(told: ClusterStatus | None) -> str:
     if told is None:
-        return "the balancer never answered"
+        return "the balancer never responded"
     known = [(each.name, each.state) for each in told.balancers]
     known += [(each.name, each.state) for each in told.servers]
     states = ", ".join(f"{name} is {state}" for name, state in known)
     copies = "/".join(map(str, told.page_copies))
-    waits = f", repair waits: {told.repair.text}" if told.repair.text else ""
-    return f"the last that was told: {states}; pages with 0/1/2/3+ copies {copies}{waits}"
+    waits = f", repair is blocked: {told.repair.text}" if told.repair.text else ""
+    return f"last status: {states}; pages with 0/1/2/3+ copies {copies}{waits}"

@@ -341,7 +341,9 @@ class Workload:
         for name, data in found.items():
             number = self._seen(name, data)
             if number is not None and number != self.initial[name]:
-                self.wrong.append(f"{name}: has the bytes of put {number}, not {self.initial[name]}")
+                self.wrong.append(
+                    f"{name}: has the content of put {number}, expected put {self.initial[name]}"
+                )
 
     def _seen(self, name: str, data: bytes) -> int | None:
         try:

@@ -68,9 +68,9 @@ def conclusion(comparison: Comparison) -> str:
     """Which is the faster, in a sentence."""
     factor, (first, second) = speed_up(comparison), comparison.names
     if factor is None:
-        return f"{second} and {first}: one of them did nothing."
+        return f"Cannot compare {second} with {first}: one of them completed no requests."
     if abs(factor - 1) <= NOISE:
-        return f"{second} is about as fast as {first}: {factor:.2f} times."
+        return f"{second} is about as fast as {first} (ratio {factor:.2f})."
     return f"{second} is {factor:.2f} times as fast as {first}."
 
 
@@ -89,7 +89,7 @@ def _rows(first: Report, second: Report) -> list[Row]:
     ]
     if one.availability and two.availability:
         down = one.availability.without_service_s, two.availability.without_service_s
-        rows.append(_row("without service, s", *down, "{:.1f}"))
+        rows.append(_row("downtime, s", *down, "{:.1f}"))
     if one.turnaround_s and two.turnaround_s:
         # A load of a given duration takes as long as it is told to.
         judged = first.plan.duration_s is None and second.plan.duration_s is None
@@ -177,19 +177,21 @@ def differences(first: Report, second: Report, names: tuple[str, str]) -> list[s
     """What is not the same: the load, what it was made on, what made it."""
     found = []
     if plan := _plan_differences(first.plan, second.plan):
-        found.append(f"Not the same load, {names[0]} → {names[1]}: {plan}.")
+        found.append(f"The load settings differ ({names[0]} → {names[1]}): {plan}.")
     if first.target != second.target:
-        found.append(f"Not the same target: a {first.target}, and a {second.target}.")
+        found.append(f"The targets differ: a {first.target} and a {second.target}.")
     elif bool(first.http) != bool(second.http):
-        found.append(f"Not the same way: {names[0 if first.http else 1]} by HTTP, the other by ZeroMQ.")
+        found.append(
+            f"The protocols differ: {names[0 if first.http else 1]} used HTTP, the other run ZeroMQ."
+        )
     if first.pages != second.pages:
-        found.append(f"Not the same site: {first.pages:,} pages to choose from, and {second.pages:,}.")
+        found.append(f"The sites differ: {first.pages:,} and {second.pages:,} pages to choose from.")
     if len(first.servers) != len(second.servers):
         found.append(f"{len(first.servers)} web servers in {names[0]}, {len(second.servers)} in {names[1]}.")
     here, there = first.machine, second.machine
     if here and there and (here.cores, here.platform) != (there.cores, there.platform):
         found.append(
-            f"Not the same machine: {here.cores} cores, {here.platform}, and {there.cores} cores, "
+            f"The machines differ: {here.cores} cores, {here.platform} versus {there.cores} cores, "
             f"{there.platform}."
         )
     return found
@@ -200,7 +202,7 @@ def shortcomings(report: Report, name: str) -> list[str]:
     limit = summarise(report).limit
     found = []
     if limit and limit.by not in ("cluster", "rate"):
-        found.append(f"{name} is no capacity of the {report.target}: {limit.because[0]}")
+        found.append(f"{name} does not show the capacity of the {report.target}: {limit.because[0]}")
     if report.interrupted:
         found.append(f"{name} was interrupted.")
     return found

@@ -37,17 +37,19 @@ def limit_of(report: RunRecord, nodes_cpu_share: float) -> Limit:
     if doubts:
         return Limit(doubts[0][0], [text for _, text in doubts])
     if report.plan.rate is not None:
-        does = f"this is how the {report.target} does at {report.plan.rate:g} requests a second"
-        return Limit("rate", [f"The rate was given: {does}."])
+        does = (
+            f"the results show how the {report.target} performs at {report.plan.rate:g} requests per second"
+        )
+        return Limit("rate", [f"The request rate was fixed: {does}."])
     if report.is_paced:
-        return Limit("rate", ["Stages or think time set the pace; that waiting is in no response time."])
+        return Limit("rate", ["Stages or think time set the pace; response times exclude those pauses."])
     busiest = max(map(cpu_share, report.clients))
-    unseen = [] if report.nodes or report.target != "cluster" else ["What its nodes used was not looked at."]
+    unseen = [] if report.nodes or report.target != "cluster" else ["Node resource usage was not measured."]
     waiters = f"{report.plan.threads * len(report.clients):,} {waiters_of(report)}"
     return Limit(
         "cluster",
-        [f"The generator had room to spare: its busiest process used {busiest:.0%} of a core.",
-         f"Closed load: this is what the {report.target} does for {waiters}, each waiting for its answer.",
+        [f"The generator was not the bottleneck: its busiest process used {busiest:.0%} of a core.",
+         f"This is the {report.target}'s closed-loop throughput with {waiters}, one request at a time each.",
          *unseen],
     )  # fmt: skip
 
@@ -66,8 +68,14 @@ def _busy_processes(report: RunRecord) -> list[tuple[By, str]]:
     busy = [share for share in shares if share > BUSY_SHARE]
     if not busy:
         return []
-    said = f"{len(busy)} of {len(shares)} client processes used {max(busy):.2f} of a core"
-    return [("generator", f"{said}, and Python gives one no more: use more (--clients), on more cores.")]
+    said = f"{len(busy)} of {len(shares)} client processes used up to {max(busy):.2f} of a core"
+    return [
+        (
+            "generator",
+            f"{said}, and a Python process cannot use more than one. Raise --clients, on a machine with "
+            "enough cores.",
+        )
+    ]
 
 
 def _late_sends(report: RunRecord) -> list[tuple[By, str]]:
@@ -76,15 +84,15 @@ def _late_sends(report: RunRecord) -> list[tuple[By, str]]:
     if not late > LATE_SHARE * sent:
         return []
     waiters = waiters_of(report)
-    said = f"{late / sent:.1%} of requests were sent over {LATE_S * 1000:.0f} ms after their intended start"
+    said = f"{late / sent:.1%} of requests were sent more than {LATE_S * 1000:.0f} ms behind schedule"
     if _waiting_threads(report) > WAITING_SHARE:
-        more = f"more {waiters} (--{waiters}) would make it"
-        why = f"either the rate is more than the {report.target} does, or {more}"
-        return [("threads", f"{said}, since nearly all {waiters} were waiting for answers: {why}.")]
+        more = f"more {waiters} are needed (--{waiters})"
+        why = f"either the rate exceeds the {report.target}'s capacity, or {more}"
+        return [("threads", f"{said}, because nearly all {waiters} were waiting for responses: {why}.")]
     if max(map(cpu_share, report.clients)) < IDLE_SHARE:
-        why = f"at times all its {waiters} (--{waiters}) were waiting, or the machine had no time for it"
-        return [("threads", f"{said}, though the generator had little to do: {why}.")]
-    return [("generator", f"{said}: the generator did not keep the rate.")]
+        why = f"at times all its {waiters} (--{waiters}) were waiting for responses, or it got no CPU time"
+        return [("threads", f"{said}, although the generator was mostly idle: {why}.")]
+    return [("generator", f"{said}: the generator could not keep up with the rate.")]
 
 
 def _short(report: RunRecord) -> list[tuple[By, str]]:
@@ -94,7 +102,7 @@ def _short(report: RunRecord) -> list[tuple[By, str]]:
 
 def _deaths(report: RunRecord) -> list[tuple[By, str]]:
     died = [node.name for node in report.nodes if node.died_at_s is not None]
-    return [("nodes", f"Part of the time {', '.join(died)} did not run.")] if died else []
+    return [("nodes", f"Some nodes were down for part of the run: {', '.join(died)}.")] if died else []
 
 
 def _late(plain: histogram.Plain) -> int:
@@ -114,13 +122,15 @@ def _full_machine(report: RunRecord, nodes_cpu_share: float) -> list[tuple[By, s
     cores = report.machine.cores if report.machine else 0
     mine = sum(map(cpu_share, report.clients))
     if cores and nodes_cpu_share and mine + nodes_cpu_share >= FULL_SHARE * cores:
-        used = f"the generator used {mine:.2f} of them, the cluster {nodes_cpu_share:.2f}"
-        return [("machine", f"Generator and cluster shared {_cores(cores)}, and all were busy: {used}.")]
+        used = f"the generator used {mine:.2f}, the cluster {nodes_cpu_share:.2f}"
+        return [
+            ("machine", f"The generator and the cluster shared {_cores(cores)}, with no idle time: {used}.")
+        ]
     if cores and report.machine_cpu_share >= FULL_SHARE:
-        rest = f"the {report.target} or something else the rest"
+        rest = f"and the {report.target} or other processes used the rest"
         if nodes_cpu_share:
-            rest = f"the cluster {nodes_cpu_share:.2f}, something else the rest"
-        said = f"The machine was busy to {report.machine_cpu_share:.0%}: of its {_cores(cores)}"
+            rest = f"the cluster {nodes_cpu_share:.2f}, and other processes the rest"
+        said = f"The machine's CPU was {report.machine_cpu_share:.0%} busy: of its {_cores(cores)},"
         return [("machine", f"{said} the generator used {mine:.2f}, {rest}.")]
     return []
 

@@ -29,16 +29,16 @@ def to_html(comparison: Comparison, first: Report, second: Report) -> str:
     names, reports = comparison.names, (first, second)
     title = conclusion(comparison).rstrip(".")
     marks = [("warn", caveat) for caveat in comparison.caveats] or [
-        ("ok", "The same load, on the same machine; neither run was limited by its generator.")
+        ("ok", "Both runs used the same load and machine, and neither was limited by the generator.")
     ]
     loads = [(name, headline(report).split("\n")[0]) for name, report in zip(names, reports, strict=True)]
     parts = [
         html_page.head("dws-loadgen · comparison", title, f"{first.started} and {second.started}"),
         html_page.verdict_list(marks),
-        section("The figures", html_table(cells(comparison), left=(0, 4))),
-        _over_time("Requests a second over time", names, reports),
+        section("Results", html_table(cells(comparison), left=(0, 4))),
+        _over_time("Requests per second over time", names, reports),
         _spectrum(names, reports),
-        section("The loads", facts(loads)),
+        section("Load settings", facts(loads)),
     ]
     return html_page.page(title, "".join(parts))
 
@@ -54,7 +54,7 @@ def _over_time(title: str, names: tuple[str, str], reports: tuple[Report, Report
     times = linear([end_s], "{:g} s".format, ticks=8)
     x = Axis(0.0, end_s, [tick for tick in times.ticks if tick[0] <= end_s])
     chart = line_chart(title, lines, x, linear(_values(lines), plain))
-    return figure("Throughput over time", "Requests a second.", chart + legend(lines))
+    return figure("Throughput over time", "Requests per second.", chart + legend(lines))
 
 
 def _rates(report: Report) -> list[Point]:
@@ -73,7 +73,7 @@ def _spectrum(names: tuple[str, str], reports: tuple[Report, Report]) -> str:
     ]
     x = nines(float(max(one.count for one in times)))
     chart = line_chart("Response time by percentile", lines, x, logarithmic(_values(lines), plain))
-    return figure("Percentile spectrum", "Milliseconds, logarithmic.", chart + legend(lines))
+    return figure("Percentile spectrum", "Milliseconds, on a logarithmic scale.", chart + legend(lines))
 
 
 def _values(lines: list[Line]) -> list[float]:

@@ -168,4 +168,4 @@ def facts(rows: Sequence[tuple[str, str]]) -> str:
 def repeat(rows: Sequence[tuple[str, str]], command: Sequence[str]) -> str:
     """What it was made by and on, and what to type to make it again."""
     typed = f"<pre>{text(shlex.join(command))}</pre>" if command else ""
-    return section("To repeat it", facts(rows) + typed)
+    return section("How to reproduce", facts(rows) + typed)

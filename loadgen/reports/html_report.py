@@ -98,8 +98,8 @@ def title(summary: Summary) -> str:
         return "No request was made"
     failed = "none failed" if not together.failed else f"{together.failed:,} of {total:,} failed"
     if together.pages:
-        return f"{together.pages_per_s:,.0f} pages a second, {failed}"
-    return f"{rate_text(together.requests_per_s)} requests a second, {failed}"
+        return f"{together.pages_per_s:,.0f} pages per second, {failed}"
+    return f"{rate_text(together.requests_per_s)} requests per second, {failed}"
 
 
 def _tiles(report: Report, summary: Summary) -> list[tuple[str, str, str, bool]]:
@@ -119,10 +119,10 @@ def _tiles(report: Report, summary: Summary) -> list[tuple[str, str, str, bool]]
         rows.append((f"p99{kind}", *_time(one.percentiles["p99"]), False))
     share = available.share if available else None
     rows.append(
-        ("available", "–" if share is None else f"{share:.3%}".replace("100.000%", "100%"), "", share != 1)
+        ("availability", "–" if share is None else f"{share:.3%}".replace("100.000%", "100%"), "", share != 1)
     )
     if available and available.outages:
-        rows.append(("without service", f"{available.without_service_s:.1f}", "s", True))
+        rows.append(("downtime", f"{available.without_service_s:.1f}", "s", True))
     if summary.fairness is not None:
         rows.append(("balance, Jain's index", f"{summary.fairness:.3f}", "", False))
     if summary.speed_up is not None:
@@ -141,9 +141,7 @@ def _time(time_s: float) -> tuple[str, str]:
 def troubles(summary: Summary) -> list[Band]:
     """Outages and deaths, as marks on what runs over time."""
     outages = summary.availability.outages if summary.availability else []
-    found = [
-        Band(one.at_s, one.at_s + one.for_s, f"{one.for_s:.1f} s without service", "out") for one in outages
-    ]
+    found = [Band(one.at_s, one.at_s + one.for_s, f"{one.for_s:.1f} s of downtime", "out") for one in outages]
     return found + [
         Band(node.died_at_s, node.died_at_s, died_text(node), "death", f"{shortened(node.name, 16)} died")
         for node in summary.nodes
@@ -155,15 +153,19 @@ def _throughput(slices: Sequence[Slice], end_s: float, marks: Sequence[Band]) ->
     if not slices:
         return ""
     spans = [(one, length_s(one, end_s)) for one in slices]
-    done = Line("requests a second", [_rate(one, span_s, one.requests) for one, span_s in spans], "s1", True)
+    done = Line(
+        "requests per second", [_rate(one, span_s, one.requests) for one, span_s in spans], "s1", True
+    )
     lines = [done]
     if any(one.failed for one in slices):
         failed = [_rate(one, span_s, one.failed) for one, span_s in spans]
-        lines.append(Line("failed a second", failed, "fail"))
+        lines.append(Line("failures per second", failed, "fail"))
     told = [Band(one.at_s, one.at_s + span_s, _slice_said(one, span_s)) for one, span_s in spans]
     y = linear([value or 0.0 for line in lines for _, value in line.points], "{:,.6g}".format)
-    chart = line_chart("Requests a second over time", lines, _time_axis(slices, end_s), y, [*told, *marks])
-    caption = f"Requests a second, in slices of {slices[0].width_s:g} s; seconds from the start."
+    chart = line_chart("Requests per second over time", lines, _time_axis(slices, end_s), y, [*told, *marks])
+    caption = (
+        f"Requests per second, in intervals of {slices[0].width_s:g} s. Time is in seconds from the start."
+    )
     return figure("Throughput over time", caption, chart + (legend(lines) if len(lines) > 1 else ""))
 
 
@@ -194,7 +196,7 @@ def _times_over_time(slices: Sequence[Slice], end_s: float, marks: Sequence[Band
     told = [Band(one.at_s, one.at_s + one.width_s, _times_said(one)) for one in slices if one.requests]
     y = logarithmic([value for line in lines for _, value in line.points if value], plain)
     chart = line_chart("Response time over time", lines, _time_axis(slices, end_s), y, [*told, *marks])
-    caption = "Milliseconds, on a logarithmic scale; of the requests that ended in each slice."
+    caption = "Milliseconds, on a logarithmic scale, for the requests that finished in each interval."
     return figure("Response time over time", caption, chart + legend(lines))
 
 
@@ -223,7 +225,7 @@ def _spectrum(report: Report) -> str:
     most = max(times.count for _, times in found)
     y = logarithmic([value for line in lines for _, value in line.points if value], plain)
     chart = line_chart("Response time by percentile", lines, nines(float(most)), y)
-    caption = "Milliseconds, logarithmic; to the right the ever rarer, slower requests."
+    caption = "Milliseconds, on a logarithmic scale. The slowest, rarest requests are on the right."
     return figure("Percentile spectrum", caption, chart + (legend(lines) if len(lines) > 1 else ""))
 
 
@@ -240,8 +242,10 @@ def _shares(summary: Summary) -> str:
     rows = [
         Bar(one.server, one.share, f"{one.share:.1%} · {one.pages:,}", style(0)) for one in summary.servers
     ]
-    jain = "" if summary.fairness is None else f", Jain’s index {summary.fairness:.4f}"
-    caption = f"Of the pages delivered. The busiest served {summary.spread:.3f} times the mean{jain}."
+    jain = "" if summary.fairness is None else f", Jain’s fairness index {summary.fairness:.4f}"
+    caption = (
+        f"Share of all pages served. The busiest server served {summary.spread:.3f} times the mean{jain}."
+    )
     return figure("Share per server", caption, bars("Share per server", rows))
 
 
@@ -252,7 +256,7 @@ def _failures(summary: Summary) -> str:
     most = float(max(one.count for one in summary.failures))
     for one in summary.failures:
         parts.append(bars(one.kind, [Bar(one.kind, float(one.count), f"{one.count:,}", "fail")], most))
-        parts.append(f'<p class="quote">the first, after {one.at_s:.2f} s: {text(one.first)}</p>')
+        parts.append(f'<p class="quote">first failure, after {one.at_s:.2f} s: {text(one.first)}</p>')
     return figure("Failures by kind", "", "".join(parts))
 
 
@@ -271,9 +275,9 @@ def _nodes(report: Report, summary: Summary) -> str:
     notes = "".join(f'<p class="sub">{text(note)}</p>' for note in node_notes(summary.nodes))
     charts = [_node_chart(report.nodes, *which) for which in _NODE_CHARTS]
     table = section(
-        "What nodes used",
+        "Node resource usage",
         html_table(rows, left=(0, 1, 2)) + notes,
-        "CPU: 100% is a core. Without load, and under it.",
+        "Measured while idle and under load. 100% CPU is one core.",
     )
     return (pair(*charts) if all(charts) else "") + table
 
@@ -328,8 +332,8 @@ def _steps(samples: Sequence[NodeSample]) -> list[tuple[NodeSample, NodeSample, 
 
 
 _NODE_CHARTS: Final = (
-    ("CPU of each node", "Percent of a core; before 0 s without load.", _cpu_points),
-    ("Memory of each node", "Resident, in MB.", _memory_points),
+    ("CPU of each node", "Percent of one core. The nodes are idle before 0 s.", _cpu_points),
+    ("Memory of each node", "Resident memory, in MB.", _memory_points),
 )
 
 
@@ -340,16 +344,20 @@ def _latency_table(report: Report, summary: Summary) -> str:
     if not summary.latencies:
         return ""
     since = (
-        "its intended start: a stall counts for all that should have started in it"
+        "its scheduled start, so a stall affects every request that was due during it"
         if summary.late
         else "its start"
     )
-    caption = f"In milliseconds, of each request, from {since}."
+    caption = f"In milliseconds. Each request is timed from {since}."
     return section("Response times", html_table(latency_rows(report, summary)), caption)
 
 
 def _clients_table(report: Report, summary: Summary) -> str:
-    whole = f"The whole job took {summary.turnaround_s:.2f} s." if summary.turnaround_s else ""
+    whole = (
+        f"Total time including startup and shutdown: {summary.turnaround_s:.2f} s."
+        if summary.turnaround_s
+        else ""
+    )
     said = " ".join(filter(None, (whole, own_use(report, summary))))
     return section("Client processes", html_table(rates_rows(report, summary)), said)
 
@@ -357,27 +365,29 @@ def _clients_table(report: Report, summary: Summary) -> str:
 def _book(report: Report) -> str:
     if not report.book:
         return ""
-    rows = [("server", "period so far", "visits", "MB", "most wanted")]
+    rows = [("server", "period so far", "visits", "MB", "most requested")]
     for one in report.book:
         hot = ", ".join(f"{shortened(name, 40)} {visits:,}×" for name, visits, _ in one.hot[:_HOT_MAX])
         rows.append(
             (one.server, f"{one.period_age_s:.1f} s", f"{one.visits:,}", f"{one.bytes / 1e6:,.1f}", hot)
         )
     return section(
-        "Load book", html_table(rows, left=(0, 4), wrap=(4,)), "What each server counted in its period."
+        "Server statistics",
+        html_table(rows, left=(0, 4), wrap=(4,)),
+        "Counted by each server in its current statistics period.",
     )
 
 
 def _repeat(report: Report) -> str:
     machine = report.machine
-    rows = [("made by", report.made_by), ("started", report.started), ("seed", str(report.plan.seed))]
+    rows = [("generated by", report.made_by), ("started", report.started), ("seed", str(report.plan.seed))]
     if machine:
         rows += [
             ("machine", f"{machine.cores} cores, {machine.memory_bytes / 2**30:.1f} GiB, {machine.platform}"),
             ("Python", machine.python),
             ("ZeroMQ", f"libzmq {machine.libzmq}, pyzmq {machine.pyzmq}"),
-            ("busy", f"{report.machine_cpu_share:.0%} of the machine, by whatever ran there"),
-            ("load before", f"{machine.load_average:.2f} processes"),
+            ("CPU usage", f"{report.machine_cpu_share:.0%} of the machine, all processes included"),
+            ("load average", f"{machine.load_average:.2f} before the run"),
         ]
     rows += [("merged from", one) for one in report.merged]
     return repeat(rows, report.command)

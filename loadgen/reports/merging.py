@@ -33,13 +33,13 @@ _ALIKE: Final = (
 def merge(reports: Sequence[Report], names: Sequence[str]) -> Report:
     """One report of all clients. `names`: what to call each. ReportError if they are not of one load."""
     if len(reports) < 2:
-        raise ReportError("one report alone cannot be merged")
+        raise ReportError("merging requires at least two reports")
     first, *others = reports
     for report, name in zip(others, names[1:], strict=True):
         _check_alike(first, names[0], report, name)
     clients = [client for report in reports for client in report.clients]
     if len(clients) > CLIENTS_MAX:
-        raise ReportError(f"{len(clients)} clients in all: at most {CLIENTS_MAX} are possible")
+        raise ReportError(f"too many clients to merge: {len(clients)} (limit: {CLIENTS_MAX})")
     whole = replace(
         first,
         started=min(report.started for report in reports),
@@ -69,17 +69,19 @@ def _check_alike(first: Report, name: str, other: Report, other_name: str) -> No
         here, there = getattr(first.plan, field), getattr(other.plan, field)
         if here != there:
             text = f"{field} is {here!r} in {name} and {there!r} in {other_name}"
-            raise ReportError(f"not one load: {text}; `compare` compares them")
+            raise ReportError(f"cannot merge: {text}; use `compare` for runs with different settings")
     if (first.plan.rate is None) != (other.plan.rate is None):
-        raise ReportError(f"not one load: {name} and {other_name} are an open and a closed one")
+        raise ReportError(
+            f"cannot merge {name} and {other_name}: one is open-loop (--rate), the other closed-loop"
+        )
     if bool(first.http) != bool(other.http):
-        raise ReportError(f"not one load: {name} and {other_name} are one by HTTP and one by ZeroMQ")
+        raise ReportError(f"cannot merge {name} and {other_name}: one used HTTP, the other ZeroMQ")
     if first.warmup_s != other.warmup_s:
-        raise ReportError(f"not one load: {name} and {other_name} warmed up for different times")
+        raise ReportError(f"cannot merge {name} and {other_name}: their warm-up times differ")
     apart_s = abs((_moment(first, name) - _moment(other, other_name)).total_seconds())
     if apart_s > APART_S:
         raise ReportError(
-            f"not one load: {name} and {other_name} started {apart_s:.0f} s apart; see --start-at"
+            f"cannot merge {name} and {other_name}: they started {apart_s:.0f} s apart; use --start-at"
         )
 
 
@@ -87,9 +89,9 @@ def _moment(report: Report, name: str) -> datetime:
     try:
         moment = datetime.fromisoformat(report.started)
     except ValueError:
-        raise ReportError(f"{name}: {report.started!r} is no time") from None
+        raise ReportError(f"{name}: invalid start time {report.started!r}") from None
     if moment.tzinfo is None:
-        raise ReportError(f"{name}: {report.started!r} has no time zone")
+        raise ReportError(f"{name}: start time {report.started!r} has no time zone")
     return moment
 
 

@@ -77,14 +77,14 @@ def from_json(text: bytes) -> Report:
     try:
         schema = msgspec.json.decode(text, type=_Schema).schema
         if schema not in READABLE:
-            raise ReportError(f"a report of schema {schema}; this version reads schemas 1 to {SCHEMA}")
+            raise ReportError(f"unsupported report schema {schema}; this version reads schemas 1 to {SCHEMA}")
         read = msgspec.json.decode(text, type=Report)
     except msgspec.MsgspecError as error:
-        raise ReportError(f"not a report of dws-loadgen: {_one_line(error)}") from None
+        raise ReportError(f"not a dws-loadgen report: {_one_line(error)}") from None
     try:
         read.summary = summarise(read)
     except (ValueError, ArithmeticError) as error:
-        raise ReportError(f"a report that contradicts itself: {_one_line(error)}") from None
+        raise ReportError(f"inconsistent report: {_one_line(error)}") from None
     return read
 
 

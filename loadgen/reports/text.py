@@ -22,12 +22,13 @@ Mark = tuple[str, str]
 SIGNS: Final = {"ok": "✓", "bad": "✗", "warn": "!", "note": "·"}
 _LIMIT_KINDS: Final = {"rate": "note", "nothing": "bad"}
 _LIMIT_HEADS: Final = {
-    "generator": "The generator was the limit: no capacity of the {target}.",
-    "threads": "The {waiters} were the limit: no capacity of the {target}.",
-    "machine": "The machine was the limit: no capacity of the {target} on machines of its own.",
-    "rate": "No capacity: the {target} may do more.",
-    "short": "No capacity: too short a run.",
-    "nodes": "No capacity of the whole {target}.",
+    "generator": "The generator was the bottleneck, so this run does not show the {target}'s capacity.",
+    "threads": "All {waiters} were in use, so this run does not show the {target}'s capacity.",
+    "machine": "This machine's CPU was the bottleneck, so this run does not show the {target}'s capacity on "
+    "dedicated machines.",
+    "rate": "This run does not show capacity: the {target} may handle more load.",
+    "short": "This run was too short to show capacity.",
+    "nodes": "This run does not show the capacity of the whole {target}.",
 }
 
 
@@ -48,7 +49,7 @@ def to_text(report: Report) -> str:
         parts.append(book_table(report.book))
     if summary.skipped:
         parts.append(
-            f"{summary.skipped:,} pages of uploads were not sent: the cluster had them, byte for byte."
+            f"{summary.skipped:,} pages were not uploaded because the cluster already had identical content."
         )
     parts.append(verdict_text(verdict(report, summary)))
     return "\n\n".join(parts)
@@ -60,16 +61,16 @@ def to_text(report: Report) -> str:
 def headline(report: Report) -> str:
     """What load this was."""
     plan = report.plan
-    load = "closed load" if plan.rate is None else f"open load, {plan.rate:g} requests a second"
+    load = "closed loop" if plan.rate is None else f"open loop, {plan.rate:g} requests per second"
     each = f"{counted(plan.clients, 'client')} × {counted(plan.threads, waiters_of(report)[:-1])}"
     if plan.one_client:
         each += " with shared connections"
     if report.target == "cluster":
-        parts = [f"{plan.request}, {load}: {each}", f"{counted(plan.files, 'page')} a request"]
+        parts = [f"{plan.request}, {load}: {each}", f"{counted(plan.files, 'page')} per request"]
         if plan.request != "upload":
-            parts.append(f"{plan.choice} choice of {report.pages:,}")
+            parts.append(f"{plan.choice} choice of {report.pages:,} pages")
         if report.http:
-            parts.append(f"by HTTP from {report.http}")
+            parts.append(f"over HTTP from {report.http}")
     else:
         parts = [f"{report.http or report.scenario}, {load}: {each}"]
     if plan.stages:
@@ -80,7 +81,7 @@ def headline(report: Report) -> str:
         parts.append(f"seed {plan.seed}")
     if report.warmup_s:
         parts.append(f"after {report.warmup_s:g} s of warm-up")
-    interrupted = "\nInterrupted: this is what was measured until then." if report.interrupted else ""
+    interrupted = "\nInterrupted: the results cover only part of the run." if report.interrupted else ""
     return ", ".join(parts) + interrupted
 
 
@@ -97,7 +98,7 @@ def verdict(report: Report, summary: Summary) -> list[Mark]:
     if report.interrupted and not summary.together.requests + summary.together.failed:
         return [*marks, ("note", "Interrupted before a request was made: nothing was measured.")]
     if report.interrupted:
-        marks.append(("note", "Interrupted: this is what was measured until then."))
+        marks.append(("note", "Interrupted: the results cover only part of the run."))
     if summary.availability:
         marks += _availability(summary.availability, summary)
     marks += [("bad", died_text(node)) for node in summary.nodes if node.died_at_s is not None]
@@ -117,7 +118,9 @@ def _redirects(report: Report) -> list[Mark]:
         for status, answers in client.statuses.items()
         if status in ("301", "302", "303", "307", "308")
     )
-    said = f"{counted(count, 'answer')} only led elsewhere, and nobody went there: ask for where they lead."
+    said = (
+        f"{counted(count, 'redirect')} received but not followed; to test the redirect target, use its URL."
+    )
     return [("warn", said)] if count else []
 
 
@@ -126,18 +129,30 @@ def _hidden(found: Hidden, summary: Summary) -> Mark:
     rate = f"`--rate {found.rate:.6g}`"
     if not found.p99_s:
         counts = (
-            f"a stall counts for the {found.at_once:,} requests under way, and for none that would have come"
+            f"a stall delays only the {found.at_once:,} requests in flight, because no new ones are sent "
+            "during it"
         )
-        return ("note", f"Closed load hides stalls: {counts}. {rate} counts these, too.")
+        return (
+            "note",
+            f"A closed-loop test under-reports stalls: {counts}. Use {rate} to measure their full effect.",
+        )
     p99_s = max(one.percentiles["p99"] for one in summary.latencies)
-    stalled = f"{found.at_once:,} requests took {found.stall_s:.2f} s or more, and nothing else was asked"
-    shown = f"p99 would be up to {found.p99_s:.2f} s, not {ms(p99_s)} ms"
-    return ("warn", f"Closed load hides a stall: {stalled}. {rate} counts all that would have come: {shown}.")
+    stalled = (
+        f"{found.at_once:,} requests took {found.stall_s:.2f} s or more, and no others were sent meanwhile"
+    )
+    shown = f"p99 would be up to {found.p99_s:.2f} s instead of {ms(p99_s)} ms"
+    return (
+        "warn",
+        f"This closed-loop test hides a stall: {stalled}. With {rate}, requests keep arriving during a "
+        f"stall: {shown}.",
+    )
 
 
 def _baseline(base: Baseline, speed_up: float) -> list[Mark]:
     its = f"{base.pages_per_s:,.0f} pages" if base.pages_per_s else f"{base.requests_per_s:,.0f} requests"
-    marks: list[Mark] = [("note", f"{speed_up:.2f} times as fast as {base.name}: that made {its} a second.")]
+    marks: list[Mark] = [
+        ("note", f"{speed_up:.2f} times as fast as {base.name}, which reached {its} per second.")
+    ]
     return marks + [("warn", caveat) for caveat in base.caveats]
 
 
@@ -172,14 +187,16 @@ def _availability(found: Availability, summary: Summary) -> list[Mark]:
         return [("bad", "No request was made.")]
     failed, total = summary.together.failed, summary.together.requests + summary.together.failed
     if not failed and not found.outages:
-        return [("ok", f"Available: all {total:,} requests succeeded.")]
-    marks: list[Mark] = [("bad", f"{failed:,} of {total:,} requests failed: available {found.share:.3%}.")]
+        return [("ok", f"All {total:,} requests succeeded.")]
+    marks: list[Mark] = [
+        ("bad", f"{failed:,} of {total:,} requests failed (availability {found.share:.3%}).")
+    ]
     if not failed:
-        marks = [("ok", f"All {total:,} requests succeeded, in the end.")]
+        marks = [("ok", f"All {total:,} requests eventually succeeded.")]
     if found.outages:
         when = ", ".join(f"{one.for_s:.1f} s at {one.at_s:.1f} s" for one in found.outages[:_OUTAGES_MAX])
         more = ", …" if len(found.outages) > _OUTAGES_MAX else ""
-        marks.append(("bad", f"Without service for {found.without_service_s:.1f} s: {when}{more}."))
+        marks.append(("bad", f"Downtime of {found.without_service_s:.1f} s in total: {when}{more}."))
     return marks
 
 
@@ -207,7 +224,7 @@ def _wrapped(text: str, indent: str = "    ", width: int = 94) -> str:
 def rates_table(report: Report, summary: Summary) -> str:
     lines = [table(rates_rows(report, summary))]
     if summary.turnaround_s:
-        lines.append(f"  The whole job, with its start and its end, took {summary.turnaround_s:.2f} s.")
+        lines.append(f"  Total time including startup and shutdown: {summary.turnaround_s:.2f} s.")
     if used := own_use(report, summary):
         lines.append(f"  {used}")
     return "\n".join(lines)
@@ -219,8 +236,8 @@ def own_use(report: Report, summary: Summary) -> str:
         return ""
     cores, mine = report.machine.cores, summary.together.cpu_share
     others = max(0.0, report.machine_cpu_share * cores - mine)
-    said = f"Of this machine's {counted(cores, 'core')} the generator used {mine:.2f} ({mine / cores:.0%})"
-    return f"{said}, all else {others:.2f}."
+    said = f"The generator used {mine:.2f} of this machine's {counted(cores, 'core')} ({mine / cores:.0%})"
+    return f"{said}; other processes used {others:.2f}."
 
 
 def rates_rows(report: Report, summary: Summary) -> list[tuple[str, ...]]:
@@ -236,7 +253,7 @@ def rates_rows(report: Report, summary: Summary) -> list[tuple[str, ...]]:
 
 def _rates_row(rates: Rates) -> tuple[str, ...]:
     return (
-        "together" if rates.client is None else f"client {rates.client + 1}",
+        "total" if rates.client is None else f"client {rates.client + 1}",
         f"{rates.requests:,}", f"{rates.pages:,}", f"{rates.failed:,}", f"{rates.elapsed_s:.2f}",
         rate_text(rates.requests_per_s), rate_text(rates.pages_per_s), f"{rates.bytes_per_s / 1e6:,.1f}",
         f"{rates.cpu_share:.0%}",
@@ -244,8 +261,10 @@ def _rates_row(rates: Rates) -> tuple[str, ...]:
 
 
 def latency_table(report: Report, summary: Summary) -> str:
-    since = "intended start" if report.plan.is_open else "start"
-    return f"Response time of a request, from its {since}, in ms:\n{table(latency_rows(report, summary))}"
+    since = "scheduled start" if report.plan.is_open else "start"
+    return (
+        f"Response time in ms, measured from each request's {since}:\n{table(latency_rows(report, summary))}"
+    )
 
 
 def latency_rows(report: Report, summary: Summary) -> list[tuple[str, ...]]:
@@ -253,9 +272,9 @@ def latency_rows(report: Report, summary: Summary) -> list[tuple[str, ...]]:
     shown = [*summary.latencies, *([summary.late] if summary.late else [])]
     rows = [("", "requests", "mean", *(shown[0].percentiles if shown else ()), "max")]
     for one in shown:
-        name = one.kind if report.target == "cluster" else "answered in"
+        name = one.kind if report.target == "cluster" else "response time"
         if one is summary.late:
-            name = "sent late by"
+            name = "send delay"
         times = (one.mean_s, *one.percentiles.values(), one.max_s)
         rows.append((name, f"{one.count:,}", *map(ms, times)))
     return rows
@@ -280,10 +299,10 @@ def shares_table(summary: Summary) -> str:
          "█" * round(_BAR_WIDTH * one.share / most))
         for one in summary.servers
     ]  # fmt: skip
-    fairness = "" if summary.fairness is None else f"; Jain's index {summary.fairness:.4f}"
+    fairness = "" if summary.fairness is None else f"; Jain's fairness index {summary.fairness:.4f}"
     return (
-        f"Pages served by each web server; the busiest served {summary.spread:.3f} times the mean"
-        f"{fairness}:\n{table(rows, left={0, 4})}"
+        f"Pages served per web server (busiest: {summary.spread:.3f} times the "
+        f"mean{fairness}):\n{table(rows, left={0, 4})}"
     )
 
 
@@ -294,7 +313,7 @@ def nodes_table(nodes: Sequence[NodeFigures]) -> str:
     for node in nodes:
         rows.append((node.name, "idle", *use_cells(node.idle)))
         rows.append(("", "loaded", *use_cells(node.loaded)))
-    return "\n".join(["What the nodes used, without load and under it:", table(rows, left=(0, 1)),
+    return "\n".join(["Node resource usage, idle and under load:", table(rows, left=(0, 1)),
                       *(f"  {note}" for note in node_notes(nodes))])  # fmt: skip
 
 
@@ -316,7 +335,7 @@ def use_cells(use: Use | None) -> tuple[str, ...]:
 
 
 def book_table(book: Sequence[BookEntry]) -> str:
-    rows = [("", "since s", "visits", "MB", "most wanted")]
+    rows = [("", "seconds", "visits", "MB", "most requested")]
     for one in book:
         hot = ""
         for name, visits, _ in one.hot:
@@ -326,7 +345,7 @@ def book_table(book: Sequence[BookEntry]) -> str:
             hot += item
         size = f"{one.bytes / 1e6:,.1f}"
         rows.append((one.server, f"{one.period_age_s:.1f}", f"{one.visits:,}", size, hot))
-    return f"Each server's load book, of its period so far:\n{table(rows, left=(0, 4))}"
+    return f"Server statistics for the current period:\n{table(rows, left=(0, 4))}"
 
 
 def table(rows: Sequence[Sequence[str]], left: Iterable[int] = (0,)) -> str:

@@ -60,18 +60,22 @@ def parse(text: str) -> Threshold:
     """`p99>50ms`, `upload.p99.9>=1s`, `late.p99>5ms`, `failed>0`, `failed>1%`, `pages/s<1000`."""
     match = _FORM.fullmatch(text)
     if not match:
-        raise ThresholdError(f"threshold {text!r} is not of the form 'p99>50ms' or 'failed>1%'")
+        raise ThresholdError(
+            f"invalid threshold {text!r}: expected a condition such as 'p99>50ms' or 'failed>1%'"
+        )
     of, figure = _split(match[1])
     unit = "time" if _percent(figure) is not None else _UNITS.get(figure)
     if unit is None or (of is not None and (unit != "time" or of not in _KINDS)):
         raise ThresholdError(
-            f"threshold {text!r}: there is no figure {match[1]!r}, but there are {', '.join(FIGURES)}; "
-            "those that are response times also as upload.p99 or late.p99"
+            f"threshold {text!r}: unknown metric {match[1]!r}; choose from {', '.join(FIGURES)}. Response "
+            "time metrics also take a prefix, as in upload.p99 or late.p99"
         )
     share = unit == "share" or (unit == "count" and match[4] == "%")
     scale = _scale("share" if share else unit, match[4])
     if scale is None:
-        raise ThresholdError(f"threshold {text!r}: {figure} is compared with something like {_SAMPLES[unit]}")
+        raise ThresholdError(
+            f"threshold {text!r}: {figure} must be compared with a value such as {_SAMPLES[unit]}"
+        )
     return Threshold(
         text.strip(), figure, match[2], float(match[3]) * scale, "share" if share else unit, of
     )  # fmt: skip
