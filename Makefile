@@ -1,5 +1,5 @@
-# Targets make their own virtual environment in .venv and install what they need; plain `make` lists them.
-# PYTHON=python3.12 chooses another interpreter (3.11 or later) for a new .venv.
+# Each target creates a virtual environment in .venv and installs what it needs. Run `make` to list the targets. Set
+# PYTHON=python3.12 to choose the interpreter (3.11 or later) for a new .venv.
 
 PYTHON ?=
 BENCH  ?=
@@ -9,11 +9,11 @@ BIN    := $(VENV)/bin
 STAMPS := $(VENV)/.stamps
 LOWEST := $(VENV)/lowest
 PIP     = $(BIN)/python -m pip install -q --disable-pip-version-check
-# With bytecode, even where the environment says not to write any: the tests start hundreds of processes, and each
-# would compile the whole program. anyio's plugin comes with a dependency, and no test uses it.
+# Always write bytecode, even if the environment disables it: the tests start hundreds of processes, and each would
+# otherwise compile the whole program. A dependency installs anyio's pytest plugin, which no test uses.
 PYTEST  = env PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -p no:anyio
-# More processes than two cores have work for, since the tests wait. Each begins with its share of them, and takes over
-# from the others: what shares a fixture stays together.
+# Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
+# contiguous share of the tests, so tests that share a fixture stay together.
 SPREAD  = --dist worksteal -n
 
 .DEFAULT_GOAL := help
@@ -26,57 +26,58 @@ help: ## list the targets
 	@echo
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-demo: $(STAMPS)/run ## the whole story: start a cluster, store a site twice, load it, print the analysis; ends by itself
+demo: $(STAMPS)/run ## run a 30-second demo: start a cluster, store a site, load-test it and print a report
 	@$(BIN)/python -m loadgen demo
 
-drill: $(STAMPS)/test ## kill a web server under load and check what was promised; FAULT=hang and others
+drill: $(STAMPS)/test ## kill a web server under load and check the guarantees; FAULT=hang picks another fault
 	@$(BIN)/python -m loadgen drill --fault $(or $(FAULT),kill)
 
-# exec: signals reach the supervisor itself, and a clean stop is exit status 0, so make has nothing to add.
-run: $(STAMPS)/run ## a cluster with the example site, for browsers on port 8080; until Ctrl-C, pages in ./dws-data
+# With exec, signals go directly to the supervisor. A clean stop exits with status 0, so make prints no error.
+run: $(STAMPS)/run ## serve the example site on port 8080 until Ctrl-C, with data in ./dws-data
 	@exec $(BIN)/python run_cluster.py --webservers 4 --data ./dws-data --site examples/site --http-port 8080
 
-# A build directory would bring files along that are no longer there.
-wheel: $(STAMPS)/venv ## dist/dws_cluster-….whl, to install dws where there is no checkout
+# Remove build/ first, because a stale build directory would add deleted files to the wheel.
+wheel: $(STAMPS)/venv ## build dist/dws_cluster-….whl, to install dws without a checkout
 	@rm -rf build
 	@$(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps -w dist .
 	@rm -rf build
 	@ls dist/dws_cluster-*.whl
 
-wheels: wheel ## that, and dist/dws_patterns-….whl: patterns/ for programs that need it alone
+wheels: wheel ## also build dist/dws_patterns-….whl, which contains only patterns/
 	@rm -rf patterns/build
 	@$(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps -w dist ./patterns
 	@rm -rf patterns/build dws_patterns.egg-info
 	@ls dist/dws_patterns-*.whl
 
-# Status 1 is a figure that was missed, 3 a peer that is missing, 4 a machine too busy to believe anything.
-bench: $(STAMPS)/bench ## speed beside SeaweedFS, nginx and the bare limits; a quarter of an hour; BENCH='--growth' for half an hour
+# Exit status 1 means a missed target, 3 a missing program to compare with, and 4 a machine too busy for reliable
+# results.
+bench: $(STAMPS)/bench ## benchmark against SeaweedFS and nginx (15 minutes, or 30 with BENCH='--growth')
 	@$(BIN)/python -m loadgen bench --json bench.json --html bench.html $(BENCH)
 
-test: $(STAMPS)/collected ## the fast tests, on four processes
+test: $(STAMPS)/collected ## run the fast tests in four processes
 	@$(PYTEST) $(SPREAD) 4 -m 'not slow'
 
 # Status 5 is pytest's "no tests collected".
-test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## the slow tests, on three processes; they need chromium, chromium-driver, curl and wget
+test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in three processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) 3 -m slow || { status=$$?; [ $$status -eq 5 ] && echo 'no slow tests'; }
 
-test-all: test test-slow ## test, then test-slow
+test-all: test test-slow ## run test, then test-slow
 
-test-lowest: $(STAMPS)/lowest ## a short end-to-end test with the lowest versions that pyproject.toml allows
+test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest versions that pyproject.toml allows
 	@env PYTHONDONTWRITEBYTECODE= $(LOWEST)/bin/python -m pytest -p no:anyio $(or $(TESTS),tests/cluster/test_dependencies.py)
 
-slow-machine: $(STAMPS)/collected ## the fast tests beside busy loops on all cores; TESTS='-m slow tests/sim' runs others
+slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
 	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) 4 $(or $(TESTS),-m 'not slow')
 
-check: $(STAMPS)/check ## ruff on everything; mypy --strict on patterns/ and dws/
+check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/ and dws/
 	@$(BIN)/ruff check .
 	@$(BIN)/mypy --strict patterns dws tests/patterns/easy_types.py
 
-clean: ## remove .venv, caches and build products; the pages in dws-data stay
+clean: ## remove .venv, caches and build products; keeps dws-data
 	rm -rf $(VENV) build patterns/build dist bench.json bench.html *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . \( -path ./.git -o -path ./dws-data \) -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
-# One stamp for each set of packages; a change of pyproject.toml installs them again.
+# Each set of packages has a stamp file. Changing pyproject.toml reinstalls the packages.
 
 $(STAMPS)/venv:
 	@set -e; \
@@ -84,16 +85,16 @@ $(STAMPS)/venv:
 	python='$(PYTHON)'; \
 	if [ -n "$$python" ]; then \
 	    suits "$$python" || { echo "PYTHON=$$python is not a Python 3.11 or later" \
-	        'that runs here and can make virtual environments' >&2; exit 1; }; \
+	        'that runs here and can create virtual environments' >&2; exit 1; }; \
 	else \
 	    for candidate in python3.11 python3; do \
 	        if suits $$candidate; then python=$$candidate; break; fi; \
 	    done; \
-	    [ -n "$$python" ] || { echo 'found neither python3.11 nor a python3 of at least 3.11 that can make' \
+	    [ -n "$$python" ] || { echo 'cannot find Python 3.11 or later (as python3.11 or python3) that can create' \
 	        'virtual environments; install one (Debian: apt install python3 python3-venv)' \
-	        'or say make PYTHON=/path/to/python' >&2; exit 1; }; \
+	        'or run make PYTHON=/path/to/python' >&2; exit 1; }; \
 	fi; \
-	echo "making $(VENV) with $$("$$python" --version)"; \
+	echo "creating $(VENV) with $$("$$python" --version)"; \
 	"$$python" -m venv --clear $(VENV); \
 	mkdir -p $(STAMPS); touch $@
 
@@ -103,7 +104,7 @@ $(STAMPS)/run: $(STAMPS)/venv pyproject.toml
 	@touch $@
 
 $(STAMPS)/test: $(STAMPS)/venv pyproject.toml
-	@echo 'installing the project and what its tests need into $(VENV)'
+	@echo 'installing the project and its test dependencies into $(VENV)'
 	@$(PIP) -e '.[test]'
 	@touch $@ $(STAMPS)/run
 
@@ -112,8 +113,8 @@ $(STAMPS)/test-slow: $(STAMPS)/test
 	@$(PIP) -e '.[test-slow]'
 	@touch $@
 
-# One process compiles the tests, or each of the first run's would. Status 2 is a module that cannot be imported, which
-# that run reports.
+# Compile the tests once here; otherwise every process of the first test run would do it. Status 2 means that a module
+# cannot be imported, which the test run will report.
 $(STAMPS)/collected: $(STAMPS)/test
 	@echo 'compiling the tests'
 	@$(PYTEST) --collect-only -qq >/dev/null || [ $$? -eq 2 ]
@@ -128,11 +129,11 @@ $(STAMPS)/lowest: $(STAMPS)/venv pyproject.toml patterns/pyproject.toml .ci/lowe
 	@touch $@
 
 $(STAMPS)/bench: $(STAMPS)/venv pyproject.toml
-	@echo 'installing the project and what it is compared with into $(VENV)'
+	@echo 'installing the project and its benchmark dependencies into $(VENV)'
 	@$(PIP) -e '.[bench]'
 	@touch $@ $(STAMPS)/run
 
 $(STAMPS)/check: $(STAMPS)/venv pyproject.toml
-	@echo 'installing the project and what its checks need into $(VENV)'
+	@echo 'installing the project and its lint and type-check tools into $(VENV)'
 	@$(PIP) -e '.[check]'
 	@touch $@ $(STAMPS)/run

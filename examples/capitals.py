@@ -25,5 +25,5 @@ if __name__ == "__main__":
     service = Service(socket, Replier(), answer, refuse=print)
     loop = Reactor(wake_at=lambda: None, on_round=lambda _now: None)
     loop.add(socket, service.drain, 100)
-    print(f"listens at {socket.last_endpoint.decode()}", flush=True)
+    print(f"listening on {socket.last_endpoint.decode()}", flush=True)
     loop.run()

@@ -40,7 +40,7 @@ def one_process(algorithm: str, number: int, folder: Path) -> None:
         (value,) = database.execute("SELECT value FROM row").fetchone()
         time.sleep(0.002)
         if not database.execute("UPDATE row SET value = ?1 WHERE fence = ?2", (value + 1, ours)).rowcount:
-            print(f"member {number}: too late, its number {fence:#x} was refused")
+            print(f"member {number}: write rejected, fencing token {fence:#x} is stale")
             (highest,) = database.execute("SELECT fence FROM row").fetchone()
             if node.machine.state == HELD:
                 node.refused(int(highest, 16))
@@ -100,12 +100,12 @@ def main(algorithm: str) -> int:
         for process in processes:
             process.communicate()
         database.close()
-        print(f"{algorithm}: the row counts {value}, last taken under number {int(fence, 16):#x}")
+        print(f"{algorithm}: the counter is {value}, last fencing token {int(fence, 16):#x}")
         return 0 if value >= ENTRIES * len(MEMBERS) else 1
 
 
 if __name__ == "__main__":
     chosen, *process = [*sys.argv[1:], *([] if len(sys.argv) > 1 else [COORDINATOR])]
     if chosen not in ALGORITHMS:
-        sys.exit(f"{__doc__}\n{chosen!r} is none of {', '.join(ALGORITHMS)}")
+        sys.exit(f"{__doc__}\nunknown algorithm {chosen!r}; choose from {', '.join(ALGORITHMS)}")
     sys.exit(one_process(chosen, int(process[0]), Path(process[1])) if process else main(chosen))

@@ -25,7 +25,7 @@ try:
     from blake3 import blake3
 except ImportError:
     blake3 = None
-    print("raw_client: no blake3 package: digests go unchecked", file=sys.stderr)
+    print("raw_client: blake3 is not installed, so digests are not verified", file=sys.stderr)
 
 HEAD, CHUNK, WAIT_S, GIVE_UP_S = struct.Struct(">4BQ16s"), 1 << 20, 1.0, 10.0
 PUT_WAIT_S, PUT_GIVE_UP_S = 5.0, 60.0
@@ -63,12 +63,12 @@ def ask(endpoint, wanted, *request, data=(), wait_s=None):
             if tag != wanted:
                 raise Failure(f"{endpoint}: {tag}")
             return fields, data[0] if data else b""
-    raise Failure(f"no answer from {endpoint} to {request[0]} in {wait_s:g} s")
+    raise Failure(f"no reply from {endpoint} to {request[0]} within {wait_s:g} s")
 
 
 def checked(endpoint, data, size, digest):
     if len(data) != size or (blake3 and blake3(data).digest() != digest):
-        raise Failure(f"{endpoint}: not the bytes that the catalog names")
+        raise Failure(f"{endpoint}: size or digest does not match the catalog")
     return data
 
 
@@ -76,9 +76,9 @@ def locate(balancer, name):
     """What the catalog names, and the endpoints of its holders, the best one first."""
     (_, _, servers, (page,), later, *_), _ = ask(balancer, "located", "locate", [name])
     if page is None:
-        raise SystemExit(f"raw_client: there is no page {name}")
+        raise SystemExit(f"raw_client: page not found: {name}")
     if not page[4] and not later[0][1]:
-        raise SystemExit(f"raw_client: {name} is unavailable, last on {later[0][2]}")
+        raise SystemExit(f"raw_client: {name} is unavailable, last stored on {later[0][2]}")
     endpoints = {number: endpoint for number, _, endpoint, *_ in servers}
     return page[:4], [endpoints[number] for number in page[4]]
 
@@ -109,7 +109,7 @@ def get(balancer, name):
         except Failure as failure:
             print(f"raw_client: {failure}", file=sys.stderr)
         time.sleep(0.1)
-    raise SystemExit(f"raw_client: gave {name} up after {GIVE_UP_S:g} s")
+    raise SystemExit(f"raw_client: gave up on {name} after {GIVE_UP_S:g} s")
 
 
 def upload(balancer, batch, epoch, pages, modified):
@@ -133,7 +133,7 @@ def upload(balancer, batch, epoch, pages, modified):
 def put(balancer, pages):
     """Store {name: bytes}: all become visible at once, or none."""
     if blake3 is None:
-        raise SystemExit("raw_client: nothing can be put without the blake3 package")
+        raise SystemExit("raw_client: uploading requires the blake3 package")
     batch, modified, give_up = None, time.time(), time.monotonic() + PUT_GIVE_UP_S
     while time.monotonic() < give_up:
         try:

@@ -58,8 +58,8 @@ def moved(names: list[str], before: Owner, after: Owner) -> float:
 
 
 def main() -> None:
-    print("fullest: pages of the fullest server by the mean. chi²: by degrees of freedom, about 1 by chance.")
-    print("moved: pages with another owner once a server has joined; the least possible is in brackets.\n")
+    print("fullest: pages on the fullest server / mean. chi²: per degree of freedom, about 1 if random.")
+    print("moved: pages that change owner when a server is added; the minimum is in parentheses.\n")
     print(f"{'':10}{'':>8}{'classic':>27}{'rendezvous':>27}")
     columns = f"{'fullest':>9}{'chi²':>8}{'moved':>10}"
     print(f"{'names':10}{'servers':>8}{columns}{columns}")

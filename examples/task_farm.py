@@ -32,7 +32,7 @@ def worker(endpoint: str, life: str) -> None:
                 time.sleep(0.05)
                 result = f"{task} {task**2}"
             requester.expire(time.monotonic())
-    print("a worker dies over its task", flush=True)
+    print("a worker dies before reporting its result", flush=True)
 
 
 class Queue:
@@ -54,7 +54,7 @@ class Queue:
 
     def on_round(self, now: float) -> None:
         for task in [task for task, overdue_at in self.given.items() if overdue_at <= now]:
-            print(f"no result of task {task} in {RESULT_S:g} s: it is given again", flush=True)
+            print(f"no result for task {task} within {RESULT_S:g} s; reassigning it", flush=True)
             del self.given[task]
             self.tasks.offer("again", task)
         while self.idle and (taken := self.tasks.take(1)):

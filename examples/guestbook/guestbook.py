@@ -37,7 +37,7 @@ def add(entry: dict[str, str]) -> None:
             return
         except dws.Conflict:
             continue
-    raise dws.TryAgain("too many people write at this moment")
+    raise dws.TryAgain("too many concurrent writes; try again")
 
 
 @app.get("/")

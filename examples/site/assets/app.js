@@ -1,10 +1,10 @@
-// Two small things that a page can do without: say which server answered it, and filter the list of pages.
+// Two optional enhancements: show which server served the page, and filter the list of pages.
 
 import { enableFilter } from "./filter.js";
 
 const here = document.querySelector("[data-served-by]");
 if (here && location.host) {
-  here.textContent = `This page was answered by ${location.host}.`;
+  here.textContent = `This page was served by ${location.host}.`;
 }
 
 const search = document.querySelector("[data-find]");
@@ -15,6 +15,6 @@ if (search) {
       enableFilter(search, (await answer.json()).pages);
     }
   } catch {
-    // Opened from a file, or the list is not there: all pages stay listed.
+    // The page was opened from a file, or pages.json is missing. Leave all pages listed.
   }
 }

@@ -1,5 +1,5 @@
-// A button at each block of code that copies it, where the browser lets a page write to the clipboard.
-// A classic script; what a page needs more comes with the module app.js.
+// Adds a Copy button to each code block, if the browser allows clipboard access.
+// This is a classic script. The other features are in the module app.js.
 
 (() => {
   document.documentElement.dataset.copy = navigator.clipboard ? "on" : "off";

@@ -1,4 +1,4 @@
-/** Shows the search field and hides the cards of pages that do not have every word typed. */
+/** Shows the search field and hides the cards of pages that do not match every search word. */
 export function enableFilter(search, pages) {
   const input = search.querySelector("input");
   const count = search.querySelector("output");
