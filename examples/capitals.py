@@ -1,6 +1,7 @@
-"""A service that answers in capitals; from the checkout:  python -m examples.capitals tcp://127.0.0.1:5555
+"""A service that replies with the request in upper case.
 
-Ask it from Python with patterns/zeromq/calls.py, from Node.js with examples/ask.mjs.
+Run it from the checkout:  python -m examples.capitals tcp://127.0.0.1:5555
+Call it from Python with patterns/zeromq/calls.py, or from Node.js with examples/ask.mjs.
 """
 
 import sys
@@ -19,7 +20,7 @@ def answer(peer: bytes, request: bytes, body: memoryview, _data: "zmq.Frame | No
 
 
 if __name__ == "__main__":
-    interrupts.begin()  # Ctrl-C ends it
+    interrupts.begin()  # exit cleanly on Ctrl-C
     socket = make_socket(zmq.Context(), zmq.ROUTER, frame_max_bytes=1_000_000)
     socket.bind(sys.argv[1])
     service = Service(socket, Replier(), answer, refuse=print)

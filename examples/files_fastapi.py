@@ -1,4 +1,4 @@
-"""Files of any size in a cluster, behind FastAPI. All requests share one client.
+"""A FastAPI app that stores files of any size in a cluster. All requests share one client.
 
 DWS_BALANCER=tcp://127.0.0.1:5600 uvicorn --app-dir examples files_fastapi:app
 curl -T README.md http://127.0.0.1:8000/files/ && curl http://127.0.0.1:8000/files/README.md
@@ -30,7 +30,7 @@ app = FastAPI(lifespan=lifespan)
 
 
 async def opened(name: str, request: Request) -> AsyncIterator[AsyncIterator[bytes]]:
-    """Opened before the answer begins, so that a missing file is a 404; closed also if the visitor leaves."""
+    """Open the file before the response starts, so a missing file is a 404. Close it even on disconnect."""
     async with await request.state.client.open(f"/files/{name}") as page:
         yield page
 
@@ -42,7 +42,7 @@ async def read(page: Annotated[AsyncIterator[bytes], Depends(opened)]) -> Stream
 
 @app.put("/files/{name:path}", status_code=204)
 async def write(name: str, request: Request, content_length: Annotated[int, Header()] = -1) -> None:
-    # Bytes go into one batch with those of other requests; a stream is a batch by itself.
+    # Small bodies are batched with those of other requests. A stream is uploaded as its own batch.
     source = await request.body() if 0 <= content_length <= SMALL_BYTES else request.stream()
     await request.state.client.put({f"/files/{name}": source})
 

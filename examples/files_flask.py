@@ -1,4 +1,4 @@
-"""Files of up to 16 MiB in a cluster, behind Flask. All threads share one client.
+"""A Flask app that stores files of up to 16 MiB in a cluster. All threads share one client.
 
 DWS_BALANCER=tcp://127.0.0.1:5600 flask --app examples/files_flask.py run --port 8000
 curl -T README.md http://127.0.0.1:8000/files/ && curl http://127.0.0.1:8000/files/README.md
@@ -28,7 +28,7 @@ def read(name: str) -> Response:
 @app.put("/files/<path:name>")
 def write(name: str) -> Response:
     if request.content_length is None:
-        # A body of unknown length would be cut off at the bound without an error.
+        # A body of unknown length would be silently truncated at the size limit.
         return Response(status=411)
     body = request.get_data()
     if len(body) != request.content_length:

@@ -1,13 +1,14 @@
-"""Load a ZeroMQ service that is not dws's, with dws's load generator:  python load_any_router.py [ENDPOINT]
+"""Load-test any ZeroMQ service with the dws load generator:  python load_any_router.py [ENDPOINT]
 
-The service here squares numbers, as any REP socket might. Yours: change what Square asks and checks, and give
-its endpoint. Several requests are under way at once on one DEALER a thread; a wrong answer is a failed one.
+The sample service is a REP socket that squares numbers. To test your own service, change the request and the
+check in Square, and pass your endpoint. Each thread keeps several requests in flight on one DEALER socket. A
+wrong reply counts as a failed request.
 """
 
 from patterns.zeromq import interrupts
 
 if __name__ == "__main__":
-    interrupts.begin()  # Ctrl-C ends it, whatever is loaded or done
+    interrupts.begin()  # exit cleanly on Ctrl-C, even during the imports below
 
 import sys
 import threading
@@ -22,7 +23,7 @@ from loadgen.scenarios import Done
 
 
 class Square(RouterScenario):
-    """Makes a request, checks a reply. What comes before the empty frame, a REP socket sends back."""
+    """Builds requests and checks replies. A REP socket echoes the frames before the empty frame."""
 
     def request(self, number, kind):
         return [number.to_bytes(NUMBER_BYTES, "big"), b"", str(number).encode()]
@@ -34,7 +35,7 @@ class Square(RouterScenario):
 
 
 def serve(service, done):
-    """A service to begin with."""
+    """Run the sample service until `done` is set."""
     while not done.is_set():
         if service.poll(100):
             service.send(b"%d" % int(service.recv()) ** 2)
@@ -58,5 +59,5 @@ def main():
 if __name__ == "__main__":
     try:
         main()
-    except KeyboardInterrupt:  # the load has ended in order
+    except KeyboardInterrupt:  # the load test has already shut down cleanly
         sys.exit(interrupts.INTERRUPTED)

@@ -1,13 +1,13 @@
-"""Three processes count in one database row, one at a time; the row refuses one that comes too late.
+"""Three processes increment a database row under a distributed lock. Fencing tokens reject stale writes.
 
-python examples/one_at_a_time.py                       # by the coordinator
+python examples/one_at_a_time.py                       # with a central coordinator
 python examples/one_at_a_time.py ricart-agrawala       # or token-ring
 """
 
 from patterns.zeromq import interrupts
 
 if __name__ == "__main__":
-    interrupts.begin()  # Ctrl-C ends it and its members, whatever is loaded or done
+    interrupts.begin()  # stop all processes on Ctrl-C, even during the imports below
 
 import sqlite3
 import subprocess
@@ -28,13 +28,13 @@ MEMBERS, ENTRIES, WITHIN_S, LOCK = (0, 1, 2), 30, 60.0, b"one at a time..."
 
 
 def one_process(algorithm: str, number: int, folder: Path) -> None:
-    """A member, or the coordinator, until the parent closes our standard input."""
+    """Run one member, or the coordinator, until the parent process closes standard input."""
     database = sqlite3.connect(folder / "row", timeout=WITHIN_S, isolation_level=None)
     now, timing = time.monotonic(), Timing(lost_s=0.5, answer_s=0.25)
     to_do: list[Callable[[], None]] = []
 
     def enter(fence: int) -> None:
-        """Take the row under our number, read, think, write: only while nobody with a higher one has been."""
+        """Claim the row with the fencing token, then increment it unless a higher token has claimed it."""
         ours = f"{fence:032x}"
         database.execute("UPDATE row SET fence = ?1 WHERE fence <= ?1", (ours,))
         (value,) = database.execute("SELECT value FROM row").fetchone()

@@ -1,10 +1,10 @@
-"""Get a page, or put some, with pyzmq and msgpack alone:
+"""Download a page, or upload pages, using only pyzmq and msgpack:
 
     python raw_client.py tcp://HOST:5600 /name > file
     python raw_client.py tcp://HOST:5600 /name FILE [/name FILE ...]
 
-Written from the first section of docs/protocol.md; nothing of dws is imported. Putting needs the blake3
-package; getting checks digests if it is there. If the cluster has keys, DWS_KEY is yours.
+This client follows the first section of docs/protocol.md and does not import dws. Uploads require the blake3
+package; downloads verify digests if it is installed. If the cluster uses keys, set DWS_KEY to your key.
 """
 
 import itertools
@@ -29,13 +29,13 @@ except ImportError:
 
 HEAD, CHUNK, WAIT_S, GIVE_UP_S = struct.Struct(">4BQ16s"), 1 << 20, 1.0, 10.0
 PUT_WAIT_S, PUT_GIVE_UP_S = 5.0, 60.0
-#: Of a cluster with keys: what `dws keys show ROLE` prints.
+#: The client key, as printed by `dws keys show ROLE`. Empty if the cluster has no keys.
 KEY = urlsafe_b64decode(os.environ.get("DWS_KEY", "").partition("-")[2])
 context, dealers, ids = zmq.Context(), {}, itertools.count(random.getrandbits(63))
 
 
 class Failure(Exception):
-    """Of one node: another one, or the next round, may do better."""
+    """A request to one node failed. Another node, or a retry, may succeed."""
 
     def __init__(self, text, endpoint="", code=""):
         super().__init__(text)
@@ -43,7 +43,7 @@ class Failure(Exception):
 
 
 def ask(endpoint, wanted, *request, data=(), wait_s=None):
-    """(fields, data frame) of the reply, whose tag must be `wanted`."""
+    """Send a request and return the reply's (fields, data frame). The reply's tag must be `wanted`."""
     if endpoint not in dealers:
         dealers[endpoint] = context.socket(zmq.DEALER)
         if KEY:
@@ -56,7 +56,7 @@ def ask(endpoint, wanted, *request, data=(), wait_s=None):
     give_up = time.monotonic() + wait_s
     while dealer.poll(max(0, 1000 * (give_up - time.monotonic()))):
         frame, *data = dealer.recv_multipart()
-        if frame[:12] == HEAD.pack(0xD7, 1, 2, 0, request_id, b"")[:12]:  # else it is late: dropped
+        if frame[:12] == HEAD.pack(0xD7, 1, 2, 0, request_id, b"")[:12]:  # ignore late replies
             tag, *fields = msgpack.unpackb(frame[HEAD.size :])
             if tag == "error":
                 raise Failure(f"{endpoint}: {': '.join(fields[:2])}", endpoint, fields[0])
@@ -73,7 +73,7 @@ def checked(endpoint, data, size, digest):
 
 
 def locate(balancer, name):
-    """What the catalog names, and the endpoints of its holders, the best one first."""
+    """Return the page's catalog entry and the endpoints of the servers that store it, best first."""
     (_, _, servers, (page,), later, *_), _ = ask(balancer, "located", "locate", [name])
     if page is None:
         raise SystemExit(f"raw_client: page not found: {name}")
@@ -84,7 +84,7 @@ def locate(balancer, name):
 
 
 def read(endpoint, name, page, got):
-    """Fill `got` from one holder, going on where another one stopped."""
+    """Download the page from one server into `got`, resuming after the bytes already there."""
     version, size, digests, list_digest = page
     if size > CHUNK:
         digests = ask(endpoint, "digest-list", "digests", name, version)[1]
@@ -98,7 +98,7 @@ def get(balancer, name):
     got, got_of, give_up = bytearray(), None, time.monotonic() + GIVE_UP_S
     while time.monotonic() < give_up:
         try:
-            page, holders = locate(balancer, name)  # good for this round only
+            page, holders = locate(balancer, name)  # valid for this attempt only
             got, got_of = (got if page == got_of else bytearray()), page
             for endpoint in holders:
                 try:
@@ -113,7 +113,7 @@ def get(balancer, name):
 
 
 def upload(balancer, batch, epoch, pages, modified):
-    """Bring {name: bytes} to the server that the balancer names; others copy it from there."""
+    """Upload {name: bytes} to the primary server chosen by the balancer. Other servers copy from it."""
     said = [[name, len(data), blake3(data).digest()] for name, data in pages.items()]
     reserve = ("reserve", batch, epoch, said, 0, PUT_GIVE_UP_S)
     (_, version, primary, skip, *_), _ = ask(balancer, "reserved", *reserve, wait_s=PUT_WAIT_S)
@@ -122,7 +122,7 @@ def upload(balancer, batch, epoch, pages, modified):
     _, _, endpoint, incarnation, *_ = primary
     wanted = [[index, *page] for index, page in enumerate(said) if index not in skip]
     for index, name, size, _ in wanted:
-        for at in range(0, size or 1, CHUNK):  # an empty page has one part, too
+        for at in range(0, size or 1, CHUNK):  # an empty page still has one part
             data = pages[name][at : at + CHUNK]
             stage = ("stage", batch, version, incarnation, [[index, at, len(data)]])
             ask(endpoint, "staged", *stage, data=[data], wait_s=PUT_WAIT_S)
@@ -131,7 +131,7 @@ def upload(balancer, batch, epoch, pages, modified):
 
 
 def put(balancer, pages):
-    """Store {name: bytes}: all become visible at once, or none."""
+    """Store {name: bytes} atomically: either all pages become visible, or none."""
     if blake3 is None:
         raise SystemExit("raw_client: uploading requires the blake3 package")
     batch, modified, give_up = None, time.time(), time.monotonic() + PUT_GIVE_UP_S
@@ -152,17 +152,18 @@ def put(balancer, pages):
             print(f"raw_client: {failure}", file=sys.stderr)
             lost = True
             if failure.endpoint == balancer and failure.code in ("stale", "conflict", "never"):
-                batch = None  # it will never be visible: begin anew
+                batch = None  # this batch can never commit, so start a new one
             elif failure.code not in ("", "try-again", "stale", "not-held"):
                 break
             time.sleep(0.1)
-    # An earlier attempt may be on its way yet: after this it is visible or never will be.
+    # An earlier attempt may still be in flight. After the abort, the batch is either visible or never will
+    # be.
     if batch is None or ask(balancer, "outcome", "abort", batch, wait_s=PUT_WAIT_S)[0][0] != "visible":
         raise SystemExit("raw_client: nothing was stored")
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends it, without a traceback
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # exit on Ctrl-C without a traceback
     balancer, *rest = sys.argv[1:] or [""]
     if len(rest) != 1 and (not rest or len(rest) % 2):
         sys.exit(__doc__)

@@ -1,16 +1,16 @@
-"""Which server owns a page? Rendezvous hashing beside the classic scheme, measured.
+"""Compare rendezvous hashing with a classic hashing scheme for assigning pages to servers.
 
     python -m examples.rendezvous_or_classic
 
-Classic: a string hash with the multiplier 31, of which the last two decimal digits
-count; 0 to 99 is cut into equal segments, one a server. Printed for each: how even the
-shares are, and what moves when a server comes or goes.
+The classic scheme takes the last two decimal digits of a string hash with multiplier 31, and splits the range
+0 to 99 into one equal segment per server. For each scheme, the output shows how evenly pages are spread and
+how many move when a server is added.
 """
 
 from patterns.zeromq import interrupts
 
 if __name__ == "__main__":
-    interrupts.begin()  # Ctrl-C ends it, whatever is loaded or done
+    interrupts.begin()  # exit cleanly on Ctrl-C, even during the imports below
 
 from collections import Counter
 from collections.abc import Callable
@@ -46,7 +46,7 @@ def rendezvous(servers: int) -> Owner:
 
 
 def shares(names: list[str], owner: Owner, servers: int) -> tuple[float, float]:
-    """(share of the fullest server by the mean, chi-square by its degrees of freedom, about 1 by chance)."""
+    """Return the fullest server's pages / the mean, and chi-square per degree of freedom (1 if random)."""
     counts = Counter(map(owner, names))
     mean = len(names) / servers
     chi_square = sum((counts[server] - mean) ** 2 / mean for server in range(servers))

@@ -1,6 +1,6 @@
-"""A producer, a queue, and workers that may die; from the checkout:  python -m examples.task_farm [WORKERS]
+"""A task queue whose workers may die. Run it from the checkout:  python -m examples.task_farm [WORKERS]
 
-A worker's request brings its last result, the reply is its next task. An overdue task goes to another worker.
+Each worker request carries the previous result, and the reply is the next task. Overdue tasks are reassigned.
 """
 
 import subprocess
@@ -19,14 +19,14 @@ TASKS, RESULT_S, ASK_AGAIN_S, ROOT = 20, 1.0, 2.0, __file__.rpartition("examples
 
 
 def worker(endpoint: str, life: str) -> None:
-    """Squares numbers; dies with the last task of its life in its hands."""
+    """Square numbers for `life` requests, then exit without reporting the last result."""
     requester: Requester[None] = Requester(first_id=time.time_ns())
     dealer = make_socket(zmq.Context(), zmq.DEALER, frame_max_bytes=1000)
     dealer.connect(endpoint)
     result = ""
-    for _ in range(int(life)):  # the queue knows a result by its task: to bring one twice does no harm
+    for _ in range(int(life)):  # results are keyed by task, so sending one twice is harmless
         dealer.send(requester.request(result.encode(), None, time.monotonic() + ASK_AGAIN_S)[1])
-        while len(requester):  # until this request is answered or given up
+        while len(requester):  # until the request gets a reply or times out
             if dealer.poll(100) and (reply := requester.receive(dealer.recv())):
                 task = int(bytes(reply[2]))
                 time.sleep(0.05)
@@ -38,17 +38,17 @@ def worker(endpoint: str, life: str) -> None:
 class Queue:
     def __init__(self, socket: "zmq.Socket[bytes]") -> None:
         self.tasks: FairQueue[str] = FairQueue({"again": (1, TASKS), "new": (1, TASKS)})
-        self.given: dict[str, float] = {}  # tasks on the way, and when their results are overdue
+        self.given: dict[str, float] = {}  # deadline of each task in flight
         self.done: dict[str, str] = {}  # results by task
-        self.idle: dict[bytes, int] = {}  # workers that are owed a task, and the token of each one's request
+        self.idle: dict[bytes, int] = {}  # reply token of each worker that is waiting for a task
         self.service = Service(socket, Replier(), self.answer, print)
 
     def answer(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         task, _, result = bytes(body).decode().partition(" ")
-        if task:  # a late result is as good
+        if task:  # accept late results too
             self.given.pop(task, None)
             self.done[task] = result
-        if peer in self.idle:  # it gave up its last request: a task in reply to that would be lost
+        if peer in self.idle:  # the worker abandoned its previous request, so send no task in reply to it
             self.service.replier.resolve(self.idle.pop(peer), b"")
         self.idle[peer] = self.service.replier.defer(peer, frame)
 
@@ -65,7 +65,7 @@ class Queue:
 
 
 def farm(workers: int = 3) -> bool:
-    """The producer; whether all tasks were done."""
+    """Start the workers and produce the tasks. Return True if all tasks were completed."""
     context = zmq.Context()
     queue = Queue(make_socket(context, zmq.ROUTER, frame_max_bytes=1000))
     queue.service.socket.bind("tcp://127.0.0.1:*")
@@ -75,7 +75,7 @@ def farm(workers: int = 3) -> bool:
     lives = ["1000" if at else "4" for at in range(workers)]
     processes = [subprocess.Popen([*command, life], cwd=ROOT, start_new_session=True) for life in lives]
     while len(queue.idle) < workers and all(process.poll() is None for process in processes):
-        loop.run_once()  # tasks are for all of them, also where one starts late
+        loop.run_once()  # wait for all workers, so that a slow starter also gets tasks
     for number in range(TASKS):
         queue.tasks.offer("new", str(number))
     while len(queue.done) < TASKS and any(process.poll() is None for process in processes):
@@ -89,5 +89,5 @@ def farm(workers: int = 3) -> bool:
 
 
 if __name__ == "__main__":
-    interrupts.begin()  # Ctrl-C ends it and its workers
+    interrupts.begin()  # stop the workers and exit on Ctrl-C
     sys.exit(worker(*sys.argv[1:]) if len(sys.argv) == 3 else not farm(*map(int, sys.argv[1:])))

@@ -1,4 +1,4 @@
-"""A guestbook whose entries are a page of the cluster. Any number of processes may serve it, on any hosts.
+"""A guestbook that stores its entries in one dws page. Any number of processes, on any hosts, can serve it.
 
 dws put examples/guestbook/site --to /
 cd examples/guestbook && dws serve app guestbook:app --at /guestbook --workers 2
@@ -14,21 +14,21 @@ from dws.apps import client
 
 app = Flask(__name__)
 
-# Below the app's own prefix, so that it is shown by the app alone.
+# This page is under the app's own prefix, so visitors cannot download it directly.
 PAGE = "/guestbook/entries.json"
 NAME_MAX, TEXT_MAX, KEPT = 80, 1000, 500
 TRIES = 50
 
 
 def entries() -> tuple[int, list[dict[str, str]]]:
-    """The version of the page, 0 if there is none, and what it says, newest first."""
+    """Return the page's version (0 if it does not exist) and its entries, newest first."""
     [stat] = client().stat([PAGE])
-    # If it is replaced in between, this version is no longer the one that `add` may replace.
+    # If the page changes between these two calls, the conditional put in `add` fails and is retried.
     return (stat.record.version, json.loads(client().get(PAGE))) if stat else (0, [])
 
 
 def add(entry: dict[str, str]) -> None:
-    """Put the page with one entry more, unless somebody was faster: then again, with theirs."""
+    """Add an entry with a conditional put, and retry if another writer changed the page first."""
     for _ in range(TRIES):
         version, there = entries()
         page = json.dumps([entry, *there][:KEPT], ensure_ascii=False).encode()
@@ -51,5 +51,5 @@ def sign() -> object:
     if not name or not text or len(name) > NAME_MAX or len(text) > TEXT_MAX:
         return render_template("guestbook.html", entries=entries()[1], name=name, text=text, wrong=True), 400
     add({"name": name, "text": text, "at": f"{datetime.now(UTC):%Y-%m-%d %H:%M}"})
-    # The browser asks for the page anew, so a reload does not sign twice.
+    # Redirect after the POST, so that reloading the page does not sign twice.
     return redirect(request.url, 303)
