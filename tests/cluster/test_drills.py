@@ -140,6 +140,8 @@ def test_a_drill_that_is_interrupted_leaves_nothing(fault: str, temporary: Path)
     running.send_signal(signal.SIGINT)
     out, _ = running.communicate(timeout=60)
     assert running.returncode == 130
-    assert "interrupted after 0 rounds; nothing was read back or judged; everything is stopped" in out
+    assert (
+        "interrupted after 0 rounds; nothing was read back or checked; all processes have been stopped" in out
+    )
     assert "read back: 0 pages" not in out
     assert not list(temporary.glob("dws-drill-*"))

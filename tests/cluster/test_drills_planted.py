@@ -184,9 +184,9 @@ def change_no_byte(data: Path, bodies: list[bytes]) -> list[int]:
 @pytest.mark.parametrize(
     ("fault", "owner", "name", "idle", "told"),
     [
-        ("hang", NodeProcess, "signal", send_no_stop, "in spite of the signal"),
-        ("partition", TcpProxy, "cut", cut_nothing, "is not chosen any more"),
-        ("corrupt", faults, "damage", change_no_byte, "damage found on"),
+        ("hang", NodeProcess, "signal", send_no_stop, "after the signal"),
+        ("partition", TcpProxy, "cut", cut_nothing, "traffic to be routed away from"),
+        ("corrupt", faults, "damage", change_no_byte, "the corruption on"),
     ],
     ids=["hang", "partition", "corrupt"],
 )

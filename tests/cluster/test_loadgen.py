@@ -121,7 +121,7 @@ def test_unknown_names_are_refused(site: str, tmp_path: Path, capfd: pytest.Capt
     listed = tmp_path / "names"
     listed.write_text("/site/1\n/nowhere\n", encoding="utf-8")
     assert main(["run", "-b", site, "--names", str(listed)]) == 2
-    assert "1 of 2 names are not in the cluster, the first: /nowhere" in capfd.readouterr().err
+    assert "1 of 2 names are not in the cluster; the first is /nowhere" in capfd.readouterr().err
 
 
 def test_more_pages_a_request_than_there_are_is_refused(site: str, tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ def test_a_client_process_that_dies_ends_the_run_with_one_line(site: str) -> Non
     psutil.Process(process.pid).children()[0].kill()
     _, err = process.communicate(timeout=WITHIN_S)
     assert process.returncode == 1
-    assert b"ended early: status -9" in err
+    assert b"exited early: status -9" in err
     assert err.count(b"\n") == 1
 
 
@@ -331,8 +331,8 @@ def test_the_demo_in_small(capfd: pytest.CaptureFixture[str], monkeypatch: Any, 
     said = capfd.readouterr().out
     assert code == 0, said
     assert "0 of " in said
-    assert "each client made 1,000 requests a minute or more: " in said
-    assert "two copies or more on live servers" in said
-    assert said.rstrip().endswith(f"for a browser: {tmp_path / 'r.html'}")
-    assert "two copies or more on live servers" in (tmp_path / "r.html").read_text("utf-8")
+    assert "each client made at least 1,000 requests per minute: " in said
+    assert "at least two copies on live servers" in said
+    assert said.rstrip().endswith(f"HTML report with charts: {tmp_path / 'r.html'}")
+    assert "at least two copies on live servers" in (tmp_path / "r.html").read_text("utf-8")
     assert not list(tmp_path.glob("dws-demo-*"))

@@ -122,7 +122,7 @@ def test_availability_counts_requests_and_time() -> None:
     found = summarise(report).availability
     assert found is not None
     assert (found.share, found.without_service_s) == (0.9, 1.0)
-    assert "Without service for 1.0 s: 1.0 s at 1.0 s" in to_text(report)
+    assert "Downtime of 1.0 s in total: 1.0 s at 1.0 s" in to_text(report)
 
 
 # -- balance and nodes ------------------------------------------------------------------------
@@ -184,8 +184,8 @@ def test_a_generator_with_room_to_spare_measures_the_cluster() -> None:
 def test_a_busy_process_is_the_limit() -> None:
     found = limit(client(0, 9.5), client(1, 5.0))
     assert (found.by, found.is_capacity) == ("generator", False)
-    assert "1 of 2 client processes used 0.95 of a core" in found.because[0]
-    assert "no capacity" in limit_marks(found)[0][1]
+    assert "1 of 2 client processes used up to 0.95 of a core" in found.because[0]
+    assert "does not show the cluster's capacity" in limit_marks(found)[0][1]
 
 
 @pytest.mark.parametrize(("late_s", "by"), [(0.001, "rate"), (0.02, "generator")])
@@ -197,22 +197,22 @@ def test_late_sends_are_the_generators_fault(late_s: float, by: str) -> None:
 def test_late_sends_of_a_generator_with_little_to_do_have_another_reason() -> None:
     found = limit(client(cpu_s=1.0, late=times(*[0.0001] * 97, *[0.02] * 3)), rate=100.0)
     assert (found.by, found.is_capacity) == ("threads", False)
-    assert "3.0% of requests" in found.because[0] and "little to do" in found.because[0]
+    assert "3.0% of requests" in found.because[0] and "mostly idle" in found.because[0]
 
 
 def test_a_run_with_a_dead_node_or_of_an_instant_is_no_capacity() -> None:
     died = limit(client(), nodes=[NodeUse("web-2", "webserver", 9, [], [], 3.0)])
-    assert (died.by, died.because) == ("nodes", ["Part of the time web-2 did not run."])
-    assert limit_marks(died)[0] == ("warn", "No capacity of the whole cluster.")
+    assert (died.by, died.because) == ("nodes", ["Some nodes were down for part of the run: web-2."])
+    assert limit_marks(died)[0] == ("warn", "This run does not show the capacity of the whole cluster.")
     short = client(cpu_s=0.1)
     short.elapsed_s = 0.4
     assert limit(short).by == "short"
 
 
 def test_a_capacity_says_when_nobody_looked_at_the_nodes() -> None:
-    assert "not looked at" in limit(client()).because[-1]
+    assert "not measured" in limit(client()).because[-1]
     seen = limit(client(), nodes=[NodeUse("web-2", "webserver", 9, [], [])])
-    assert "not looked at" not in " ".join(seen.because)
+    assert "not measured" not in " ".join(seen.because)
 
 
 def test_up_to_one_late_send_in_a_hundred_is_forgiven() -> None:
@@ -238,7 +238,7 @@ def test_a_machine_that_something_else_kept_busy_is_the_limit() -> None:
     here = Machine(2, 2**30, "", "", "", "", 0.0)
     found = limit(client(cpu_s=7.0), machine=here, machine_cpu_share=0.97)
     assert found.by == "machine"
-    assert "busy to 97%" in found.because[0] and "something else the rest" in found.because[0]
+    assert "97% busy" in found.because[0] and "other processes used the rest" in found.because[0]
     assert limit(client(cpu_s=7.0), machine=here, machine_cpu_share=0.8).is_capacity
 
 

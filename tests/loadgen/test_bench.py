@@ -85,7 +85,7 @@ def test_an_aim_that_is_missed_is_no_failure() -> None:
 def test_errors_are_no_answers_however_fast() -> None:
     measured = [series("ours", 500, bad=1), series("theirs", 100)]
     assert judge(GOAL, measured).mark == MISSED
-    assert "the ours server: 1 answers were errors" in notes(result(*measured))
+    assert "the ours server: 1 requests failed" in notes(result(*measured))
 
 
 @pytest.mark.parametrize(
@@ -117,9 +117,9 @@ def test_the_text_says_what_speaks_against_it() -> None:
     text = to_text(told)
     assert "100 requests/s" in text and "±20%" in text
     assert "missing: theirs" in text
-    assert "interrupted after 5 whole rounds" in text
-    assert "over 15% of the machine before 2 of 3 rounds, 60% at most: cc1plus (17)" in text
-    assert "not measured (wanted: 0.8 or more)" in text
+    assert "interrupted after 5 complete rounds" in text
+    assert "over 15% of the CPU before 2 of 3 rounds, peaking at 60%: cc1plus (17)" in text
+    assert "not measured (target: 0.8 or more)" in text
 
 
 BUSY = (0.9, 0.9, 0.0, 0.0)
@@ -139,7 +139,7 @@ def test_a_ratio_that_is_not_believed_is_not_told(why: str, code: int) -> None:
     assert not told.believed and exit_code(told) == code
     assert [one.ratio for one in told.outcomes] == [None]
     for made in (to_text(told), to_html(told)):
-        assert "not told" in made and "2.00" not in made
+        assert "withheld" in made and "2.00" not in made
 
 
 @pytest.mark.parametrize("why", ["before", "during", "small", "interrupted"])
@@ -148,7 +148,7 @@ def test_who_wants_to_see_it_all_the_same_sees_that_it_is_not_believed(why: str)
     conclude(told, [GOAL], show_unbelieved=True)
     assert exit_code(told) in (4, 130)
     line = next(line for line in to_text(told).splitlines() if GOAL.title in line)
-    assert "2.00" in line and "[not believed]" in line
+    assert "2.00" in line and "[unreliable]" in line
 
 
 def test_one_busy_round_of_many_is_no_reason() -> None:
@@ -169,6 +169,6 @@ def test_cpu_is_a_median_by_process() -> None:
     one = series("ours", 1, 2, 3)
     one.cpu = {"balancer": [10.0, 30.0, 20.0], "client": [1.0]}
     assert cpu_rows(result(one)) == [
-        ("", "balancer", "client", "all"),
+        ("", "balancer", "client", "total"),
         ("the ours server", "20.0", "1.0", "21.0"),
     ]

@@ -172,7 +172,7 @@ def test_a_missing_peer_is_named_and_the_others_are_measured(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--only", "lookup-2"], "--only lookup-2: see `bench --help`"),
+        (["--only", "lookup-2"], "--only lookup-2: unknown key or group; see `bench --help`"),
         (["--rounds", "0"], "--rounds"),
         (["--seconds", "0"], "--seconds"),
         (["--data", "/no/such/place"], "/no/such/place"),
@@ -191,7 +191,7 @@ def test_where_nothing_can_be_written_nothing_is_measured(capsys: pytest.Capture
 def test_help_tells_keys_and_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--help"]) == 0
     said = capsys.readouterr().out
-    assert "lookup-10" in said and "not to be believed" in said and "Examples" in said
+    assert "lookup-10" in said and "unreliable results" in said and "Examples" in said
 
 
 def test_cpu_of_several_processes_of_one_name_is_one_figure() -> None:

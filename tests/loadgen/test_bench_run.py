@@ -46,7 +46,7 @@ def test_a_small_run_measures_all_and_believes_nothing(tmp_path: Path) -> None:
     with running(*small(tmp_path, *only, *files, "--seconds", "2")) as process:
         out, err = process.communicate(timeout=300)
     assert process.returncode == 4, err
-    assert "NOT TO BE BELIEVED" in out and "small: made with less" in out
+    assert "UNRELIABLE RESULTS" in out and "small: --small uses reduced" in out
     result = json.loads(made.read_text("utf-8"))
     by_key = {one["key"]: one for one in result["series"]}
     assert [one["key"] for one in result["series"]] == sorted(keys, key=list(by_key).index)
@@ -72,7 +72,7 @@ def test_an_interrupted_run_says_so_and_leaves_nothing_behind(tmp_path: Path) ->
     result = json.loads(out)
     assert result["interrupted"] and not result["believed"]
     assert all(one["ratio"] is None for one in result["outcomes"])
-    assert "interrupted after 0 whole rounds" in err
+    assert "interrupted after 0 complete rounds" in err
     assert ours and not [one for one in ours if one.is_running() and one.status() != psutil.STATUS_ZOMBIE]
     assert not list(tmp_path.iterdir())
 

@@ -75,8 +75,8 @@ def test_flags_become_the_plan(stand_in: Runner, capsys: pytest.CaptureFixture[s
     assert stand_in.asked["balancer"] == "tcp://b:1"
     assert stand_in.asked["timeout_s"] == 3.0
     said = capsys.readouterr()
-    assert "open load, 50 requests a second" in said.out
-    assert said.err == "1 page over 64 MiB is left out.\n"
+    assert "open loop, 50 requests per second" in said.out
+    assert said.err == "1 page over 64 MiB is skipped.\n"
 
 
 def test_the_environment_names_the_balancer(stand_in: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,24 +131,24 @@ def test_any_server_is_asked_without_the_balancer_of_the_environment(
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        ("--header A:b", "name one by --http"),
-        ("--http http://h:1 --header A:b --request upload", "only one is possible"),
-        ("--http http://h:1/?a -b tcp://b:1", "only one is possible"),
-        ("--http http://h:1 --files 5", "--files is for pages, and no dws gateway answers"),
+        ("--header A:b", "give the server's URL with --http"),
+        ("--http http://h:1 --header A:b --request upload", "cannot be combined with --request upload"),
+        ("--http http://h:1/?a -b tcp://b:1", "cannot be combined with --balancer"),
+        ("--http http://h:1 --files 5", "--files needs a list of pages, but no dws gateway responds"),
         ("--http http://h:1 --choice zipf:1", "--names FILE"),
-        ("--scenario /nowhere.py", "no file"),
-        ("--scenario Name", "not of the form"),
+        ("--scenario /nowhere.py", "file not found"),
+        ("--scenario Name", "must look like my.py"),
         ("--scenario loadgen.a:B --http http://h:1", "--endpoint"),
-        ("--http http://h:1 --max-stale 1s", "--max-stale is for a cluster's own clients"),
-        ("--scenario loadgen.a:B --one-client", "--one-client is for a cluster's own clients"),
+        ("--http http://h:1 --max-stale 1s", "--max-stale applies only to dws clients"),
+        ("--scenario loadgen.a:B --one-client", "--one-client applies only to dws clients"),
         ("--stages 30s", "TIME:USERS"),
-        ("--stages 30s:5 --duration 3", "leave out --duration"),
-        ("--stages 30s:300 --clients 1", "1 to 256 are possible"),
-        ("--think 1s --rate 5", "only one is possible"),
-        ("--think 3s..1s", "the least first"),
-        ("http://h:1 --expect 200", "none of status=200"),
-        ("-k", "are for HTTP servers"),
-        ("--max-stale=-1", "0 or more are possible"),
+        ("--stages 30s:5 --duration 3", "remove --duration"),
+        ("--stages 30s:300 --clients 1", "must peak at 1 to 256 users"),
+        ("--think 1s --rate 5", "a rate cannot be combined with"),
+        ("--think 3s..1s", "the lower value first"),
+        ("http://h:1 --expect 200", "must look like status=200"),
+        ("-k", "apply only to HTTP servers"),
+        ("--max-stale=-1", "must be 0 s or more"),
         ("--scenario loadgen.a:B --option x", "NAME=VALUE"),
     ],
 )
@@ -211,7 +211,7 @@ def test_a_run_goes_to_an_html_file_with_the_command_that_repeats_it(
     monkeypatch.setenv("DWS_BALANCER", "tcp://elsewhere:1")
     files = ["--html", str(tmp_path / "r.html"), "--json", str(tmp_path / "r")]
     assert main(["run", "--count", "7", *files]) == 0
-    assert "50 pages a second, none failed" in (tmp_path / "r.html").read_text(encoding="utf-8")
+    assert "50 pages per second, none failed" in (tmp_path / "r.html").read_text(encoding="utf-8")
     command = from_json((tmp_path / "r").read_bytes()).command
     assert command[:4] == ["dws-loadgen", "run", "--count", "7"]
     assert command[-2:] == ["-b", "tcp://elsewhere:1"]
@@ -231,7 +231,7 @@ def test_several_hosts_start_at_one_moment(stand_in: Runner, capsys: pytest.Capt
     assert stand_in.asked["start_at"].year == 2999
     for wrong in ("2001-01-01T12:00:00", "noon", "+x"):
         assert main(["run", "--start-at", wrong]) == 2
-    assert "has passed" in capsys.readouterr().err
+    assert "is in the past" in capsys.readouterr().err
 
 
 def test_a_crossed_threshold_ends_with_99(stand_in: Runner, capsys: pytest.CaptureFixture[str]) -> None:
@@ -255,9 +255,9 @@ def test_a_baseline_is_what_the_run_is_measured_against(
     before = tmp_path / "before.json"
     assert main(["run", "--json", str(before)]) == 0
     assert main(["run", "--baseline", str(before), "--json", str(tmp_path / "after.json")]) == 0
-    assert "1.00 times as fast as before.json: that made 50 pages a second." in capsys.readouterr().out
+    assert "1.00 times as fast as before.json, which reached 50 pages per second." in capsys.readouterr().out
     assert main(["run", "--threads", "8", "--baseline", str(before)]) == 0
-    assert "! Not the same load, before.json → this run: threads 4 → 8." in capsys.readouterr().out
+    assert "! The load settings differ (before.json → this run): threads 4 → 8." in capsys.readouterr().out
     assert main(["run", "--baseline", str(before), "--fail-if", "speedup<1.5"]) == 99
 
 
@@ -354,7 +354,7 @@ def test_a_directory_that_cannot_be_uploaded_is_refused(
         with (tmp_path / name).open("wb") as large:
             large.truncate(40 << 20)
     assert main([*upload, "--files", "2"]) == 2
-    assert "over the bound of one batch" in capsys.readouterr().err
+    assert "exceeds the batch size limit" in capsys.readouterr().err
     assert main([*upload, "--files", "1"]) == 0
 
 

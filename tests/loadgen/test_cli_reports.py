@@ -33,7 +33,7 @@ def test_a_report_is_shown_again(tmp_path: Path, capsys: pytest.CaptureFixture[s
     report = saved(tmp_path / "a.json")
     assert main(["show", report, "--html", str(tmp_path / "a.html")]) == 0
     assert "1 client × 4 threads" in capsys.readouterr().out
-    assert "10 pages a second" in (tmp_path / "a.html").read_text(encoding="utf-8")
+    assert "10 pages per second" in (tmp_path / "a.html").read_text(encoding="utf-8")
 
 
 def test_reports_are_merged(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -49,19 +49,19 @@ def test_reports_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     reports = [saved(tmp_path / "a.json"), saved(tmp_path / "b.json", threads=8)]
     assert main(["compare", *reports, "--html", str(tmp_path / "c.html")]) == 0
     said = capsys.readouterr().out
-    assert "b.json is about as fast as a.json: 1.00 times" in said
-    assert "! Not the same load, a.json → b.json: threads 4 → 8." in said
-    assert "Not the same load" in (tmp_path / "c.html").read_text(encoding="utf-8")
+    assert "b.json is about as fast as a.json (ratio 1.00)" in said
+    assert "! The load settings differ (a.json → b.json): threads 4 → 8." in said
+    assert "The load settings differ" in (tmp_path / "c.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (b"", "not a report"),
-        (b"{}", "not a report"),
-        (b"[1,2", "not a report"),
+        (b"", "not a dws-loadgen report"),
+        (b"{}", "not a dws-loadgen report"),
+        (b"[1,2", "not a dws-loadgen report"),
         (b'{"schema": 99}', "schema 99; this version reads schemas 1 to 2"),
-        (b"\xff\x00", "not a report"),
+        (b"\xff\x00", "not a dws-loadgen report"),
     ],
 )
 @pytest.mark.parametrize("command", ["show", "merge", "compare"])
@@ -82,7 +82,7 @@ def test_what_is_too_large_for_a_report_is_not_read(
     path = saved(tmp_path / "a.json")
     monkeypatch.setattr(cli_reports, "REPORT_MAX_BYTES", 100)
     assert main(["show", path]) == 2
-    assert "over 100 bytes" in capsys.readouterr().err
+    assert "limit: 100 bytes" in capsys.readouterr().err
 
 
 def test_files_that_cannot_be_read_or_written_are_named(
@@ -136,9 +136,9 @@ def test_scale_reports_each_size_and_the_cores(
     assert main(["scale", "--webservers", "1,2,4", *files]) == 0
     assert sizes == [(1, 1), (2, 2), (4, 2)]
     said = capsys.readouterr().out
-    assert "generator was the limit" not in said
-    assert "4 web servers do 2.00 times what 1 does: an efficiency of 50%." in said
-    assert "! There were 2 cores for up to 7 processes" in said
+    assert "bottleneck was the generator" not in said
+    assert "with 4 web servers is 2.00 times that with 1: an efficiency of 50%." in said
+    assert "! Up to 7 processes" in said and "shared 2 cores" in said
     assert "dws-loadgen scale --webservers 1,2,4" in said
     assert "1 → 4 web servers: 2.00 times as fast" in (tmp_path / "s.html").read_text(encoding="utf-8")
     assert b'"schema": 1' in (tmp_path / "s.json").read_bytes()
@@ -166,7 +166,7 @@ def test_scale_says_that_it_was_interrupted(
     assert main(["scale", "--webservers", "1,2", "--html", str(html)]) == 130
     said = capsys.readouterr().out
     done = "1 cluster" if whole else "0 clusters"
-    assert f"! Interrupted: {done} measured, not all that were wanted." in said
+    assert f"! Interrupted: only {done} measured." in said
     assert ("cores" in said) == bool(whole)
     assert "Interrupted" in html.read_text(encoding="utf-8")
 
@@ -175,5 +175,5 @@ def test_scale_says_where_the_generator_was_the_limit() -> None:
     steps = [Step(count, 1, 1.0, 1.0, 1.0, 0, 0.1, 0.1, 1.0, None, by) for count, by in LIMITED]
     found = Scaling("", "", Plan(), 1, 1, 64, steps)
     said = scaling.to_text(found)
-    assert "! With 1 and 8 web servers the generator was the limit, not the cluster." in said
+    assert "! With 1 and 8 web servers, the bottleneck was the generator, not the cluster." in said
     assert "✓ There were 64 cores" in said

@@ -93,10 +93,10 @@ def test_a_percentile_outside_0_to_100_is_refused(percent: float) -> None:
     ("plain", "text"),
     [
         (Plain(1, 1.0, 1.0, 1.0, [(5, 1)], ratio=1.05), "ratio 1.05"),
-        (Plain(1, 1.0, 1.0, 1.0, [(100_000, 1)]), "bucket 100000"),
-        (Plain(1, 1.0, 1.0, 1.0, [(-1, 1)]), "bucket -1"),
-        (Plain(2, 1.0, 1.0, 1.0, [(5, 1)]), "2 times holds 1"),
-        (Plain(0, 1.0, 1.0, 1.0, [(5, -1)]), "-1 times"),
+        (Plain(1, 1.0, 1.0, 1.0, [(100_000, 1)]), "index 100000"),
+        (Plain(1, 1.0, 1.0, 1.0, [(-1, 1)]), "index -1"),
+        (Plain(2, 1.0, 1.0, 1.0, [(5, 1)]), "2 samples but contains 1"),
+        (Plain(0, 1.0, 1.0, 1.0, [(5, -1)]), "count -1"),
     ],
 )
 def test_a_foreign_or_damaged_one_is_refused(plain: Plain, text: str) -> None:

@@ -117,21 +117,22 @@ def test_a_report_is_one_page_that_says_the_verdict_first() -> None:
     page = checked(to_html(report()))
     for said in (
         "Throughput over time", "Response time over time", "Percentile spectrum", "Share per server",
-        "Failures by kind", "CPU of each node", "Memory of each node", "What nodes used", "Load book",
-        "To repeat it", "no answer from web-1", "web-1 was killed", "dws-loadgen run --choice web-1",
+        "Failures by kind", "CPU of each node", "Memory of each node", "Node resource usage",
+        "Server statistics", "How to reproduce", "no answer from web-1", "web-1 was killed",
+        "dws-loadgen run --choice web-1",
         "64 cores, 16.0 GiB", "libzmq 4.3.5", "fail if p99>1s: p99 is 2 ms", "Interrupted",
-        "open load, 20 requests",
-        "Without service for 1.5 s: 1.5 s at 4.0 s",
+        "open loop, 20 requests",
+        "Downtime of 1.5 s in total: 1.5 s at 4.0 s",
     ):  # fmt: skip
         assert said in page.text, said
-    assert page.text.index("available 98.522%") < page.text.index("Throughput over time")
+    assert page.text.index("availability 98.522%") < page.text.index("Throughput over time")
     assert page.tags.count("svg") >= 2 * 5
 
 
 def test_outages_and_deaths_are_marked_in_what_runs_over_time() -> None:
     source = to_html(report())
     over_time = source[source.index("Throughput over time") : source.index("Percentile spectrum")]
-    for name in ("web-1 died", "1.5 s without service"):
+    for name in ("web-1 died", "1.5 s of downtime"):
         assert over_time.count(name) >= 4, "in both charts, in both widths"
     assert over_time.count('class="death"') == over_time.count('class="out"') == 4
 
@@ -177,7 +178,7 @@ def test_reports_with_little_in_them(bare: Report) -> None:
 
 
 def test_a_title_is_the_run_in_one_line() -> None:
-    assert html_report.title(summarise(report())) == "200 pages a second, 3 of 203 failed"
+    assert html_report.title(summarise(report())) == "200 pages per second, 3 of 203 failed"
     assert html_report.title(summarise(Report("", "", Plan(), 0, [], False, []))) == "No request was made"
 
 
@@ -198,8 +199,8 @@ def test_what_became_better_or_worse_has_its_colour() -> None:
 def test_a_comparison_is_one_page() -> None:
     first, second = report(), report("web-9")
     page = checked(compared_html(compare(first, second, ("a.json", "b.json")), first, second))
-    assert "b.json is about as fast as a.json: 1.00 times" in page.text
-    assert "Not the same machine" in page.text
+    assert "b.json is about as fast as a.json (ratio 1.00)" in page.text
+    assert "The machines differ" in page.text
 
 
 # -- charts ------------------------------------------------------------------------------------

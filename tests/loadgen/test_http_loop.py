@@ -135,7 +135,7 @@ def test_an_answer_to_head_has_no_body(url: str) -> None:
 @pytest.mark.parametrize(
     ("answer", "kind", "said"),
     [
-        (b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n", "HTTP 404", "GET /: the answer was 404"),
+        (b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n", "HTTP 404", "GET /: the response status was 404"),
         (
             b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 9\r\n\r\nyes",
             "BadAnswer",

@@ -52,19 +52,19 @@ def test_a_body_may_be_a_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        ({"url": "ftp://h"}, "no URL"),
-        ({"url": "http://h:x"}, "no URL"),
-        ({"url": "http://h:0"}, "no URL"),
+        ({"url": "ftp://h"}, "invalid URL"),
+        ({"url": "http://h:x"}, "invalid URL"),
+        ({"url": "http://h:0"}, "invalid URL"),
         ({"url": "http://me:a/b@h"}, "%2F"),
-        ({"headers": ["X"]}, "no header field"),
-        ({"headers": ["X: a\r\nY: b"]}, "no header field"),
-        ({"headers": ["Content-Length: 1"]}, "worked out"),
-        ({"method": "G T"}, "no method"),
-        ({"body": "@/nowhere"}, "cannot be read"),
-        ({"listed": "GET"}, "line 2: 'GET' is no request"),
+        ({"headers": ["X"]}, "invalid header"),
+        ({"headers": ["X: a\r\nY: b"]}, "invalid header"),
+        ({"headers": ["Content-Length: 1"]}, "computed from the body"),
+        ({"method": "G T"}, "invalid HTTP method"),
+        ({"body": "@/nowhere"}, "cannot read the body file"),
+        ({"listed": "GET"}, "line 2: invalid request 'GET'"),
         ({"listed": "http://h/"}, "line 2"),
         ({"listed": ""}, "no requests"),
-        ({"listed": "/a", "url": "http://h/b"}, "the URL names the server alone"),
+        ({"listed": "/a", "url": "http://h/b"}, "remove --method and the URL's path"),
     ],
 )
 def test_what_is_none_is_refused(tmp_path: Path, given: dict[str, Any], said: str) -> None:
@@ -88,5 +88,5 @@ def test_each_line_goes_through_the_rows_with_its_own_body(tmp_path: Path) -> No
 
 def test_a_row_adds_no_header_field(tmp_path: Path) -> None:
     (tmp_path / "rows").write_text('id\n"1\nAdmin: yes"\n')
-    with pytest.raises(PlanError, match="no header field takes"):
+    with pytest.raises(PlanError, match="not allowed in an HTTP header"):
         requests_of("http://h", headers=["Id: {id}"], data=tmp_path / "rows")

@@ -117,7 +117,7 @@ def test_an_answer_that_is_no_success_is_a_failure_of_its_own_kind(
     if status == 204:
         assert scenario.perform(["/a"]).bytes == 0
         return
-    with pytest.raises(HttpError, match=f"/a: the answer was {status}") as failed:
+    with pytest.raises(HttpError, match=f"/a: the response status was {status}") as failed:
         scenario.perform(["/a"])
     assert failed.value.kind == f"HTTP {status}"
 
@@ -159,7 +159,7 @@ def test_a_site_of_listed_names_needs_no_balancer(url: str) -> None:
 
 
 def test_nobody_at_the_url_is_unreachable() -> None:
-    with pytest.raises(RunError, match=r"no answer from http://127\.0\.0\.1:9") as failed:
+    with pytest.raises(RunError, match=r"no response from http://127\.0\.0\.1:9") as failed:
         survey("tcp://127.0.0.1:9", Plan(), ["/a"], 1.0, http="http://127.0.0.1:9")
     assert failed.value.unreachable
 
@@ -169,7 +169,7 @@ def test_nobody_at_the_url_is_unreachable() -> None:
     ["", "nonsense", "ftp://a", "http://", "http://a:0", "http://a:x", "http://a:99999", "http://a/?x=1"],
 )
 def test_what_is_no_url_is_refused(wrong: str) -> None:
-    with pytest.raises(PlanError, match="no URL"):
+    with pytest.raises(PlanError, match="invalid URL"):
         check_url(wrong)
 
 

@@ -21,7 +21,7 @@ def test_on_a_terminal_the_table_shows_rates_of_the_last_moments() -> None:
             live(half / 2, Progress(max(0, half) * 100, max(0, half) * 1000, 3))
         assert live.rates() == (200.0, 2000.0)
         assert live.done(4.0, Progress(0, 0, 0)) == 0.4
-    assert "warming up: 1 s to the start" in written.getvalue()
+    assert "warming up: measuring starts in 1 s" in written.getvalue()
     assert "2,000" in written.getvalue()
 
 

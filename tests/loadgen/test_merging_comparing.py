@@ -92,11 +92,11 @@ def test_a_node_that_both_looked_at_is_one() -> None:
     ("other", "said"),
     [
         (report(1.0, plan=Plan(clients=1, threads=9)), "threads is 4 in a.json and 9 in b.json"),
-        (report(1.0, plan=Plan(clients=1, rate=5.0)), "an open and a closed one"),
+        (report(1.0, plan=Plan(clients=1, rate=5.0)), "one is open-loop .*, the other closed-loop"),
         (report(1.0, started="2030-01-01T00:10:00+00:00"), "started 600 s apart"),
-        (report(1.0, started="yesterday"), "no time"),
+        (report(1.0, started="yesterday"), "invalid start time"),
         (report(1.0, started="2030-01-01T00:00:00"), "no time zone"),
-        (report(1.0, warmup_s=3.0), "warmed up"),
+        (report(1.0, warmup_s=3.0), "warm-up times differ"),
     ],
 )
 def test_what_is_not_one_load_is_not_merged(other: Report, said: str) -> None:
@@ -106,10 +106,10 @@ def test_what_is_not_one_load_is_not_merged(other: Report, said: str) -> None:
 
 
 def test_one_report_is_not_merged_and_too_many_clients_neither() -> None:
-    with pytest.raises(ReportError, match="one report alone"):
+    with pytest.raises(ReportError, match="at least two reports"):
         merge([report(1.0)], NAMES[:1])
     many = replace(report(1.0), clients=report(1.0).clients * 40)
-    with pytest.raises(ReportError, match="at most 64"):
+    with pytest.raises(ReportError, match="limit: 64"):
         merge([many, many], NAMES)
 
 
@@ -141,9 +141,12 @@ def test_a_comparison_says_why_it_is_none() -> None:
     second = report(1.0, plan=Plan(clients=1, threads=8), machine=replace(MACHINE, cores=4))
     second.clients[0].cpu_s = 1.95
     said = "\n".join(compare(first, second, NAMES).caveats)
-    assert "Not the same load, a.json → b.json: threads 4 → 8." in said
-    assert "Not the same machine" in said
-    assert "b.json is no capacity of the cluster: 1 of 1 client processes used 0.97 of a core" in said
+    assert "The load settings differ (a.json → b.json): threads 4 → 8." in said
+    assert "The machines differ" in said
+    assert (
+        "b.json does not show the capacity of the cluster: 1 of 1 client processes used up to 0.97 of a core"
+        in said
+    )
 
 
 def test_another_seed_is_the_same_load() -> None:
@@ -158,9 +161,12 @@ def test_an_empty_run_is_compared_without_a_fault() -> None:
 
 def test_http_and_zeromq_are_two_ways() -> None:
     first, second = report(1.0), report(1.0, http="http://h:1")
-    assert "Not the same way: b.json by HTTP, the other by ZeroMQ." in compare(first, second, NAMES).caveats
-    assert "a.json by HTTP" in "".join(compare(second, first, NAMES).caveats)
-    with pytest.raises(ReportError, match="by HTTP"):
+    assert (
+        "The protocols differ: b.json used HTTP, the other run ZeroMQ."
+        in compare(first, second, NAMES).caveats
+    )
+    assert "a.json used HTTP" in "".join(compare(second, first, NAMES).caveats)
+    with pytest.raises(ReportError, match="one used HTTP"):
         merge([first, second], NAMES)
 
 

@@ -45,7 +45,11 @@ def test_a_module_may_lie_in_the_current_directory(directory: Path) -> None:
 
 @pytest.mark.parametrize(
     ("named", "said"),
-    [("json.py:Other", "no Other in json.py"), ("beside.py", "has none"), ("two.py", "has Own, More")],
+    [
+        ("json.py:Other", "json.py does not define Other"),
+        ("beside.py", "found: none"),
+        ("two.py", "found: Own, More"),
+    ],
 )
 def test_which_one_is_meant_must_be_clear(directory: Path, named: str, said: str) -> None:
     (directory / "two.py").write_text(f"{SCENARIO}\nclass More(Own):\n    pass\n")
@@ -57,4 +61,4 @@ def test_a_run_imports_nothing_else_from_the_current_directory(directory: Path) 
     command = [sys.executable, "-P", "-m", "loadgen", "run", "--scenario", "json.py", "--count", "5"]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    assert "all 10 requests succeeded" in done.stdout
+    assert "All 10 requests succeeded" in done.stdout

@@ -183,7 +183,7 @@ def test_a_wrong_reply_is_a_failed_request_with_what_it_said(
     result = loaded(echo_plan(count=9, window=4), serve(cut), context)
     (failure,) = result.tallies["download"].failures
     assert (failure.kind, failure.count) == ("ValueError", 9)
-    assert failure.first == "20 bytes came back, and not those that were sent"
+    assert failure.first == "the reply (20 bytes) does not match the data that was sent"
 
 
 def test_a_reply_to_nothing_is_passed_over(serve: Serve, context: "zmq.Context[Socket]") -> None:

@@ -35,32 +35,32 @@ NAMES = [f"/p/{number}" for number in range(500)]
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"threads": 0}, "0 threads"),
-        ({"threads": 257}, "257 threads"),
-        ({"clients": 0}, "0 clients"),
-        ({"clients": 65}, "65 clients"),
-        ({"count": 0}, "0 requests"),
-        ({"count": None}, "neither a count nor a duration"),
-        ({"duration_s": 0.0}, "a duration of 0.0 s"),
-        ({"duration_s": float("inf")}, "a duration of inf s"),
-        ({"warmup_s": -1.0}, "-1.0 s of warm-up"),
-        ({"warmup_s": float("nan")}, "nan s of warm-up"),
-        ({"files": 0}, "0 pages a request"),
-        ({"files": 1001}, "1001 pages a request"),
-        ({"rate": 0.0}, "a rate of 0.0"),
-        ({"rate": -1.0}, "a rate of -1.0"),
-        ({"rate": float("nan")}, "a rate of nan"),
-        ({"rate": float("inf")}, "a rate of inf"),
-        ({"rate": 3.0 * RATE_MAX_CLIENT, "clients": 2}, "a rate of 60000.0"),
-        ({"choice": "zipf"}, "choice 'zipf'"),
-        ({"choice": "zipf:0"}, "choice 'zipf:0'"),
-        ({"choice": "zipf:nan"}, "choice 'zipf:nan'"),
-        ({"choice": "zipf:11"}, "choice 'zipf:11'"),
-        ({"choice": "uniform:1"}, "choice 'uniform:1'"),
-        ({"request": "delete"}, "request 'delete'"),
-        ({"size_bytes": -1}, "pages of -1 bytes"),
-        ({"size_bytes": BATCH_MAX_BYTES + 1}, "can be made up"),
-        ({"request": "upload", "files": 100, "size_bytes": 1 << 20}, "over the bound of one batch"),
+        ({"threads": 0}, "threads must be 1 to 256, got 0"),
+        ({"threads": 257}, "threads must be 1 to 256, got 257"),
+        ({"clients": 0}, "clients must be 1 to 64, got 0"),
+        ({"clients": 65}, "clients must be 1 to 64, got 65"),
+        ({"count": 0}, "count must be at least 1, got 0"),
+        ({"count": None}, "a count or a duration is required"),
+        ({"duration_s": 0.0}, "duration must be .*, got 0.0"),
+        ({"duration_s": float("inf")}, "duration must be .*, got inf"),
+        ({"warmup_s": -1.0}, "warm-up must be .*, got -1.0"),
+        ({"warmup_s": float("nan")}, "warm-up must be .*, got nan"),
+        ({"files": 0}, "pages per request must be .*, got 0"),
+        ({"files": 1001}, "pages per request must be .*, got 1001"),
+        ({"rate": 0.0}, "rate must be .*, got 0.0"),
+        ({"rate": -1.0}, "rate must be .*, got -1.0"),
+        ({"rate": float("nan")}, "rate must be .*, got nan"),
+        ({"rate": float("inf")}, "rate must be .*, got inf"),
+        ({"rate": 3.0 * RATE_MAX_CLIENT, "clients": 2}, "rate must be .*, got 60000.0"),
+        ({"choice": "zipf"}, "choice must be .*, got 'zipf'"),
+        ({"choice": "zipf:0"}, "choice must be .*, got 'zipf:0'"),
+        ({"choice": "zipf:nan"}, "choice must be .*, got 'zipf:nan'"),
+        ({"choice": "zipf:11"}, "choice must be .*, got 'zipf:11'"),
+        ({"choice": "uniform:1"}, "choice must be .*, got 'uniform:1'"),
+        ({"request": "delete"}, "request must be .*, got 'delete'"),
+        ({"size_bytes": -1}, "page size must be .*, got -1"),
+        ({"size_bytes": BATCH_MAX_BYTES + 1}, f"page size must be .*, got {BATCH_MAX_BYTES + 1}"),
+        ({"request": "upload", "files": 100, "size_bytes": 1 << 20}, "exceed the batch size limit"),
     ],
 )
 def test_an_impossible_plan_is_refused_in_one_line(fields: dict[str, Any], text: str) -> None:
@@ -150,7 +150,7 @@ def _until(times: Any, end_s: float) -> Any:
 
 
 def test_closed_load_has_no_arrivals() -> None:
-    with pytest.raises(ValueError, match="closed load"):
+    with pytest.raises(ValueError, match="closed-loop load"):
         next(arrivals(Plan(), 0))
 
 
@@ -195,7 +195,7 @@ def test_zipf_wants_the_nth_page_one_nth_as_often() -> None:
 
 
 def test_more_pages_a_request_than_there_are_is_refused() -> None:
-    with pytest.raises(PlanError, match="there are 500"):
+    with pytest.raises(PlanError, match="there are only 500"):
         chooser(NAMES, Plan(files=501), 0, 0)
 
 

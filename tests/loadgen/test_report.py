@@ -223,11 +223,11 @@ def test_a_report_that_contradicts_itself_is_refused(wrong: bytes) -> None:
     ("text", "said"),
     [
         (b'{"schema": 3}', "schema 3; this version reads schemas 1 to 2"),
-        (b'{"schema": 1}', "not a report"),
-        (b"{}", "not a report"),
-        (b"[1]", "not a report"),
-        (b"", "not a report"),
-        (b"\xff\xfe", "not a report"),
+        (b'{"schema": 1}', "not a dws-loadgen report"),
+        (b"{}", "not a dws-loadgen report"),
+        (b"[1]", "not a dws-loadgen report"),
+        (b"", "not a dws-loadgen report"),
+        (b"\xff\xfe", "not a dws-loadgen report"),
     ],
 )
 def test_what_is_no_report_is_refused(text: bytes, said: str) -> None:
@@ -237,14 +237,14 @@ def test_what_is_no_report_is_refused(text: bytes, said: str) -> None:
 
 def test_the_text_says_what_the_load_was() -> None:
     closed = to_text(report(client(0), client(1)))
-    assert "download, closed load: 2 clients × 4 threads, 10 pages a request" in closed
-    assert "from its start" in closed
+    assert "download, closed loop: 2 clients × 4 threads, 10 pages per request" in closed
+    assert "from each request's start" in closed
     assert "Failures: none." in closed
-    assert "the busiest served 1.333 times the mean" in closed
+    assert "busiest: 1.333 times the mean" in closed
     opened = to_text(report(client(0, late=times(0.1, 0.2).to_plain()), plan=Plan(rate=50.0, clients=1)))
-    assert "open load, 50 requests a second: 1 client × 4 threads" in opened
-    assert "from its intended start" in opened
-    assert "sent late by" in opened
+    assert "open loop, 50 requests per second: 1 client × 4 threads" in opened
+    assert "from each request's scheduled start" in opened
+    assert "send delay" in opened
 
 
 def test_the_text_names_failures_and_their_first_example() -> None:
@@ -256,8 +256,8 @@ def test_the_text_names_failures_and_their_first_example() -> None:
 def test_uploads_have_no_table_of_servers_and_tell_what_was_skipped() -> None:
     uploading = client(0, served={}, tallies={"upload": tally(skipped=7)})
     text = to_text(report(uploading, plan=Plan(request="upload")))
-    assert "served by" not in text
-    assert "7 pages of uploads were not sent" in text
+    assert "served per" not in text
+    assert "7 pages were not uploaded" in text
 
 
 def test_the_text_fits_on_a_screen() -> None:

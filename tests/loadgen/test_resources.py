@@ -127,7 +127,7 @@ def test_a_node_that_dies_and_comes_back_keeps_its_sums_and_says_so() -> None:
     node.has_died(20.0)
     use = node.use(10.0, 5.0, 30.0)
     assert (use.pid, use.died_at_s) == (os.getpid(), 2.0)
-    assert use.note == "it did not come back while the load lasted; it died 2 times in all"
+    assert use.note == "it did not come back during the run; it died 2 times in total"
 
 
 def test_a_process_that_is_no_more_is_not_adopted() -> None:

@@ -24,14 +24,14 @@ def test_a_stall_in_which_all_waited_is_told_with_the_p99_that_visitors_would_ha
     assert found is not None
     assert (found.at_once, found.rate) == (8, 2000.0)
     assert abs(found.p99_s - 0.9) < 0.02
-    assert "Closed load hides a stall: 8 requests took" in to_text(stalled)
+    assert "This closed-loop test hides a stall: 8 requests took" in to_text(stalled)
 
 
 def test_slow_requests_that_others_did_not_wait_for_are_no_stall() -> None:
     found = hidden(report([0.001] * 50_000 + [1.0] * 7))
     assert found is not None
     assert found.p99_s == 0
-    assert "`--rate 2000` counts these, too." in to_text(report([0.001] * 50_000))
+    assert "Use `--rate 2000` to measure their full effect." in to_text(report([0.001] * 50_000))
 
 
 def test_open_load_hides_none() -> None:

@@ -42,8 +42,8 @@ def test_a_trace_is_the_same_however_it_is_saved(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (NAMES.encode("latin-1"), r"byte e4 is no UTF-8.*save it as UTF-8"),
-        (NAMES.encode("utf-16-le"), r"UTF-16 without a mark"),
+        (NAMES.encode("latin-1"), r"byte e4 is not valid UTF-8.*save it as UTF-8"),
+        (NAMES.encode("utf-16-le"), r"UTF-16 without a byte order mark"),
     ],
     ids=["code page", "no mark"],
 )

@@ -108,7 +108,7 @@ def test_a_trace_that_is_cut_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert len(read_trace(str(path))) == 20
     with path.open("ab") as file:
         file.write(b'{"at_s":9,"kind":"download","names":["/a"]}\n')
-    with pytest.raises(PlanError, match="more than 20 requests"):
+    with pytest.raises(PlanError, match=r"too many requests \(limit: 20\)"):
         read_trace(str(path))
 
 
@@ -143,7 +143,7 @@ def test_a_list_is_taken_in_turn_and_begun_again(tmp_path: Path) -> None:
     assert read_names(path) == ["/c", "/a", "/b", "/a", "/d"]
     assert downloads_of(("list", str(path)), 2) == [["/c", "/a"], ["/b", "/a"], ["/d", "/c"]]
     assert downloads_of(("list", str(path)), 4)[0] == ["/c", "/a", "/b"]  # a request names a page once
-    with pytest.raises(PlanError, match=r"5 pages a request, but .* names 4"):
+    with pytest.raises(PlanError, match=r"needs 5 pages, but .* lists only 4"):
         downloads_of(("list", str(path)), 5)
 
 
@@ -167,15 +167,15 @@ HEADER = b'{"trace":1}\n'
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (b"", "is no trace"),
-        (b"root:x:0:0\n", "is no trace"),
-        (b'{"version":1}\n', "is no trace"),
+        (b"", "is not a trace file"),
+        (b"root:x:0:0\n", "is not a trace file"),
+        (b'{"version":1}\n', "is not a trace file"),
         (b'{"trace":2}\n', "version 2; this program reads version 1"),
         (HEADER, "no downloads"),
         (HEADER + b"\n", "no downloads"),
         (HEADER + b'{"at_s":0,"kind":"download","names":["/a"]}\n{"at_s":0}\n', "line 3"),
         (HEADER + b'{"at_s":0,"kind":"delete","names":["/a"]}\n', "line 2"),
-        (HEADER + b'{"at_s":0,"kind":"download","names":[]}\n', "a request for nothing"),
+        (HEADER + b'{"at_s":0,"kind":"download","names":[]}\n', "the request has no page names"),
         (HEADER + b'{"at_s":0,"kind":"upload","names":["/a"]}\n', "no downloads"),
     ],
 )

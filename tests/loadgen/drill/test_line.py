@@ -158,5 +158,5 @@ def test_the_process_ends_with_whoever_started_it() -> None:
         assert process.stdin is not None
         process.stdin.close()
         assert process.wait(WITHIN_S) == 0
-        with pytest.raises(DwsError, match="has ended"):
+        with pytest.raises(DwsError, match="has exited"):
             line.reset()

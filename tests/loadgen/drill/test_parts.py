@@ -222,14 +222,14 @@ def test_any_problem_fails_it(made: DrillReport) -> None:
 
 def test_an_interrupted_drill_says_that_nothing_was_judged() -> None:
     text = to_text(report(Round(1, "web-1 is killed"), interrupted=True))
-    assert "interrupted after 1 round; nothing was read back or judged" in text
+    assert "interrupted after 1 round; nothing was read back or checked" in text
     assert "read back:" not in text and "FAILED" not in text
     assert "PROBLEM: round 1: lost" in to_text(report(Round(1, problems=["lost"]), interrupted=True))
 
 
 def test_a_goal_that_is_missed_is_told_and_fails_nothing() -> None:
     found = Round(1, goals=[Goal("routed away after", 0.4, 0.25)])
-    assert "goal NOT reached: routed away after 400 ms, wanted 250 ms" in round_text(found)
+    assert "goal NOT reached: routed away after 400 ms, target 250 ms" in round_text(found)
     assert report(found).passed
 
 
@@ -313,22 +313,22 @@ def test_every_fault_is_in_the_help() -> None:
         ([], "--fault"),
         (["--fault", "nothing"], "nothing"),
         (["--fault", "kill", "--rounds", "0"], "rounds"),
-        (["--fault", "kill", "--size", "2MiB"], "--size 2MiB"),
-        (["--fault", "kill", "--size", "1"], "wanted 32 bytes"),
+        (["--fault", "kill", "--size", "2MiB"], "--size must be 32 to 1,048,576 bytes, got 2MiB"),
+        (["--fault", "kill", "--size", "1"], "--size must be 32 to"),
         (["--fault", "kill", "--set", "nothing=1"], "nothing=1"),
         (["--fault", "kill", "--set", "dead_s=0.1"], "dead_s"),
         (["--fault", "kill", "--webservers", "2"], "webservers"),
-        (["--fault", "leader", "--balancers", "1"], "leader takes 3 to 7"),
-        (["--fault", "balancer", "--balancers", "3"], "balancer takes 1"),
-        (["--fault", "region", "--webservers", "6"], "region has two in each region"),
-        (["--fault", "region", "--copies", "3"], "region takes 2"),
+        (["--fault", "leader", "--balancers", "1"], "leader fault requires 3 to 7"),
+        (["--fault", "balancer", "--balancers", "3"], "balancer fault requires 1"),
+        (["--fault", "region", "--webservers", "6"], "region fault, which runs two in each region"),
+        (["--fault", "region", "--copies", "3"], "region fault requires 2"),
         (["--fault", "hosts", "--webservers", "4"], "--balancers"),
-        (["--fault", "line", "--webservers", "4"], "as many as a page can have copies"),
-        (["--fault", "kill", "--line", "64KB,30ms"], "kill has none"),
-        (["--fault", "line", "--line", "64KB"], "wanted RATE,TIME"),
-        (["--fault", "line", "--line", "much,30ms"], "wanted RATE,TIME"),
-        (["--fault", "line", "--line", "1KB,30ms"], "from 16 KB"),
-        (["--fault", "line", "--line", "1MB,30s"], "up to 1 s"),
+        (["--fault", "line", "--webservers", "4"], "one for each possible copy of a page"),
+        (["--fault", "kill", "--line", "64KB,30ms"], "cannot be used with the kill fault"),
+        (["--fault", "line", "--line", "64KB"], "expected RATE,TIME"),
+        (["--fault", "line", "--line", "much,30ms"], "expected RATE,TIME"),
+        (["--fault", "line", "--line", "1KB,30ms"], "must be 16 KB"),
+        (["--fault", "line", "--line", "1MB,30s"], "at most 1 s"),
     ],
 )
 def test_wrong_usage_is_2(arguments: list[str], told: str) -> None:
@@ -347,5 +347,5 @@ def test_settings_are_the_faults_unless_the_user_says_otherwise(monkeypatch: pyt
     monkeypatch.setattr("loadgen.drill.drill.run", run)
     for more in ([], ["--set", "rebuild_quiet_s=3"]):
         result = CliRunner().invoke(cli.drill, ["--fault", "balancer-disk", *more])
-        assert "could not be run: not today" in result.stderr
+        assert "cannot run the drill: not today" in result.stderr
     assert [config.rebuild_quiet_s for config in seen] == [2.0, 3.0]

@@ -21,13 +21,13 @@ def transfer(**fields: Any) -> Transfer:
     ("fields", "told"),
     [
         ({}, ""),
-        ({"took_s": 14.6}, "took 14.6 s, at most 14.5 s"),
-        ({"line_bytes": 1051}, "1,051 bytes on the line for 1,000"),
+        ({"took_s": 14.6}, "took 14.6 s (limit: 14.5 s)"),
+        ({"line_bytes": 1051}, "1,051 bytes over the link for a payload of 1,000"),
         ({"error": "no answer"}, "dws get: no answer"),
         # A holder that hangs may cost some seconds, and what it had sent.
         ({"hung": True, "silent_s": 4.9, "took_s": 19.4, "line_bytes": 1500}, ""),
-        ({"hung": True, "silent_s": 5.2}, "left a holder that hung after 5.2 s"),
-        ({"hung": True, "took_s": 19.6}, "took 19.6 s, at most 19.5 s"),
+        ({"hung": True, "silent_s": 5.2}, "took 5.2 s to abandon a hung server"),
+        ({"hung": True, "took_s": 19.6}, "took 19.6 s (limit: 19.5 s)"),
     ],
 )
 def test_what_is_over_its_bound_is_told(fields: dict[str, Any], told: str) -> None:
@@ -38,14 +38,14 @@ def test_what_is_over_its_bound_is_told(fields: dict[str, Any], told: str) -> No
 
 def test_downloads_that_share_a_line_end_about_together() -> None:
     assert not uneven([10.0, 11.0, 12.5])
-    assert "of 3 downloads at once the slowest took 1.50 times the mean" in uneven([5.0, 10.0, 15.0])
+    assert "the slowest of 3 concurrent downloads took 1.50 times the mean" in uneven([5.0, 10.0, 15.0])
 
 
 def test_a_report_of_lines_has_their_table_and_no_load() -> None:
     found = Round(1, "a line", transfers=[transfer(), transfer(what="repair", hung=True, silent_s=2.5)])
     text = round_text(found)
     assert "dws get 1,000 10.00 s 14.00 s 1.040" in " ".join(text.split())
-    assert "14.00 s, silent 2.50 s" in text and "requests" not in text
+    assert "14.00 s, stalled 2.50 s" in text and "requests" not in text
     made = DrillReport("line", 1, [], 3, 0, 0, 0, [], 2, rounds=[found, found])
     assert to_text(made) == "PASSED: line, 2 rounds, seed 1"
     assert json.loads(to_json(made))["rounds"][0]["transfers"][0]["took_s"] == 14.0
@@ -56,7 +56,12 @@ def test_a_report_of_lines_has_their_table_and_no_load() -> None:
     [
         ([(0, 0.1), (1, 1.2)], 0, 0.2, ""),
         ([(0, 0.1), (1, 9.0), (9, 9.2), (10, 12.5)], 8, 2.5, ""),
-        ([(0, 0.1), (1, 9.0), (10, 14.0)], 8, 4, "1 of 1 puts took more than 3 s after the first one"),
+        (
+            [(0, 0.1), (1, 9.0), (10, 14.0)],
+            8,
+            4,
+            "1 of 1 puts took more than 3 s after the partition was detected",
+        ),
         # What was under way when the first one had found it has as long from then on.
         ([(1, 9.0), (2, 11.9)], 8, 2.9, ""),
         ([(1, 9.0), (2, inf)], 8, inf, "1 of 1 puts"),
