@@ -25,7 +25,7 @@ try:
     from blake3 import blake3
 except ImportError:
     blake3 = None
-    print("raw_client: blake3 is not installed, so digests are not verified", file=sys.stderr)
+    print("raw_client: blake3 is not installed; digests not verified", file=sys.stderr)
 
 HEAD, CHUNK, WAIT_S, GIVE_UP_S = struct.Struct(">4BQ16s"), 1 << 20, 1.0, 10.0
 PUT_WAIT_S, PUT_GIVE_UP_S = 5.0, 60.0
