@@ -135,7 +135,7 @@ class Story:
     # -- the steps ---------------------------------------------------------------------------
 
     def _introduce(self, cluster: Supervisor, took_s: float) -> None:
-        rows = [("", "process", "endpoint")]
+        rows = [("", "PID", "endpoint")]
         rows += [(node.name, str(node.pid), node.endpoint) for node in cluster.nodes]
         self._lines(table(rows, left=(0, 2)))
         self._go_on(f"All nodes are up and in sync after {took_s:.1f} s.")
@@ -154,7 +154,7 @@ class Story:
             for batch in _batches(pages, self._options.seed):
                 interrupts.check()
                 size_bytes += client.put({name: pages[name] for name in batch}).bytes
-            self._go_on(f"{title}: {len(pages):,}, {_pace(size_bytes, time.monotonic() - began_s)}")
+            self._go_on(f"{title}: {len(pages):,} pages, {_pace(size_bytes, time.monotonic() - began_s)}")
             sources |= pages
         return sources
 
@@ -162,14 +162,14 @@ class Story:
         """(what it is, name → file). The large ones last: they would fill a server's share alone."""
         options, large = self._options, {}
         if options.site and options.site.is_dir():
-            yield "pages of the example site", _pages_below(options.site, "")
+            yield "example site", _pages_below(options.site, "")
         else:
             self._go_on("(the example site is not installed; continuing without it)")
         if options.library:
             library = _pages_below(options.library, "/python")
             large = {name: path for name, path in library.items() if path.stat().st_size > CHUNK_BYTES}
             small = {name: path for name, path in library.items() if name not in large}
-            yield "files of the Python standard library", small
+            yield "Python standard library", small
         noise = self._directory / "noise.bin"
         with noise.open("wb") as file:
             drawn = Random(options.seed)
@@ -263,9 +263,7 @@ class Story:
         self._go_on(
             "The balancer's load table. Reads go to the server with the lowest download load, and writes"
         )
-        self._go_on(
-            "to those with the lowest upload load. Visits are for the current and the last statistics period."
-        )
+        self._go_on("to those with the lowest upload load. Visits are for the current and previous periods.")
         self._lines(load_table(status))
 
     # -- the verdict -------------------------------------------------------------------------
@@ -344,8 +342,8 @@ class Story:
 def load_table(status: ClusterStatus) -> str:
     """Each server's figures, as the balancer has them."""
     rows = [
-        ("", "state", "pages", "MB stored", "visits", "last", "waiting", "service ms", "rtt ms", "CPU",
-         "download ms", "upload"),
+        ("", "state", "pages", "MB stored", "visits", "previous", "waiting", "service ms", "rtt ms",
+         "CPU", "download ms", "upload load"),
     ]  # fmt: skip
     rows += [
         (

@@ -344,7 +344,9 @@ class SeaweedFS(Child):
 
     def __init__(self, directory: Path, volumes: int = 1, volumes_each: int = 2) -> None:
         super().__init__()
-        self._program = find("weed", "conda-forge package seaweedfs", Path(sys.executable).parent)
+        self._program = find(
+            "weed", "conda-forge package seaweedfs", Path(sys.executable).parent
+        )
         self.version = _version([self._program, "version"])
         self._directory = directory
         self._volumes = volumes
