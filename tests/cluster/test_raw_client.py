@@ -69,7 +69,7 @@ def test_pages_come_out_byte_for_byte(
 
 
 def test_what_there_is_not_is_said_at_once(cluster: ClusterUnderTest, script: Any) -> None:
-    with pytest.raises(SystemExit, match=r"^raw_client: there is no page /nowhere$"):
+    with pytest.raises(SystemExit, match=r"^raw_client: page not found: /nowhere$"):
         script.get(cluster.endpoint, "/nowhere")
 
 
@@ -148,7 +148,7 @@ def test_without_blake3_it_says_that_digests_go_unchecked(cluster: ClusterUnderT
     result = raw_client(cluster.endpoint, "/large", PYTHONPATH=str(tmp_path))
     assert (result.returncode, result.stdout == LARGE) == (0, True)
     # Behind it there may be more: that a node took its time to answer.
-    assert result.stderr.splitlines()[0] == b"raw_client: no blake3 package: digests go unchecked"
+    assert result.stderr.splitlines()[0] == b"raw_client: blake3 is not installed; digests not verified"
 
 
 def test_an_endpoint_that_is_none_is_named() -> None:
@@ -174,7 +174,7 @@ def test_a_holder_that_hangs_is_left_for_the_other(
         assert script.get(cluster.endpoint, "/large") == LARGE
     finally:
         cluster.resume(hanging)
-    assert f"raw_client: no answer from {endpoint} to digests in 0.3 s\n" in capsys.readouterr().err
+    assert f"raw_client: no reply from {endpoint} to digests within 0.3 s\n" in capsys.readouterr().err
 
 
 def test_nobody_there_is_given_up_with_the_endpoint_named(
@@ -182,7 +182,7 @@ def test_nobody_there_is_given_up_with_the_endpoint_named(
 ) -> None:
     monkeypatch.setattr(script, "WAIT_S", 0.1)
     monkeypatch.setattr(script, "GIVE_UP_S", 0.3)
-    with pytest.raises(SystemExit, match=r"^raw_client: gave /small up after 0\.3 s$"):
+    with pytest.raises(SystemExit, match=r"^raw_client: gave up on /small after 0\.3 s$"):
         script.get("tcp://127.0.0.1:9", "/small")
     said = capsys.readouterr().err.splitlines()
-    assert set(said) == {"raw_client: no answer from tcp://127.0.0.1:9 to locate in 0.1 s"}
+    assert set(said) == {"raw_client: no reply from tcp://127.0.0.1:9 to locate within 0.1 s"}

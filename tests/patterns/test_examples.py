@@ -73,7 +73,7 @@ def catches(pid: int, number: int) -> bool:
 def test_all_tasks_are_done_though_a_worker_dies_over_one() -> None:
     done = example("task_farm", "3")
     assert done.returncode == 0, done.stderr
-    assert "a worker dies" in done.stdout and "is given again" in done.stdout
+    assert "a worker dies" in done.stdout and "reassigning it" in done.stdout
     assert f"20 of 20 tasks done: {SQUARES}" in done.stdout
     assert done.stderr == ""
 
