@@ -1,6 +1,6 @@
-"""What browsers meet: the site, uploads, the dashboard.
+"""The HTTP interface of a cluster: static sites, uploads, apps and the dashboard.
 
-Start with application.py, what all HTTP processes answer; gateway.py and endpoint.py are
-the two kinds of them. site.py finds the page of an address, delivery.py sends it, and
-`_redirects` and `_headers` are read in rules.py.
+Start with application.py, which routes the requests of every HTTP process. gateway.py and endpoint.py
+implement the two kinds of process. The package `static` serves pages, and `sites` implements `_redirects`,
+`_headers` and releases.
 """

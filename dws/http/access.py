@@ -1,11 +1,9 @@
-"""Who may read and write what over HTTP.
+"""Token authorization for HTTP reads and writes, as pure functions.
 
-What lives here: the decision on one request, from the names that it is about, its header fields, the keys and
-the time; and the answer where it is refused. What must not: sockets, clocks, files, and how the names
-were found: each is a page's, or a path below /_dws/, without dot segments and decoded once.
+In a cluster with keys, every write requires a token, and so does every read below a private prefix. A cluster
+without keys is open, except that nobody can read its private pages, because no valid token exists.
 
-A cluster without keys is open, but for private pages, for which nobody can have a token. In one with keys
-writing takes a token, and reading one where a prefix is private.
+Names passed to this module are page names or paths below /_dws/, decoded once and without dot segments.
 """
 
 import base64
@@ -22,12 +20,12 @@ if TYPE_CHECKING:
     from dws.nodes.keys import Secret
 
 _SHOWN_MAX: Final = 200
-#: Browsers know no Bearer. They ask for a name and a password, and the token is the password.
+#: Browsers do not support Bearer. They prompt for a user name and password, and the token is the password.
 _BASIC: Final = ("www-authenticate", 'Basic realm="dws", charset="UTF-8"')
 
 
 class Refusal(Struct, frozen=True):
-    """status: 400, 401 or 403. text: for people. challenges: headers of the answer."""
+    """A denied request: its status (400, 401 or 403), error message and WWW-Authenticate headers."""
 
     status: int
     text: str
@@ -35,7 +33,7 @@ class Refusal(Struct, frozen=True):
 
 
 def is_private(name: str, private: Iterable[str]) -> bool:
-    """private: prefixes, as dws/names.py::below has them."""
+    """Return True if `name` is below one of the `private` prefixes."""
     return any(is_below(name, prefix) for prefix in private)
 
 
@@ -47,10 +45,13 @@ def refusal(
     private: Sequence[str],
     now: float,
 ) -> Refusal | None:
-    """Why the request is not carried out; None if it is.
+    """Return the reason to deny a request, or None if it is allowed.
 
-    names: all that it reads or writes. authorization: each field of this name that it has. secrets: those
-    that are valid; None: there are no keys. now: seconds since 1970.
+    Args:
+        names: Every name that the request reads or writes.
+        authorization: The values of all its Authorization headers.
+        secrets: The valid signing secrets, or None if the cluster has no keys.
+        now: The current Unix time.
     """
     if writes:
         closed = list(names) if secrets is not None else []
@@ -67,7 +68,7 @@ def refusal(
     token = _token_in(authorization[0]) if authorization else ""
     if not token:
         return _asked(writes, closed, private)
-    # Late: many clusters have no keys, and never need it.
+    # Imported lazily, because clusters without keys never need it.
     from dws.http.tokens import BadToken, check
 
     try:
@@ -83,12 +84,12 @@ def refusal(
 
 
 def is_bearer(authorization: Sequence[str]) -> bool:
-    """Whether a program put the token there. What browsers remember they send for any page that asks them."""
+    """Return True for a Bearer token, which a browser never sends automatically, unlike Basic credentials."""
     return len(authorization) == 1 and authorization[0][:7].lower() == "bearer "
 
 
 def _token_in(field: str) -> str:
-    """Of Bearer, or of Basic: the password, or the name where that is all there is. Empty: there is none."""
+    """Return the Bearer token, or the Basic password (the user name if that is empty), or "" if absent."""
     scheme, _, rest = field.strip().partition(" ")
     if scheme.lower() == "bearer":
         return rest.strip()
@@ -102,7 +103,7 @@ def _token_in(field: str) -> str:
 
 
 def _asked(writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusal:
-    """There is no token. RFC 6750, 3.1: then there is no error code either."""
+    """Return the 401 response for a request without a token. It has no error code (RFC 6750, 3.1)."""
     if writes:
         what, prefixes = "takes a token that may write there", [name[: name.rfind("/") + 1] for name in names]
     else:
@@ -119,7 +120,7 @@ def _asked(writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusa
 
 
 def _refused(status: int, code: str, told: str, writes: bool, text: str = "") -> Refusal:
-    """told: also in the header, so without quotation marks."""
+    """Build a refusal with a Bearer error code. The description goes into a header: use no double quotes."""
     bearer = f'Bearer realm="dws", error="{code}", error_description="{told}"'
     return Refusal(status, text or told, _challenges(bearer, writes or status != 401))
 
@@ -129,11 +130,11 @@ def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
 
 
 def _reach(grant: "Grant", writes: bool) -> str:
-    """What a token allows, for whoever has it."""
+    """Describe the scope of a token for an error message."""
     verb, prefixes = ("write", grant.write) if writes else ("read", (*grant.write, *grant.read))
     return f"it may {verb} " + (f"below {', '.join(map(_shown, prefixes))} alone" if prefixes else "nothing")
 
 
 def _shown(name: str) -> str:
-    """On one line, and not for ever."""
+    """Truncate `name` and escape its unprintable characters."""
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in name[:_SHOWN_MAX])

@@ -1,7 +1,7 @@
-"""The access log: one line for each answer, in the combined format of Apache and nginx.
+"""The access log: one line per response, in the combined format of Apache and nginx.
 
-Whatever a visitor sends, its line is one line of printable ASCII with the same fields, and has no
-credentials. The file is written by log_file.py, and the visitor's address comes from proxies.py.
+Whatever a client sends, its entry is a single line of printable ASCII with the same fields and no
+credentials.
 """
 
 import re
@@ -18,22 +18,22 @@ from dws.http.log_file import LogFile
 from dws.http.proxies import TrustedProxies
 from dws.nodes.processes import AccessLogSettings
 
-#: Three such fields leave a line below 4 KiB, which goaccess reads, and a pipe takes in one piece.
+#: Three fields of this size keep a line below 4 KiB, the limit of goaccess and of an atomic pipe write.
 _FIELD_MAX_CHARS: Final = 1200
 _METHOD_MAX_CHARS: Final = 20
-#: Of each kind of field; visitors send the same ones again and again.
+#: Cache size for each kind of formatted field. Clients send the same values repeatedly.
 _REMEMBERED: Final = 512
 
 _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
 _PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
 _SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
-#: A JSON Web Token, as those of `dws token`; and name and password in a URL.
+#: Matches a JSON Web Token, as issued by `dws token`, or the user name and password in a URL.
 _CREDENTIALS: Final = re.compile(r"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)[^/?@ ]+(?=@)")
 _REDACTED: Final = "REDACTED"
 
 
 class AccessLog:
-    """proxies: the networks of those whose X-Forwarded-For is believed."""
+    """A formatter of access log entries. It trusts X-Forwarded-For only from the `proxies` networks."""
 
     def __init__(self, file: LogFile, proxies: Sequence[str] = ()) -> None:
         self._append = file.append
@@ -42,11 +42,11 @@ class AccessLog:
         self._time = ""
 
     def note(self, scope: Any, peer: str, status: int, size_bytes: int | None) -> None:
-        """peer: the address at the connection's other end. size_bytes: of the body, if it is known."""
+        """Log a response to the TCP peer `peer`. `size_bytes` is the body size, or None if unknown."""
         if not 0.0 <= (now := time()) - self._second < 1.0:
             self._second, self._time = now // 1, f" - - [{time_field(now)}] "
         fields = scope.headers
-        # Cut before they become cache keys.
+        # Truncate the values before they become cache keys.
         path, query = scope.path[:_FIELD_MAX_CHARS], scope.query_string[:_FIELD_MAX_CHARS]
         referer = fields.get("referer", "")[:_FIELD_MAX_CHARS]
         agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
@@ -59,7 +59,7 @@ class AccessLog:
 
 @contextmanager
 def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
-    """None if there is to be none. Raises ConfigError if its file cannot be opened."""
+    """Open the access log, or yield None if it is disabled. Raises ConfigError if it cannot be opened."""
     if not settings.path:
         yield None
         return
@@ -68,7 +68,7 @@ def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
 
 
 def time_field(now: float) -> str:
-    """In UTC, and with English months whatever the locale."""
+    """Format a log timestamp in UTC, with English month names in every locale."""
     _, day, month, year, clock, _ = formatdate(now).split()
     return f"{day}/{month}/{year}:{clock} +0000"
 
@@ -96,7 +96,7 @@ def _cleaned(text: str) -> str:
         text = _PARAMETER.sub(_without_secret, text)
     if "eyJ" in text or "@" in text:
         text = _CREDENTIALS.sub(_REDACTED, text)
-    # Half an escape at the end would take the closing quotation mark.
+    # A truncated escape sequence at the end would swallow the closing quotation mark.
     return _UNSAFE.sub(_escaped, text)[:_FIELD_MAX_CHARS].rstrip("\\")
 
 

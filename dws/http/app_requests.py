@@ -1,7 +1,6 @@
-"""A visitor's request as an app gets it, and an app's answer as the visitor does.
+"""Translation of requests and responses between HTTP clients and apps.
 
-What lives here: what RFC 9110 has an intermediary do to header fields, and what an app is told of the
-visitor. What must not: sockets, and which process of the app is asked (apps.py).
+Headers are handled as RFC 9110 requires of a proxy, and the app receives the client's address and scheme.
 """
 
 from collections.abc import Iterable
@@ -12,13 +11,13 @@ from dws.messages import AppRequest
 
 Headers = list[tuple[str, str]]
 
-#: Fields of one connection, which end here (RFC 9110, 7.6.1).
+#: Headers that apply to a single connection and are not forwarded (RFC 9110, 7.6.1).
 _HOP_BY_HOP: Final = frozenset({
     "connection", "keep-alive", "proxy-connection", "proxy-authenticate", "proxy-authorization", "te",
     "trailer", "transfer-encoding", "upgrade",
 })  # fmt: skip
 _VIA: Final = ("via", "1.1 dws")
-#: Values of Connection that name no other field.
+#: Values of the Connection header that do not name another header.
 _NAME_NONE: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
 _WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket")})
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -27,9 +26,12 @@ _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 def app_request(
     scope: Any, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None = None
 ) -> AppRequest:
-    """root, path: the app's prefix as the visitor sees it, and what follows. Its number is given later.
+    """Build the message that forwards an HTTP request to an app. Its call number is assigned later.
 
-    own_origins: those by which browsers reach this process. A proxy in front may have taken HTTPS off.
+    Args:
+        root: The app's prefix in the client's URL.
+        path: The rest of the URL path.
+        own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
     """
     host = connection = ""
     size = 0
@@ -55,7 +57,7 @@ def app_request(
     told = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
     kept += (_VIA, ("forwarded", f'for="{client}"{told};proto={scheme}'))
     request = AppRequest(0, scope.method, scheme, host, client, root, path, scope.query_string, kept, size)
-    # Access to /private/../open was judged as to /open: an app that routes by the raw path must not see it.
+    # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
     if "/../" not in f"{scope.path}/":
         request.raw_path = scope.raw_path
     if connection and connection not in _NAME_NONE and not size:
@@ -73,7 +75,7 @@ def _client_behind(proxies: TrustedProxies, scope: Any) -> str:
 
 
 def asks_for_websocket(scope: Any) -> bool:
-    """RFC 6455, 4.2.1. Key and version are for the app's process to check."""
+    """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
     options = {
         (name, option.strip().lower())
         for name, value in scope.headers.items()
@@ -84,12 +86,12 @@ def asks_for_websocket(scope: Any) -> bool:
 
 
 def is_simple(request: AppRequest) -> bool:
-    """Whether the request may be repeated, and has no body."""
+    """Return True if the request has a safe method and no body, so it can be retried."""
     return not request.size and request.method in _SAFE_METHODS
 
 
 def answer_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:
-    """keeps_length: the length is not known from the answer itself."""
+    """Filter an app's response headers. Content-Length is dropped unless `keeps_length` is true."""
     connection = ""
     lengths: Headers = []
     kept: Headers = []
@@ -107,6 +109,6 @@ def answer_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> 
 
 
 def _end_to_end(fields: Headers, connection: str) -> Headers:
-    """Without those that `connection` names, the field's value."""
+    """Return `fields` without the headers that the Connection header value `connection` lists."""
     named = {name.strip().lower() for name in connection.split(",")}
     return [field for field in fields if field[0] not in named]

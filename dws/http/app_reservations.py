@@ -22,7 +22,7 @@ _TEXT: Final = b"This page reserves a prefix for an app. Remove it to serve the 
 
 
 class AppReservations:
-    """Stores reservations in the background, one at a time. Belongs to the loop's thread."""
+    """A background task that stores reservations one at a time. Use it only on the event loop's thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, client: AsyncClient) -> None:
         self._loop = loop

@@ -1,10 +1,8 @@
-"""An HTTP process's talk with one process of an app.
+"""The connection from an HTTP process to one app process.
 
-What lives here: that all which comes up in a round of the loop goes out as one message, and that one is
-always there to be answered while something is awaited. What must not: what is said (apps.py).
-
-Each message has one answer, with all that the other side has to tell at that moment. So the more there is to
-do, the fewer messages a request takes.
+All items queued in one event loop iteration are sent as one message. Each message gets one reply, which
+carries everything that the app process has ready, so higher load means fewer messages per request. While any
+request is in flight, at least one message is kept outstanding so that the app process can reply.
 """
 
 import asyncio
@@ -17,17 +15,21 @@ from dws.limits import MIB
 from dws.messages import AppTalk, AppTold
 from dws.nodes.loop_calls import LoopCalls
 
-#: Of a body, on the way to an app that has not taken it yet.
+#: Flow control window: the request body bytes that may be sent before the app has consumed them.
 UNTAKEN_BYTES: Final = MIB
-#: An answer comes within a fraction of this, unless a process hangs or a message was lost.
+#: A reply normally takes a fraction of this time, unless the process hangs or a message was lost.
 _ANSWER_S: Final = 3.0
-#: With so much a message goes out at once: so many requests stay below the bound of a frame, headers and all.
+#: A batch of this size is sent immediately, which keeps it below the frame size limit, headers included.
 _FULL_BYTES: Final = 2 * MIB
 _FULL_ITEMS: Final = 64
 
 
 class AppTalker:
-    """told: called with each answer. silent: called when one did not come: what was said may be lost."""
+    """A batching connection to one app process.
+
+    It calls `on_reply` with each reply, and `on_failure` if a reply is missing or invalid. After a failure,
+    items that were sent may have been lost.
+    """
 
     def __init__(
         self,
@@ -39,7 +41,7 @@ class AppTalker:
     ) -> None:
         self.endpoint = endpoint
         self.awaited = 0
-        """Requests and WebSockets that the process has."""
+        """The number of requests and WebSockets that the app process is handling."""
         self._loop = loop
         self._calls = calls
         self._told = told
@@ -52,7 +54,7 @@ class AppTalker:
         self._is_closed = False
 
     def say(self, item: Any) -> None:
-        """Send it with all else that comes up in this round of the loop."""
+        """Queue an item for the batch that is sent in this event loop iteration."""
         self._items.append(item)
         if len(self._items) < _FULL_ITEMS:
             self._schedule()
@@ -60,20 +62,20 @@ class AppTalker:
             self._send()
 
     def say_much(self, item: Any) -> None:
-        """One with bytes."""
+        """Queue an item that carries body bytes, and send the batch immediately if it is full."""
         self._bytes += len(item.data)
         self.say(item)
         if self._bytes >= _FULL_BYTES:
             self._send()
 
     def listen(self) -> None:
-        """Have it answer, if with nothing."""
+        """Make sure that a message is outstanding, so that the app process has to reply."""
         if not self._on_the_way:
             self._is_wanted = True
             self._schedule()
 
     def close(self) -> None:
-        """Answers that come are passed over."""
+        """Close the connection and ignore any later replies."""
         self._is_closed = True
         self._calls.drop(self.endpoint)
 

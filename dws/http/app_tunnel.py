@@ -1,7 +1,7 @@
-"""A WebSocket's bytes between its visitor and the process of the app that has accepted it.
+"""A tunnel for the bytes of a WebSocket between a client and the app process that accepted it.
 
-Guarantees: bytes pass unchanged, each way as fast as its reader takes them, and the end of either side
-reaches the other. What must not live here: frames and pings (dws/apps/websocket.py).
+Bytes pass unchanged, with backpressure in both directions, and a close by either side reaches the other. The
+app process handles WebSocket frames and pings.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ _log = logging.getLogger("dws.http.apps")
 
 
 class Tunnel:
-    """head: the process's answer 101."""
+    """One open WebSocket. It starts with `head`, the app's 101 response."""
 
     def __init__(self, visitor: Exchange, process: AppTalker, head: AppHead) -> None:
         self.process: Final = process
@@ -32,7 +32,7 @@ class Tunnel:
         self._room = asyncio.Event()
 
     async def run(self) -> None:
-        """Until the app's last bytes are passed on, or cannot be. `close` follows in any case."""
+        """Relay bytes until the app closes or the client is gone. The caller must then call `close`."""
         headers = answer_headers(self._head.headers, keeps_length=False)
         try:
             stream = self._visitor.switch_protocols("websocket", headers)
@@ -44,7 +44,7 @@ class Tunnel:
             _log.debug("%s has left its WebSocket", self._visitor.client)
 
     def told(self, item: object) -> None:
-        """What the process says of it."""
+        """Handle a flow control acknowledgement or a data part from the app process."""
         if isinstance(item, AppTaken) and self._untaken:
             self._untaken_bytes -= self._untaken.popleft()
             self._room.set()
@@ -57,7 +57,7 @@ class Tunnel:
             self._visitor.connection.abort()
 
     async def _to_app(self) -> None:
-        # The visitor's end follows its bytes: an AppLeave would drop the messages that the app has not read.
+        # Signal the client's close after its data. AppLeave would drop messages that the app has not read.
         with suppress(ClientGone):
             async for data in self._visitor:
                 self._untaken.append(len(data))
@@ -71,7 +71,7 @@ class Tunnel:
     async def _to_visitor(self, stream: Stream) -> None:
         part: AppHead | AppPart = self._head
         while part.more:
-            # The next part comes while this one goes out.
+            # Request the next part while this one is being sent.
             self._asked = asyncio.get_running_loop().create_future()
             self.process.say(AppNext(part.call))
             await stream.send_bytes(part.data)

@@ -1,18 +1,15 @@
-"""What every HTTP process of a cluster answers, and in which order it is looked at.
-
-What lives here: methods, the routes that gateways and the processes beside web servers share,
-and the life of what serves them. What must not: how a page is found (site.py) or stored
-(uploads.py), and what only one of the two has.
+"""Request routing and lifecycle shared by gateways and the HTTP processes of web servers.
 
 To add a route, give it a path below /_dws/ and a branch: in `Application._shared_route` if every process
-has it, else in `reserved` of gateway.py or endpoint.py. `_admit` has checked the request by then:
+serves it, otherwise in `handle_reserved` of gateway.py or endpoint.py. By then `_authorize` has checked the
+request:
 
-- Any method but GET and HEAD counts as a write. It is refused if another web site sent it, and in a cluster
-  with keys it takes a token that may write its path: `dws token --write /_dws/NAME`.
-- Reading takes a token where the operator has made the path private. A route that is never public calls
+- Any method except GET and HEAD counts as a write. A cross-site write is refused, and in a cluster with keys
+  a write requires a token for its path: `dws token --write /_dws/NAME`.
+- A read requires a token if the operator has made the path private. A route that must never be public calls
   `self.permission.check_read(scope, ["/_dws/"], path)` first.
 
-To end a request with an error, raise HttpError. Apps get their requests unguarded, forms of other sites too.
+Raise HttpError to end a request with an error. Apps get no such write checks, even for cross-site forms.
 """
 
 import asyncio
@@ -52,9 +49,13 @@ _TICK_S: Final = 1.0
 
 
 class Application:
-    """As service.py wants it. Subclasses make `site`, and answer the routes of their own. own_hosts: what
-    browsers may call it (see origins.py). keyring: the cluster's keys, if it has any. max_stale_s: how old
-    pages may be."""
+    """The base class of an HTTP process's application. Subclasses create `site` and add their own routes.
+
+    Args:
+        own_hosts: The host names and origins under which browsers may write to this process.
+        keyring: The cluster's keys, if it has any.
+        max_stale_s: The maximum staleness of the pages served.
+    """
 
     calls: LeaderCalls
     runner: LoopRunner
@@ -80,7 +81,7 @@ class Application:
         self._keyring = keyring
         self._max_stale_s = max_stale_s
         self.place = place
-        """Where this process is, as parse_place gives it."""
+        """The topology label of this process, as returned by `parse_place`."""
         self._refusals = KeyMismatchLog(keyring.key if keyring else None)
         self._expired = 0
 
@@ -90,24 +91,24 @@ class Application:
         raise NotImplementedError
 
     def tick(self, now: float) -> None:
-        """Once a second."""
+        """Run periodic work. Called once a second."""
 
     def stop(self) -> None:
-        """The calls are closed after it."""
+        """Release resources at shutdown, before the cluster connections are closed."""
 
     async def ready(self) -> str:
-        """Why nobody should be sent here now; empty if there is nothing."""
+        """Return the reason why this process should get no traffic now, or "" if it is ready."""
         raise NotImplementedError
 
     async def trouble(self) -> str:
-        """Why it can serve nothing; empty if it can."""
+        """Return the reason why this process cannot serve anything, or "" if it is healthy."""
         return ""
 
     async def reserved(self, path: str, scope: Any, proto: Any) -> bool:
-        """Answer a route of its own below /_dws/; False if there is none. The request has been admitted."""
+        """Handle an authorized request for a subclass's route below /_dws/. Return False if none matches."""
         return False
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -127,7 +128,7 @@ class Application:
         self._tick()
 
     def ending(self) -> None:
-        """Before the server waits for all answers to end."""
+        """Begin a graceful shutdown. Called before the server waits for responses to finish."""
         self.site.holding.release()
         self.apps.ending()
         self._uploads.ending()
@@ -158,14 +159,14 @@ class Application:
     # -- requests ----------------------------------------------------------------------------------
 
     def begin(self, scope: Any, proto: Any) -> bool:
-        """The way of almost every request: see service.py."""
+        """Try to handle the request on the fast path, without a task. Return True if it was accepted."""
         if self.replays.answer(scope):
             return True
         if not self.apps.are_known:
             return False
         if self.apps:
             if (route := self.apps.route(self.site.root_of(scope), scope.path)) is not None:
-                # What is private, or may be, and paths that are not in order are looked at more closely.
+                # Paths that may be private or are not normalized need the full checks.
                 if self.site.is_open and is_in_order(scope.path):
                     self.apps.serve(scope, proto, route)
                     return True
@@ -212,7 +213,7 @@ class Application:
             proto.response_str(405, [*TEXT_HEADERS, ALLOW], f"{method[:20]} is not known here\n")
 
     async def _to_app(self, path: str, scope: Any, proto: Any) -> bool:
-        """Whether it lies below an app's prefix, which then answers."""
+        """Forward the request if `path` is below an app's prefix. Return True if it was forwarded."""
         site = self.site.root_of(scope)
         route = self.apps.route(site, path)
         if route is not None:
@@ -222,7 +223,7 @@ class Application:
         return route is not None
 
     async def _by_app(self, scope: Any, proto: Any, path: str) -> bool:
-        """Whether there is an app at the root of the site, which answers what no page does."""
+        """Forward a request that matches no page to the site's root app. Return False if there is none."""
         site = self.site.root_of(scope)
         route = self.apps.rest(site, path)
         if route is not None:
@@ -231,12 +232,15 @@ class Application:
         return route is not None
 
     def _admit_websocket(self, scope: Any, name: str) -> None:
-        """Browsers let any site's page read from one, with the password they remember. Raises HttpError."""
+        """Raise HttpError for a cross-site WebSocket to a private path.
+
+        Browsers let any site open a WebSocket and read from it, and they send the cached password.
+        """
         if asks_for_websocket(scope) and self.site.is_private(name):
             self.permission.check_origin(scope)
 
     async def _admit(self, path: str, method: str, scope: Any) -> None:
-        """Before every route below /_dws/, so that none can forget it. Raises HttpError."""
+        """Raise HttpError unless the request is allowed. Runs before every route below /_dws/."""
         if path not in HEALTH_PATHS:
             await self.site.check_read(scope, *read_by(path))
         if method not in ("GET", "HEAD"):
@@ -249,7 +253,7 @@ class Application:
             allow = ("allow", "GET, HEAD, OPTIONS")
             proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} can be read only\n")
         elif path.startswith(VERSIONS) and self.apps.route("", read_by(path)[-1]) is None:
-            # Below an app's prefix it alone shows pages: it may keep its data there.
+            # Pages below an app's prefix are never served directly, because the app may store data there.
             await self.site.version(scope, proto, path)
         elif path == HEALTH and (why := await self.trouble()):
             told = {"status": "unhealthy", "server": self.name, "reason": why}

@@ -1,14 +1,12 @@
-"""Requests to apps: each goes to the least loaded process of its app, over ZeroMQ.
+"""A reverse proxy that sends each request to the least loaded process of its app, over ZeroMQ.
 
-What lives here: which apps there are, as the balancer tells, a pool of processes for each
-(patterns/pool.py), and a request's way there and back. What must not: header fields (app_requests.py), pages
-(site.py), and how an app is called (dws/apps).
+The balancer reports which apps exist, and each app has a pool of processes (patterns/pool.py).
 
-Guarantees
-  - A request that may be repeated and has no answer yet goes to another process where one is lost. Any other
-    is held there until its AppGo: it is sent elsewhere before that, and never after.
-  - Bodies and answers pass part by part, as fast as the slower side takes them.
-  - An open WebSocket (app_tunnel.py) takes no room from requests, and ends when its process is gone.
+Guarantees:
+  - A retryable request without a response goes to another process if its process is lost. Any other request
+    is held by its process until AppGo: it may be moved before that message, but never after.
+  - Request and response bodies are streamed at the speed of the slower side.
+  - An open WebSocket does not use a request slot, and is closed when its process is gone.
 """
 
 import asyncio
@@ -52,34 +50,34 @@ from patterns.pool import FULL, LOST, Effect, Pool, Probe, Send
 
 _log = logging.getLogger("dws.http.apps")
 
-#: Of a body, in one message; a smaller one comes with the request.
+#: The part size of request bodies. A smaller body is sent together with its request.
 _PART_BYTES: Final = 256 * KIB
-#: How long a request waits for a process that takes it: while an app is started again, say.
+#: How long a request waits for a free app process, for example during a restart, before it gets 503.
 _WAIT_S: Final = 10.0
-#: A process that has requests says something several times a second. One that is silent is asked, and left if
-#: it says nothing: within a second in all.
+#: A busy process replies several times a second. A silent one is probed, and treated as lost if it stays
+#: silent. Together this takes less than a second.
 _PROBE_AFTER_S: Final = 0.3
 _LOST_AFTER_S: Final = 0.5
 _LOOK_EVERY_S: Final = 0.05
-#: A process that has come is given its turn within this time, whatever else there is to wait for.
+#: The longest interval between pool checks, so that a new process gets requests within this time.
 _LOOK_MOST_S: Final = 0.5
-#: How long an app without processes still gets its requests, as 503. A reserved prefix has no such limit.
+#: How long requests for an app without processes still get 503. A reserved prefix has no such limit.
 _REMEMBERED_S: Final = 600.0
-#: After so long it is watched whether a visitor still waits.
+#: Requests older than this are monitored for a client disconnect.
 _WATCHED_AFTER_S: Final = 1.0
-#: Answers that stream at once: each holds a few parts in memory while the visitor is slower than the app.
+#: Concurrent streamed responses; more get 503. Each buffers a few parts if the client is slower than the app.
 _STREAMS_MAX: Final = 512
-#: WebSockets at once. Most are idle, and hold no bytes.
+#: Concurrent WebSockets; more get 503. Most are idle and buffer nothing.
 _TUNNELS_MAX: Final = 4096
 _ROUTES_MAX: Final = 8192
-#: What answers get to end once this process is told to.
+#: The grace period for responses in progress at shutdown.
 _LAST_S: Final = 5.0
-#: A body that stops is the visitor's fault; how long it may be in all, the app says.
+#: Only a stalled request body times out here. The app decides how large a body may be.
 _BOUNDS: Final = BodyBounds(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page_max_bytes=1 << 62)
 
 
 class _App:
-    """prefix: such as `/shop/`. processes: by endpoint."""
+    """An app's prefix, such as `/shop/`, and its processes by endpoint."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -88,17 +86,23 @@ class _App:
         )
         self.processes: dict[str, AppTalker] = {}
         self.gone_at = -inf
-        """When its last process went."""
+        """The time at which a process of this app was last removed."""
 
     def is_expected(self, now: float) -> bool:
-        """Return True if it runs, or has stopped so recently that it may be restarting."""
+        """Return True if the app is running, or stopped so recently that it may be restarting."""
         return bool(self.processes) or now - self.gone_at < _REMEMBERED_S
 
 
 class _Visit:
-    """One request on its way. answered: done once it is answered. process: that has it now. waiting: for the
-    next part of the answer. untaken: bytes of each part of the body for which there was no room yet; room is
-    set when one is taken."""
+    """The state of one request to an app.
+
+    Attributes:
+        answered: Completed when the response is finished.
+        process: The app process that currently has the request.
+        waiting: Completed with the next part of the response.
+        unacked: The sizes of the body parts that the app has not consumed yet.
+        window_open: Set when the app consumes a body part.
+    """
 
     __slots__ = (
         "answered", "app", "began", "body", "is_answered", "process", "proto", "request", "room", "untaken",
@@ -129,7 +133,7 @@ class _Visit:
             self.answered.set_result(None)
 
     def give_up(self, why: Exception) -> None:
-        """No more of its answer comes."""
+        """Wake the tasks that wait for this request, because no more of its response will arrive."""
         if self.waiting is not None and not self.waiting.done():
             self.waiting.set_exception(why)
         if self.room is not None:
@@ -137,9 +141,15 @@ class _Visit:
 
 
 class AppFront:
-    """balancer: its clients' endpoint. own_origins: by which browsers reach this process. added: called
-    when an app takes over a prefix. reserve: called with the prefixes of running apps that are not reserved
-    yet (app_reservations.py). proxies: those that may say who the visitor is."""
+    """A router that forwards HTTP requests to app processes.
+
+    Args:
+        balancer: The balancer's client endpoint.
+        own_origins: The origins under which browsers reach this process.
+        added: Called when an app takes over a prefix.
+        reserve: Called with the prefixes of running apps that are not reserved yet.
+        proxies: The reverse proxies that are trusted to report the client's address.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, calls: LeaderCalls, balancer: str, own_origins: frozenset[str],
@@ -147,7 +157,7 @@ class AppFront:
         proxies: TrustedProxies | None = None,
     ) -> None:  # fmt: skip
         self.are_known = False
-        """Whether the balancer has said which apps there are. Until then any page may be an app's data."""
+        """True once the balancer has listed the apps. Until then, any page may be an app's data."""
         self._added = added
         self._reserve = reserve
         self._reserved: frozenset[str] = frozenset()
@@ -162,7 +172,7 @@ class AppFront:
         self._is_asking = False
         self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
         self._visits: dict[int, _Visit] = {}
-        """Those that a process has, by the number that they have there."""
+        """The requests that have been sent to a process, by call number."""
         self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._number = 0
         self._streams = 0
@@ -176,13 +186,13 @@ class AppFront:
             AppPart: self._hand_on,
         }
 
-    # -- which apps there are ------------------------------------------------------------------------
+    # -- app discovery -------------------------------------------------------------------------------
 
     def __bool__(self) -> bool:
         return bool(self._apps)
 
     async def learn(self) -> None:
-        """Ask the balancer now which apps there are. Raises DwsError if they remain unknown."""
+        """Fetch the list of apps from the balancer now. Raises DwsError if the list remains unknown."""
         try:
             self._update(await self._calls.ask(self._balancer, Apps(), self._calls.patience_s))
         except DwsError as error:
@@ -191,7 +201,7 @@ class AppFront:
                 raise
 
     def tick(self, now: float) -> None:
-        """Once a second."""
+        """Refresh the app list, expire stopped apps and watch slow requests. Called once a second."""
         for visit in list(self._visits.values()):
             if visit.watch is None and now - visit.began >= _WATCHED_AFTER_S:
                 visit.watch = self._begin_task(self._watch(visit))
@@ -199,7 +209,7 @@ class AppFront:
             if not app.is_expected(now) and app.prefix not in self._reserved:
                 del self._apps[app.prefix]
                 self._routes.clear()
-                # Requests that wait for it would never be answered.
+                # Fail the requests that wait for this app. They would otherwise never get a response.
                 self._do(app, app.pool.tick(now + _WAIT_S))
         if not self._is_asking:
             self._is_asking = True
@@ -213,20 +223,20 @@ class AppFront:
         self._update(answer)
 
     def _update(self, answer: object) -> None:
-        # BadRequest comes from a balancer of a release without apps. Other errors change nothing.
+        # BadRequest comes from an older balancer without app support. Other errors change nothing.
         self.are_known |= isinstance(answer, AppsAre | BadRequest)
         if not isinstance(answer, AppsAre):
             return
         if answer.apps is not None:
             self._learn(answer.apps, answer.settled)
-            # Until the balancer has heard of all it is asked anew.
+            # Keep requesting the full list until the balancer has heard from all app processes.
             self._table = answer.table if answer.settled else 0
         if answer.reserved is not None:
             self._learn_reserved(frozenset(answer.reserved))
 
     def _learn_reserved(self, reserved: frozenset[str]) -> None:
         for prefix in self._reserved - reserved:
-            # The operator has released it, so its app is not about to return.
+            # The operator released the prefix, so its app is not expected to return.
             self._apps[prefix].gone_at = -inf
         self._reserved = reserved
         for prefix in reserved:
@@ -269,10 +279,10 @@ class AppFront:
         return process
 
     def route(self, site: str, path: str) -> tuple[_App, str, str] | None:
-        """(app, its prefix as visitors see it, what follows) for a path below one; None: it is the site's.
-        site: the prefix of the site that it is for. path: without dot segments.
+        """Return (app, its prefix in the URL, rest of the path), or None if `path` is below no app's prefix.
 
-        An app at the root of a site gets what no page answers: see `rest`.
+        `site` is the prefix of the requested site, and `path` must have no dot segments. An app at the site's
+        root is not matched here, because pages take precedence over it: see `root_route`.
         """
         if (key := (site, path)) in self._routes:
             return self._routes[key]
@@ -289,14 +299,14 @@ class AppFront:
         return found
 
     def rest(self, site: str, path: str) -> tuple[_App, str, str] | None:
-        """The app at the root of the site."""
+        """Return the route to the app at the site's root, or None if there is no such app."""
         app = self._apps.get(f"{site}/")
         return (app, "", path) if app is not None and app.is_expected(monotonic()) else None
 
-    # -- a request's way -----------------------------------------------------------------------------
+    # -- request forwarding --------------------------------------------------------------------------
 
     async def answer(self, scope: Any, proto: Any, route: tuple[_App, str, str]) -> None:
-        """Until it is answered: the server answers 500 to what a task has left open."""
+        """Forward a request and wait for its response. Returning earlier would make the server send 500."""
         answered = self._loop.create_future()
         self.serve(scope, proto, route, answered)
         await answered
@@ -308,7 +318,7 @@ class AppFront:
         route: tuple[_App, str, str],
         answered: "asyncio.Future[None] | None" = None,
     ) -> None:
-        """Answer it, later. answered: is done then."""
+        """Start to forward a request. The future `answered` is completed when the response is finished."""
         app, root, path = route
         visit = _Visit(app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered)
         if is_simple(visit.request):
@@ -330,7 +340,7 @@ class AppFront:
         self._submit(visit)
 
     async def _first_of(self, body: BodyReader) -> bytes:
-        """All of a small one: an app's thread is not to wait for a slow visitor. Else what there is."""
+        """Read all of a small body, so that no app thread waits for a slow client, or else its first part."""
         if body.is_complete:
             return b""
         if 0 < body.length <= _PART_BYTES:
@@ -350,7 +360,7 @@ class AppFront:
         for app in apps:
             self._do(app, app.pool.tick(now))
         wake_at = min((at for app in apps if (at := app.pool.wake_at()) is not None), default=None)
-        # One that was submitted meanwhile has set it.
+        # A request that was submitted in the meantime may have set the timer.
         if wake_at is not None and not self._timer:
             wait_s = min(max(_LOOK_EVERY_S, wake_at - now), _LOOK_MOST_S)
             self._timer = self._loop.call_later(wait_s, self._look)
@@ -367,7 +377,7 @@ class AppFront:
 
     def _send(self, visit: _Visit, process: AppTalker) -> None:
         self._let_go(visit)
-        # A new number each time: what another process says of an old one is of no interest.
+        # Each attempt gets a new call number, so that late replies from a previous process are ignored.
         self._number += 1
         visit.request.call = self._number
         visit.process = process
@@ -379,7 +389,7 @@ class AppFront:
             process.say(visit.request)
 
     def _let_go(self, visit: _Visit) -> None:
-        """No process has it any more."""
+        """Detach the request from its current process."""
         if visit.room is not None:
             visit.room.set()
         if visit.process is not None:
@@ -394,7 +404,7 @@ class AppFront:
         visits, on_item = self._visits, self._on_item
         for item in told.items:
             visit = visits.get(item.call)
-            # One that was given up may wake: what it had waits for another one.
+            # A process that was considered lost may resume after its requests were taken from it.
             if visit is not None and app.pool.worker_of(visit) is process:
                 on_item[type(item)](visit, item)
             elif item.call in self._tunnels:
@@ -404,7 +414,7 @@ class AppFront:
                 process.say(AppLeave(item.call))
 
     def _silent(self, app: _App, endpoint: str, why: str) -> None:
-        """What was said to a process, or what it said, may be lost: it starts anew here."""
+        """Drop a process after a failed exchange, because messages in either direction may have been lost."""
         process = app.processes.get(endpoint)
         if process is None:
             return
@@ -414,7 +424,7 @@ class AppFront:
         _log.warning("%s: %s", endpoint, why)
         now = monotonic()
         self._do(app, app.pool.remove(process, now))
-        # The balancer's next answer has it back.
+        # The balancer's next app list adds the process again.
         del app.processes[endpoint]
         app.gone_at = now
         process.close()
@@ -434,7 +444,7 @@ class AppFront:
             headers = answer_headers(head.headers, keeps_length=False)
             visit.proto.response_bytes(head.status, headers, head.data)
         else:
-            # Of an answer to HEAD the length is not that of what comes.
+            # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
             keeps_length = visit.request.method == "HEAD" or head.status == 304
             visit.proto.response_empty(head.status, answer_headers(head.headers, keeps_length=keeps_length))
         visit.settle()
@@ -465,12 +475,12 @@ class AppFront:
         self._do(visit.app, visit.app.pool.ended(visit, monotonic()))
 
     def _failed(self, visit: _Visit, reason: str) -> None:
-        """No process answers it."""
+        """Fail a request that no process will handle, with 502 or 503."""
         visit.give_up(Unreachable(f"a process of the app at {visit.app.prefix} was lost"))
         if visit.watch is not None:
             visit.watch.cancel()
         if visit.is_answered:
-            # Its answer was on the way: `_stream` breaks it off.
+            # The response has already started, so `_stream` aborts it.
             return
         visit.is_answered = True
         if reason == LOST:
@@ -484,10 +494,10 @@ class AppFront:
             visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], pages.not_now(f"The app {why}."))
         visit.settle()
 
-    # -- what is long --------------------------------------------------------------------------------
+    # -- streaming -----------------------------------------------------------------------------------
 
     async def _upload(self, visit: _Visit) -> None:
-        """The rest of the body."""
+        """Stream the rest of the request body to the app, with flow control."""
         body, visit.room = visit.body, asyncio.Event()
         assert body is not None
         try:
@@ -510,7 +520,7 @@ class AppFront:
                     visit.settle()
 
     def _ask_on(self, visit: _Visit) -> None:
-        """For the next part of the answer."""
+        """Request the next part of the response from the app process."""
         visit.waiting = self._loop.create_future()
         if visit.process is None:
             visit.give_up(Unreachable(f"nobody has the rest of an answer of {visit.app.prefix}"))
@@ -530,7 +540,7 @@ class AppFront:
                     raise Unreachable(f"the app at {visit.app.prefix} broke its answer off")
                 more = part.more
                 if more:
-                    # It comes while this one goes out.
+                    # Request the next part while this one is being sent.
                     self._ask_on(visit)
                 if part.data:
                     return part.data
@@ -570,7 +580,7 @@ class AppFront:
         tunnel.process.awaited += 1
         task = self._begin_task(tunnel.run())
         self._tunnels[head.call] = tunnel, task
-        # Not in the task, which may be cancelled before it begins.
+        # Clean up in a callback, because the task may be cancelled before it starts.
         task.add_done_callback(lambda _: self._close_tunnel(visit))
 
     def _close_tunnel(self, visit: _Visit) -> None:
@@ -585,7 +595,7 @@ class AppFront:
                 task.cancel()
 
     async def _watch(self, visit: _Visit) -> None:
-        """Let the app hear that its visitor is gone."""
+        """Wait for the client to disconnect, then notify the app."""
         await visit.proto.client_disconnect()
         visit.watch = None
         if visit.process is not None:
@@ -612,7 +622,7 @@ class AppFront:
             _log.error("a request to an app failed here", exc_info=error)
 
     def ending(self) -> None:
-        """The server waits for every answer to end; some never do."""
+        """Cancel responses after the shutdown grace period, because some never end on their own."""
         self._loop.call_later(_LAST_S, self._cancel)
 
     def _cancel(self) -> None:
@@ -622,7 +632,7 @@ class AppFront:
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        # What is cancelled ends later, when the sockets are closed: it must say nothing then.
+        # Cancelled tasks finish later, after the sockets are closed, and must not send anything then.
         for process in {tunnel.process for tunnel, _ in self._tunnels.values()}:
             process.close()
         self._cancel()

@@ -1,9 +1,7 @@
-"""Request bodies, within bounds.
+"""Reading request bodies within time and size limits.
 
-What lives here: a body's bounds in time and bytes, and its end told apart from its
-breaking off. What must not: what a body is for (uploads.py, apps.py).
-
-A body is read as it is asked for: what nobody asks for stays with the client.
+A truncated body is never mistaken for a complete one. A body is read only on demand, so a slow consumer
+applies backpressure to the client.
 """
 
 import asyncio
@@ -20,23 +18,23 @@ _DRAIN_BYTES: Final = 16 * MIB
 
 class BodyBounds(Struct, frozen=True, kw_only=True):
     idle_s: float = 20.0
-    """The longest wait for the next bytes."""
+    """The longest wait for the next bytes of a body."""
 
     small_s: float = 60.0
-    """How long a small body, or the first MiB of a larger one, may take."""
+    """The time limit for a small body, or for the first MiB of a larger one."""
 
     mib_s: float = 25.0
-    """How long each further MiB may take. Less than stage_idle_s: a web server drops what it was sent of
-    an upload when nothing follows for that long, and a stream cannot be sent again."""
+    """The time limit for each further MiB. It must be below `stage_idle_s`, after which a web server discards
+    an idle upload, because a stream cannot be sent again."""
 
     drain_s: float = 2.0
-    """How long the rest of a body that was refused is taken for, before its answer."""
+    """How long the rest of a refused body is read and discarded before the response is sent."""
 
     page_max_bytes: int = PAGE_MAX_BYTES
 
 
 class BodyFailed(Exception):
-    """The body cannot be had, or not all of it: the status and text to answer."""
+    """A request body could not be read completely. Carries the HTTP status and error message to send."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -49,7 +47,7 @@ def too_large(bound: int) -> BodyFailed:
 
 
 class BodyReader:
-    """One request's body. length: its Content-Length, -1 if it comes in chunks of its own."""
+    """A reader for one request body. `length` is its Content-Length, or -1 if the body is chunked."""
 
     def __init__(self, proto: Any, length: int, bounds: BodyBounds) -> None:
         self.length = length
@@ -58,9 +56,9 @@ class BodyReader:
         self._proto = proto
         self._chunks: AsyncIterator[bytes] | None = None
         self._bounds = bounds
-        self._waited_s = 0.0  # for the MiB that is coming in
+        self._waited_s = 0.0  # time spent waiting for the current MiB
         self._mib = 0
-        self._limit: asyncio.Timeout | None = None  # of the wait for the client, while there is one
+        self._limit: asyncio.Timeout | None = None  # set while waiting for the client
         self._interrupted: BodyFailed | None = None
 
     @property
@@ -69,23 +67,23 @@ class BodyReader:
 
     @property
     def is_complete(self) -> bool:
-        """Whether nothing of it is left to come."""
+        """True if the whole body has been received."""
         return self.ended or self.received == self.length
 
     def interrupt(self, error: BodyFailed) -> None:
-        """No more of it is waited for."""
+        """Stop waiting for the client: the current wait and all later ones raise `error`."""
         self._interrupted = error
         if self._limit is not None:
             self._limit.reschedule(0.0)
 
     async def next(self) -> bytes:
-        """The next bytes; empty at the end. Raises BodyFailed if the body breaks off or is too slow."""
+        """Return the next bytes, or b"" at the end. Raises BodyFailed if the body is cut off or too slow."""
         if self.ended:
             return b""
         if self._chunks is None:
-            # Only now is a client told to go on that waits for 100 Continue.
+            # This sends 100 Continue to a client that waits for it.
             self._chunks = aiter(self._proto)
-        # Most small bodies come with their heads, and need no timer.
+        # Most small bodies arrive together with their headers and need no timer.
         chunk = await (anext(self._chunks, b"") if self._proto.is_received else self._timed(self._chunks))
         if not chunk:
             self.ended = True
@@ -96,7 +94,7 @@ class BodyReader:
         return chunk
 
     async def _timed(self, chunks: AsyncIterator[bytes]) -> bytes:
-        """Only waiting for the client counts, not the time that its bytes wait for the cluster."""
+        """Read the next chunk with a timeout. Only time spent waiting for the client counts."""
         if self.received // MIB != self._mib:
             self._mib = self.received // MIB
             self._waited_s = 0.0
@@ -122,8 +120,10 @@ class BodyReader:
         return chunk
 
     async def drain(self) -> None:
-        """Take what the client is still sending, within reason: to one that is cut off while it sends, its
-        own error hides the answer."""
+        """Read and discard a limited amount of the remaining body.
+
+        A client that is disconnected while it is sending reports a write error instead of the response.
+        """
         if self.ended or self._interrupted is not None:
             return
         if self._chunks is None:
@@ -138,7 +138,7 @@ class BodyReader:
         self.ended = True
 
     async def up_to(self, size_bytes: int, keep: Callable[[int], None]) -> list[bytes]:
-        """Chunks of more than so many bytes, or all there are. keep: told of each one's bytes."""
+        """Read until the body ends or exceeds `size_bytes`, calling `keep` with the size of each chunk."""
         parts = []
         while self.received <= size_bytes and not self.is_complete:
             chunk = await self.next()

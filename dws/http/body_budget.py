@@ -15,7 +15,7 @@ _UNCOUNTED_BYTES: Final = 256 * KIB
 
 
 class BodyBudget:
-    """The bytes of all large bodies that exist in this process."""
+    """A counter of the bytes in all large response bodies that exist in this process."""
 
     def __init__(self, limit_bytes: int = BODIES_MAX_BYTES) -> None:
         self.used_bytes = 0
@@ -26,7 +26,7 @@ class BodyBudget:
 
 
 class Allocation:
-    """A part of the budget, which is returned when this object is freed."""
+    """A share of the body budget, which is returned when this object is garbage collected."""
 
     def __init__(self, budget: BodyBudget, size_bytes: int) -> None:
         self._budget = budget
@@ -46,6 +46,6 @@ class Allocation:
 
 
 class _CountedBody(bytes):
-    """A subclass is needed because `bytes` supports neither attributes nor weak references."""
+    """A body that holds its allocation. Plain `bytes` supports neither attributes nor weak references."""
 
     allocation: Allocation

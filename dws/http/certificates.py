@@ -1,8 +1,4 @@
-"""The certificate that a process shows by HTTPS: whether browsers can take it, and when there is a new one.
-
-What lives here: reading and trying the two files, and when to speak of their end. What must not:
-serving with them (server.py).
-"""
+"""Loading and validating HTTPS certificates, detecting their renewal and warning before they expire."""
 
 import binascii
 import logging
@@ -17,27 +13,27 @@ from dws.errors import ConfigError
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
-#: What OpenSSL calls a key of the same kind, and one of another.
+#: OpenSSL's error reasons for a private key that does not match the certificate.
 _OTHER_KEY: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
-#: Kinds of key that OpenSSL knows and Chromium does not, by their identifiers in DER.
+#: Key types that OpenSSL supports but Chromium does not, by their DER object identifiers.
 _TOO_RARE: Final = {bytes.fromhex("06052b81040023"): "P-521", bytes.fromhex("06032b6571"): "Ed448"}
 
-#: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name.
+#: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python does not expose.
 _NO_CHECK_TIME: Final = 0x200000
-#: certbot renews 30 days before the end: by now it has failed for over a week.
+#: certbot renews 30 days before expiry, so by this time renewal has been failing for over a week.
 _WARN_BEFORE: Final = timedelta(days=21)
 
 
 class Certificate(Struct, frozen=True):
-    """cert: with the chain, as certbot's fullchain.pem. key: without a passphrase. Both in PEM."""
+    """The paths of a PEM certificate chain (such as certbot's fullchain.pem) and its unencrypted key."""
 
     cert: Path
     key: Path
 
     def stamp(self) -> _Stamp:
-        """Another one once a file was replaced; empty while one is away."""
+        """Return a value that changes when either file is replaced. It is empty while a file is missing."""
         try:
             stats = [path.stat() for path in (self.cert, self.key)]
         except OSError:
@@ -45,12 +41,15 @@ class Certificate(Struct, frozen=True):
         return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in stats)
 
     def check(self) -> datetime:
-        """When it ends. Raises ConfigError if it cannot be used. One that has expired can: a web server
-        that did not start for it would take its copies of pages from the whole cluster."""
+        """Return the certificate's expiry time. Raises ConfigError if the certificate is unusable.
+
+        An expired certificate is accepted: if a web server refused to start, the whole cluster would lose
+        that server's replicas.
+        """
         return self.load()[1]
 
     def load(self) -> tuple[ssl.SSLContext, datetime]:
-        """What serves with it, whatever becomes of its files, and when it ends. Raises as `check`."""
+        """Return an SSL context that no longer needs the files, and the expiry time. Raises like `check`."""
         chain, key = _read(self.cert), _read(self.key)
         for path, text, wanted in (
             (self.cert, chain, "CERTIFICATE-----"),
@@ -71,7 +70,7 @@ class Certificate(Struct, frozen=True):
         server.set_alpn_protocols(["http/1.1"])
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
-        # Whom it is signed by is for browsers to judge.
+        # Do not verify the issuer. Browsers decide whether they trust it.
         client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
         try:
             server.load_cert_chain(self.cert, self.key, password="")
@@ -89,13 +88,13 @@ class Certificate(Struct, frozen=True):
 
 
 class Reminder:
-    """What the log says of a certificate's end: once while that is far, and daily from weeks before."""
+    """A schedule for logging a certificate's expiry: once at first, then daily in the last three weeks."""
 
     def __init__(self) -> None:
         self._told: tuple[datetime, int] | None = None
 
     def due(self, ends: datetime, now: datetime) -> tuple[int, str] | None:
-        """A level of logging and the words; None if there is nothing new."""
+        """Return the log level and message that are due now, or None if there is nothing new to log."""
         left = min(ends - now, _WARN_BEFORE)
         if self._told == (ends, left.days):
             return None
@@ -109,7 +108,7 @@ class Reminder:
 
 
 def _rare_kind(key: str) -> str:
-    """Of a key in PEM, if it is too rare; damage is for OpenSSL to find."""
+    """Return the type of a PEM key if browsers do not support it, else "". OpenSSL reports corrupt keys."""
     try:
         der = binascii.a2b_base64(key.partition("PRIVATE KEY-----")[2].partition("-----END")[0])
     except binascii.Error:
@@ -118,7 +117,7 @@ def _rare_kind(key: str) -> str:
 
 
 def certificate_of(cert: Path | None, key: Path | None) -> Certificate | None:
-    """None: there is to be no HTTPS."""
+    """Return the certificate for the TLS options, or None if HTTPS is not configured."""
     if cert is None and key is None:
         return None
     if cert is None or key is None:
@@ -140,7 +139,7 @@ def _read(path: Path) -> str:
 
 
 def _validity(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[datetime, datetime]:
-    """By a handshake with oneself: Python has no other way to learn what OpenSSL thinks of a certificate."""
+    """Return the certificate's validity period. Python only exposes it after a handshake, here in memory."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
         client.wrap_bio(to_client, to_server),

@@ -1,8 +1,7 @@
-"""One client's connection: its requests are answered one after another, in bounded memory and time.
+"""One HTTP connection. Its requests are handled in order, within memory and time limits.
 
-Nothing more is read while a body waits for its reader or answers wait for the client. What lives here: whose
-turn it is, time limits, and closing. What must not: syntax (parsing.py, exchange.py), and the time that a
-body may take (bodies.py).
+Reading pauses while a request body has not been consumed or the client has not accepted earlier responses.
+Time limits for request bodies are enforced in bodies.py.
 """
 
 import asyncio
@@ -25,16 +24,17 @@ from dws.limits import KIB
 
 _log = logging.getLogger(__name__)
 
-#: For a handshake and a head, for the next head, and for an answer to a client that has closed its side.
+#: The timeout for a TLS handshake plus request head, for the next head on a keep-alive connection, and for a
+#: response to a client that has closed its side.
 IDLE_S: Final = 10.0
-#: How long bytes are read and dropped after the last answer: a reset could destroy it (RFC 9112, 9.6).
+#: How long input is discarded after the last response, which a TCP reset could destroy (RFC 9112, 9.6).
 LINGER_S: Final = 5.0
 _LINGER_AT_END_S: Final = 0.5
-#: Parsed at once, which bounds the requests that wait for their turn.
+#: Input is parsed in slices of this size, which limits the number of queued pipelined requests.
 _SLICE_BYTES: Final = 16 * KIB
-#: Of a body, until its reader takes them.
+#: Parsing pauses while this much of a request body is buffered.
 _UNREAD_BYTES: Final = 256 * KIB
-#: Slices and requests of one connection before the others have their turn.
+#: The slices and requests that one connection may process before it yields to the others.
 _TURN_STEPS: Final = range(64)
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "this port speaks HTTPS, and the request was plain HTTP: begin the URL with https://"
@@ -46,7 +46,7 @@ class ResponseCache(Protocol):
 
 
 class Rounds(Shared, Protocol):
-    """What a connection needs of the service that gives it its turns (service.py)."""
+    """The interface that a connection needs from the service that schedules it."""
 
     now: float
     tls: ssl.SSLContext | None
@@ -58,8 +58,11 @@ class Rounds(Shared, Protocol):
 
 
 class Connection(asyncio.Protocol):
-    """socket: its descriptor. host, port: the client's. But for replays, the transport's calls only take
-    note; the service then calls `advance` and `flush`."""
+    """The asyncio protocol for one client, given its socket descriptor and the client's host and port.
+
+    Transport callbacks only buffer input, except that they send cached responses immediately. The service
+    calls `advance` and `flush` to do the remaining work.
+    """
 
     outlet: Outlet
 
@@ -73,10 +76,10 @@ class Connection(asyncio.Protocol):
         self._parser = RequestParser(partial(Exchange, self))
         self._unparsed: deque[bytes] = deque()
         self._current: Exchange | None = None
-        #: When it last had something to send. Bytes that come do not count: a head may trickle for ever.
+        #: The time of the last output. Input does not count, because a client could send a head very slowly.
         self._active_at = service.now
         self._is_idle = True
-        """Whether all that has come is answered, and the answers are with the kernel."""
+        """True if every request has been handled and all response bytes have been passed to the kernel."""
         self._is_due = False
         self._has_more = False
         self._is_paused = False
@@ -99,7 +102,7 @@ class Connection(asyncio.Protocol):
         self.left.set()
 
     def data_received(self, data: bytes) -> None:
-        # A TLS client can send on after its close_notify. OpenSSL would buffer those bytes for ever.
+        # A TLS client can keep sending after its close_notify. OpenSSL would buffer those bytes forever.
         if self._is_closing or self._is_at_eof:
             return
         if self.tls is not None:
@@ -114,7 +117,7 @@ class Connection(asyncio.Protocol):
         self.wake()
 
     def eof_received(self) -> bool:
-        """The client may still want its answers."""
+        """Handle a half-close. The connection stays open, because the client may still read responses."""
         self._is_at_eof = True
         self._active_at = self.service.now
         self.wake()
@@ -182,7 +185,7 @@ class Connection(asyncio.Protocol):
         return self._parser.switch(exchange)
 
     def wake(self) -> None:
-        """Have a turn in the service's next round."""
+        """Schedule this connection for the service's next round."""
         if not self._is_due:
             self._is_due, self._is_idle = True, False
             self.service.schedule(self)
@@ -190,7 +193,7 @@ class Connection(asyncio.Protocol):
     # -- called by the service -----------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Parse what has come, and begin the requests whose turn it is."""
+        """Parse buffered input and start each request once the previous one has its response."""
         requests = self._parser.requests
         self._has_more = False
         for _ in _TURN_STEPS:
@@ -222,7 +225,7 @@ class Connection(asyncio.Protocol):
         self._has_more = True
 
     def flush(self) -> None:
-        """Send what there is; then read on, wait, or close."""
+        """Send buffered output, then resume reading, wait or close the connection."""
         self._is_due = False
         outlet = self.outlet
         if outlet.waiting_bytes:
@@ -241,7 +244,7 @@ class Connection(asyncio.Protocol):
             self._is_idle = current is None and self._parser.is_between and not self._unparsed
 
     def tick(self, now: float) -> None:
-        """Close it if the client has taken too long."""
+        """Close the connection if the client has exceeded a timeout."""
         if self._transport.is_closing():
             return
         idle_s = now - self._active_at
@@ -256,10 +259,10 @@ class Connection(asyncio.Protocol):
             self.wake()
 
     def end(self) -> None:
-        """Close it after the answer that is under way."""
+        """Close the connection after the response in progress."""
         self._is_ending = True
         if self._parser.is_switched:
-            # Such an answer goes on for as long as bytes may come.
+            # After a protocol switch, the response lasts until the input ends.
             self._parser.end()
         if self._current is not None:
             self._current.is_kept = False

@@ -1,8 +1,7 @@
-"""A page's answer: its bytes from wherever they are nearest, its head by RFC 9110.
+"""Sending a page, with content encoding, conditional requests and ranges (RFC 9110).
 
-What lives here: where bytes come from (memory, the store beside this process, the best holder, and the
-next one where that fails), encodings, conditions and ranges. What must not: which page a path
-leads to (site.py), and how a head is made (serving.py).
+The bytes come from the nearest source: the page cache, the local store, or the best remote replica, with
+failover to the next one.
 """
 
 import asyncio
@@ -54,7 +53,7 @@ from dws.nodes.loop_runner import LoopRunner
 
 _log = logging.getLogger(__name__)
 
-#: Large pages that come from other servers at once: each has a few MiB on the way.
+#: Concurrent streams of large pages from other servers; more get 503. Each buffers a few MiB.
 _STREAMS_MAX: Final = 512
 #: Up to here an answer is fetched whole before its head is sent, so that a failure can be told.
 _SHORT_BYTES: Final = MIB

@@ -1,8 +1,8 @@
-"""Deploys over HTTP: `POST /_dws/deploy/SITE/` takes a step, and `PUT` with `?DIGEST` a large file.
+"""Deploys over HTTP: `POST /_dws/deploy/SITE/` runs one step, and `PUT` with `?DIGEST` uploads a large file.
 
-Guarantees: a request changes the releases of the site in its path, and no other page. It has been admitted as
-a write of that path (application.py), which is all that a token of `dws token --deploy` allows. Nothing is
-remembered between requests, so any process can go on with a deploy.
+A request changes only the releases of the site in its path. It has already been authorized as a write to that
+path, which is all that a token from `dws token --deploy` allows. No state is kept between requests, so any
+process can continue a deploy.
 """
 
 import re
@@ -30,7 +30,7 @@ _decoder: Final = msgspec.msgpack.Decoder(Step)
 
 
 class Deploys:
-    """Belongs to the loop's thread."""
+    """The handler of deploy requests. Use it only on the event loop's thread."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -42,7 +42,7 @@ class Deploys:
         reader = BodyReader(proto, -1, BodyBounds())
         try:
             site = checked_site(path.removeprefix(DEPLOY))
-            # A step whose sender has left must not undo a release that was made since.
+            # A step whose client has disconnected must not undo a release that was made since.
             store = ReleaseStore(self._client, site, is_wanted=proto.is_awaited)
             with Claim(self._requests, 1):
                 answer = await self._answer(store, scope, reader)
@@ -63,7 +63,8 @@ class Deploys:
                 raise BadRequest("the query is to be the file's BLAKE3 digest")
             await store.store_large(bytes.fromhex(scope.query_string), SizedStream(_chunks(reader), -1))
             while await reader.next():
-                pass  # it was there already, and its sender reads no answer before it has sent all
+                # the file is already stored, but the client reads no response until it has sent the body
+                pass
             return StepResult()
         with Claim(self._collected_bytes) as collected:
             body = b"".join(await reader.up_to(_STEP_MAX_BYTES, collected.add))

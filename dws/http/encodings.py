@@ -1,7 +1,4 @@
-"""Compressed representations of pages: which a client takes, which pages gain by it, and how they are made.
-
-What lives here: pure functions. What must not: what is kept of the results, and for how long.
-"""
+"""Content encoding: Accept-Encoding negotiation, compressible types and compression, as pure functions."""
 
 import gzip
 from functools import lru_cache
@@ -14,21 +11,21 @@ from werkzeug.http import parse_accept_header
 
 from dws.nodes.content_types import bare_type, is_text
 
-#: By how small they make a page, the smallest first.
+#: Supported encodings, best compression first.
 ENCODINGS: Final = ("br", "zstd", "gzip")
 
-#: Browsers send some 30 characters. What is longer than this is not read.
+#: A longer Accept-Encoding header is ignored. Browsers send about 30 characters.
 _FIELD_MAX: Final = 1_000
-#: Below this, what is saved is less than the headers that tell of it, and fits into the same packet.
+#: Below this size, compression saves less than its headers cost, and the page fits in one packet anyway.
 _SIZE_MIN: Final = 256
 
-# A MiB takes 20 to 100 ms. The next levels take up to twice as long, and save a few percent. High levels of
-# zstd would also want a larger window than browsers have (RFC 9659).
+# Compressing 1 MiB takes 20 to 100 ms. The next levels take up to twice as long and save only a few percent.
+# High zstd levels also need a larger window than browsers support (RFC 9659).
 _BR_QUALITY: Final = 5
 _ZSTD_LEVEL: Final = 9
 _GZIP_LEVEL: Final = 5
 
-# Besides text. Not here: what is compressed as it is, such as most images, WOFF, PDF and office documents.
+# Compressible types besides text. Most images, WOFF, PDF and office documents are already compressed.
 _COMPRESSIBLE: Final = frozenset(
     {
         "application/postscript", "application/rtf", "application/sql", "application/toml",
@@ -40,10 +37,10 @@ _COMPRESSIBLE: Final = frozenset(
 
 
 def wanted(accept_encoding: str | None) -> tuple[str, ...]:
-    """The encodings that the client takes, the best first (RFC 9110, 12.5.3).
+    """Return the encodings that the client accepts, best first (RFC 9110, 12.5.3).
 
-    None if the field is absent: a client that does not speak of encodings may know none. Where none fits, a
-    page is sent as it is, even to a client that forbids that by `identity;q=0`.
+    The result is empty if the header is absent, because such a client may support none. If no encoding
+    matches, the page is sent uncompressed, even if the client forbids that with `identity;q=0`.
     """
     if accept_encoding is None or len(accept_encoding) > _FIELD_MAX:
         return ()
@@ -60,17 +57,17 @@ def _wanted(field: str) -> tuple[str, ...]:
         taken["gzip"] = qualities.get("x-gzip", others)
     least = qualities.get("identity", 0)
     acceptable = [each for each in ENCODINGS if taken[each] and taken[each] >= least]
-    # The sort is stable: what the client likes as much stays in our order.
+    # The sort is stable, so encodings of equal quality keep the server's order.
     return tuple(sorted(acceptable, key=taken.__getitem__, reverse=True))
 
 
 def is_compressible(content_type: str, size: int = _SIZE_MIN) -> bool:
-    """Whether a page of this type and size is worth compressing."""
+    """Return True if a page of this type and size is worth compressing."""
     return size >= _SIZE_MIN and (is_text(content_type) or bare_type(content_type) in _COMPRESSIBLE)
 
 
 def compress(body: bytes, encoding: str) -> bytes:
-    """For a thread: it takes a while, and not Python's lock. `encoding` is one of ENCODINGS."""
+    """Compress `body` with one of ENCODINGS. Run this in a thread: it is slow, and it releases the GIL."""
     if encoding == "br":
         encoded: bytes = brotli.compress(body, quality=_BR_QUALITY)
         return encoded

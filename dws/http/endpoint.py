@@ -1,9 +1,4 @@
-"""The HTTP process beside a web server: the site, served from the store that the server has open.
-
-What lives here: what such a process has that a gateway has not: the store, and reports to its
-server; and its main. What must not: how a page is found and sent (site.py), and what starts it
-(dws/nodes/endpoint_process.py).
-"""
+"""The HTTP process of a web server. It serves pages from that server's store and reports visits to it."""
 
 import asyncio
 import logging
@@ -37,15 +32,21 @@ from dws.stores.whole_files import write_atomic
 _log = logging.getLogger(__name__)
 
 ROLE: Final = "http"
-#: In its own directory, the port that was taken last.
+#: The file, in this process's directory, that records the last port used.
 _PORT_FILE: Final = "port"
-#: Without an answer from the web server for this long, a readiness probe fails.
+#: The readiness probe fails if the web server has not replied for this long.
 _READY_S: Final = 5.0
 
 
 class EndpointSettings(Struct, frozen=True):
-    """server: the ROUTER of the web server beside it. balancer: its clients' endpoint. host: the name or
-    address that it announces. listings: whether a folder without an index shows what is in it."""
+    """The settings of a web server's HTTP application.
+
+    Attributes:
+        server: The web server's ROUTER endpoint.
+        balancer: The balancer's client endpoint.
+        host: The host name or address to advertise.
+        listings: If true, a folder without an index page shows a directory listing.
+    """
 
     name: str
     server: str
@@ -91,7 +92,7 @@ class Endpoint(Application):
         is_ready = reporter.number >= 0 and time.monotonic() - reporter.answered_at < _READY_S
         return "" if is_ready else "not in touch with its cluster"
 
-    # -- books: see fast_path.py -----------------------------------------------------------------
+    # -- MetricsRecorder -------------------------------------------------------------------------
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
         tally = self._reporter.tally
@@ -99,17 +100,17 @@ class Endpoint(Application):
         tally.took(seconds)
 
     def fetched(self, seconds: float) -> None:
-        """The other server has counted it."""
+        """Do nothing: the server that supplied the page has counted the visit."""
 
     def led(self, seconds: float) -> None:
-        """Nobody is sent on from here."""
+        """Do nothing: a web server never redirects to another server."""
 
     def failed(self) -> None:
         self._reporter.tally.failed += 1
 
 
 def serve_endpoint(settings: EndpointProcessSettings) -> int:
-    """Run until SIGINT or SIGTERM. Raises DwsError if it cannot start."""
+    """Run a web server's HTTP process until SIGINT or SIGTERM. Raises DwsError if it cannot start."""
     host = advertised(settings.bind, settings.advertise)
     directory = settings.data / HTTP_DIRECTORY
     certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
@@ -142,7 +143,7 @@ def _run(
     on_listening: Callable[[int], None] = lambda port: None,
     is_first: bool = True,
 ) -> None:
-    """is_first: of several workers, that one alone tells of the certificate."""
+    """Serve HTTP on `listener`. Only the first worker (`is_first`) records the certificate's expiry."""
 
     def on_certificate(ends: datetime) -> None:
         if not is_first:
@@ -165,7 +166,7 @@ def _run(
 
 
 def _port_before(directory: Path) -> int:
-    """0 if none is known."""
+    """Return the port that this process used last time, or 0 if it is unknown."""
     try:
         port = int((directory / _PORT_FILE).read_text("ascii"))
     except (OSError, ValueError):

@@ -1,8 +1,7 @@
-"""A request and its answer, as an application sees them: `Exchange` is both its `scope` and its `proto`.
+"""A request and its response. The application receives the same object as both `scope` and `proto`.
 
-A request gets one answer, the first that is given, framed so that the next one cannot be mistaken for a
-part of it. A body that broke off never looks complete. What must not live here: the order of requests, and
-time limits (connection.py).
+Only the first response given for a request is sent, framed so that the next response cannot be mistaken for a
+part of it. A truncated body never looks complete.
 """
 
 import asyncio
@@ -21,7 +20,7 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class Shared(Protocol):
-    """What all answers of a process have in common (service.py)."""
+    """The per-process state that all responses use."""
 
     access_log: AccessLog | None
 
@@ -30,7 +29,7 @@ class Shared(Protocol):
 
 
 class Channel(Protocol):
-    """What an exchange needs of its connection (connection.py)."""
+    """The interface that an exchange needs from its connection."""
 
     host: str
     port: int
@@ -49,15 +48,15 @@ class Channel(Protocol):
 
 
 class Exchange:
-    """raw_path: as it came. path: percent-decoded once; what is no UTF-8 is U+FFFD.
+    """One HTTP request and its response. Use it only on the event loop's thread.
 
-    Belongs to the loop's thread.
+    `raw_path` is the path as received. `path` is percent-decoded once, with U+FFFD for invalid UTF-8.
     """
 
-    # Defaults of the class cost a request nothing.
+    # Class-level defaults avoid assignments for each request.
     refusal: BadRequest | None = None
     wire = b""
-    """Of a GET that came alone and whole, and may be replayed: its bytes."""
+    """The raw request bytes, set only for a cacheable GET that arrived complete and alone in one read."""
     stream: "Stream | None" = None
     unread: bytes | bytearray = b""
     _is_broken = False
@@ -76,7 +75,7 @@ class Exchange:
             self.path = unquote_to_bytes(path).decode("utf-8", "replace")
         self.query_string = query.decode("latin-1")
         self.is_kept = False
-        """Whether another request may follow on its connection."""
+        """True if the connection can be reused for another request."""
         self.is_received = False
         self.is_answered = False
 
@@ -89,17 +88,17 @@ class Exchange:
         return f"{self.connection.host}:{self.connection.port}"
 
     def is_awaited(self) -> bool:
-        """Whether the client's side of the connection is still open."""
+        """Return True if the client has not closed its side of the connection."""
         return not self.connection.has_client_closed()
 
     async def client_disconnect(self) -> None:
-        """Until the client has closed its side of the connection."""
+        """Wait until the client closes its side of the connection."""
         await self.connection.left.wait()
 
-    # -- the request's body --------------------------------------------------------------------------
+    # -- request body --------------------------------------------------------------------------------
 
     def send_continue(self) -> None:
-        """100 Continue, if the client has asked for it."""
+        """Send 100 Continue if the client expects it."""
         if self.http_version == "1.1" and self.headers.get("expect", "").lower() == "100-continue":
             self.connection.write(_CONTINUE)
 
@@ -109,7 +108,7 @@ class Exchange:
         return self
 
     async def __anext__(self) -> bytes:
-        """All that has come since the last call. Raises ClientGone if the body broke off."""
+        """Return the body bytes received since the last call. Raises ClientGone if the body is truncated."""
         while not self.unread:
             if self.is_received:
                 raise StopAsyncIteration
@@ -138,7 +137,7 @@ class Exchange:
         if self._arrived is not None:
             self._arrived.set()
 
-    # -- the answer ----------------------------------------------------------------------------------
+    # -- response ------------------------------------------------------------------------------------
 
     def response_empty(self, status: int, headers: Headers) -> None:
         self.response_bytes(status, headers, b"")
@@ -147,18 +146,18 @@ class Exchange:
         self.response_bytes(status, headers, body.encode())
 
     def response_bytes(self, status: int, headers: Headers, body: bytes | memoryview) -> None:
-        # Without a body, the headers have the length of the one that GET would bring.
+        # For HEAD and 304, keep the Content-Length in `headers`, which describes the body of a GET.
         if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
             self.is_answered = True
 
     def response_prepared(self, head: Head, body: bytes, status: int = 200) -> None:
-        """An answer whose head was made for this body before."""
+        """Send a response whose head was already serialized for this body."""
         if not self.is_answered:
             self._write(status, head, body)
             self.is_answered = True
 
     def response_file_range(self, status: int, headers: Headers, path: str, start: int, end: int) -> None:
-        """Raises OSError, with nothing sent, if the file cannot be opened."""
+        """Send a byte range of a file. Raises OSError, with nothing sent, if the file cannot be opened."""
         file = FileRange(path, start, end)
         if self._send_head(status, headers, end - start):
             self.is_answered = True
@@ -168,7 +167,7 @@ class Exchange:
         file.close()
 
     def response_stream(self, status: int, headers: Headers) -> "Stream":
-        """Of the length that the headers give, if they do. Raises ClientGone if it cannot begin."""
+        """Start a streamed response, honouring any Content-Length. Raises ClientGone if it cannot start."""
         head = self._send_head(status, headers, None)
         if head is None:
             raise ClientGone
@@ -177,9 +176,10 @@ class Exchange:
         return self.stream
 
     def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
-        """Answer 101. From now on the body and the stream are the connection's bytes, until either ends.
+        """Send 101. From then on, the request body and the returned stream carry the connection's raw bytes.
 
-        Raises ClientGone, also for one that has not waited for this answer; ValueError as `answer_head`.
+        Raises ClientGone if the client has disconnected or did not wait for this response, and ValueError for
+        an invalid header.
         """
         connection, service = self.connection, self.connection.service
         head = answer_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)
@@ -193,7 +193,7 @@ class Exchange:
         return self.stream
 
     def fail(self) -> None:
-        """Answer 500, or break off the stream that has begun. Nothing once it is answered."""
+        """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""
         self.response_str(500, TEXT_HEADERS, "this is a fault of the server; its log says more\n")
 
     def _has_body(self, status: int) -> bool:
@@ -202,7 +202,7 @@ class Exchange:
     def _send_head(
         self, status: int, headers: Headers, length: int | None, body: bytes | memoryview = b""
     ) -> Head | None:
-        """With `body`, if one is due. None: nothing may follow, since there is another answer."""
+        """Send the response head and `body`. Return None if another response was sent instead."""
         if self.stream is not None:
             self.stream.break_off()
         if self.is_answered:
@@ -242,7 +242,7 @@ class Exchange:
 
 
 class Stream:
-    """An answer's body, sent no faster than the client takes it. length: what its head has promised."""
+    """A streamed response body with backpressure. `length` is the declared Content-Length, if any."""
 
     def __init__(self, exchange: Exchange, length: int | None, *, is_chunked: bool) -> None:
         self._exchange = exchange
@@ -251,7 +251,7 @@ class Stream:
         self._is_chunked = is_chunked
 
     async def send_bytes(self, part: bytes | memoryview) -> None:
-        """What is beyond the promised length is dropped. Raises ClientGone."""
+        """Send a part of the body, dropping any bytes beyond the declared length. Raises ClientGone."""
         connection = self._connection
         await connection.outlet.room()
         if self._exchange.is_answered:
@@ -266,7 +266,7 @@ class Stream:
         self._finish(is_whole=not self._left_bytes)
 
     def break_off(self) -> None:
-        """Close the connection before the body's end, if that has not come yet."""
+        """Abort an unfinished response by closing the connection."""
         self._finish(is_whole=False)
 
     def _finish(self, *, is_whole: bool) -> None:

@@ -1,7 +1,7 @@
-"""The way of almost every request for a page: answered without a task, and replayed from then on.
+"""The fast path for page requests: most are served without a task, and later from the response cache.
 
-Guarantees: it gives no answer that site.py would not give. Whatever a rule, a password or a token has a say
-in, and whatever is not known yet, is handed to `answer`, the long way.
+It never gives a response that the full handler would not give. Requests that depend on a rule, password or
+token, or on data that is not cached yet, are passed to the full handler, `answer`.
 """
 
 import asyncio

@@ -1,15 +1,9 @@
-"""The cluster's figures over HTTP: status, metrics, and the dashboard with its events.
+"""The monitoring routes below /_dws/: status, Prometheus metrics, and the dashboard with its event stream.
 
-What lives here: the routes below /_dws/ that show figures, and the polls behind them.
-What must not: computing with the figures (watch.py), their names in Prometheus
-(metrics.py), redirects (gateway.py).
+The cluster is polled once a second while a dashboard is open, and for another minute so that a reloaded page
+keeps its history. Otherwise it is queried only for status and metrics requests, at most once a second.
 
-Nobody watching costs nothing: the cluster is asked once a second while somebody has
-the dashboard open, and for a minute after, so that a page that is loaded again has its
-history; else only when a status or metrics request comes, and at most once a second.
-
-An event is small, and a stream ends after a while or after a number of bytes: the page comes
-back by itself and asks for what it has missed.
+An event stream ends after a time or size limit. The page then reconnects and requests the events it missed.
 """
 
 import asyncio
@@ -35,18 +29,19 @@ from dws.response_times import quantile
 PREFIX: Final = "/_dws/"
 _ROUTES: Final = frozenset({"/_dws", "/_dws/", "/_dws/status", "/_dws/metrics", "/_dws/events"})
 
+#: Dashboards that may be open at one gateway process. More get 503.
 SUBSCRIBERS_MAX: Final = 64
 EVENT_MAX_BYTES: Final = 64 * KIB
 STREAM_MAX_BYTES: Final = 2 * MIB
 STREAM_MAX_S: Final = 120.0
-"""What a slow reader can make the process hold, and how soon it is let go."""
+"""The two stream limits cap the memory and time that a slow reader can use. It reconnects afterwards."""
 
 _POLL_S: Final = 1.0
 _WATCH_ON_S: Final = 60.0
 _ASK_S: Final = 0.8
-#: Servers asked for their figures in one poll of the dashboard, in turn; all are asked for metrics.
+#: The servers queried per dashboard poll, in rotation. A metrics request queries all servers.
 _SERVERS_A_POLL: Final = 50
-#: A server sorts its pages for the hottest: not every time.
+#: The most visited pages are requested only on every fifth poll, because servers must sort to find them.
 _HOT_EVERY: Final = 5
 _HOT_TOP: Final = 20
 _RECONNECT_MS: Final = 1000
@@ -64,7 +59,7 @@ _json = msgspec.json.Encoder()
 
 
 class Taken(Struct):
-    """What the cluster answered, once."""
+    """The cluster status and node statistics from one round of queries."""
 
     at: float
     status: ClusterStatus
@@ -72,7 +67,7 @@ class Taken(Struct):
 
 
 class Figures:
-    """is_private: whether a page's name is left out, since not every viewer may read every page."""
+    """The handler of the monitoring routes. It omits pages and apps whose name `is_private` matches."""
 
     def __init__(
         self,
@@ -101,7 +96,7 @@ class Figures:
         self._closed = False
 
     async def handle(self, path: str, scope: Any, proto: Any) -> bool:
-        """Answer if the path is one of these routes; False if it is not."""
+        """Handle the request if `path` is a monitoring route. Return False otherwise."""
         if path not in _ROUTES:
             return False
         if scope.method not in ("GET", "HEAD"):
@@ -120,23 +115,20 @@ class Figures:
         return True
 
     def close(self) -> None:
-        """End the polls and every stream. The calls are the gateway's to close, after this."""
+        """Stop polling and end all event streams. The gateway closes the cluster connections afterwards."""
         self._closed = True
         for task in (self._poller, self._asking):
             if task is not None:
                 task.cancel()
         self._publish(b"")
 
-    # -- asking ------------------------------------------------------------------------------
-
     async def taken(self) -> Taken:
-        """The cluster's figures, of all servers, at most a second old. Requests that wait together share
-        one round of questions."""
+        """Return statistics for all servers, at most a second old. Concurrent callers share one query."""
         if self._taken and time.monotonic() - self._taken.at < _POLL_S:
             return self._taken
         if self._asking is None or self._asking.done():
             self._asking = asyncio.create_task(self._take_all())
-        # A client that hangs up must not take the answer from the others.
+        # A client that disconnects must not cancel the query for the others.
         return await asyncio.shield(self._asking)
 
     async def _take_all(self) -> Taken:
@@ -158,7 +150,7 @@ class Figures:
         return status
 
     async def _ask_servers(self, servers: Iterable[ServerStatus], top: int) -> list[NodeStatsAre]:
-        """Of those that answer in time."""
+        """Return the statistics of the servers that reply in time."""
         question = NodeStats(top)
         found = await asyncio.gather(*(self._ask_node(each.endpoint, question) for each in servers))
         return [stats for stats in found if stats is not None]
@@ -171,14 +163,12 @@ class Figures:
         if not isinstance(stats, NodeStatsAre):
             return None
         if (clock_ms := stats.counters.pop("process clock ms", None)) is not None:
-            # Now, while it is no older than _ASK_S.
+            # Compute the offset now, while the node's timestamp is at most _QUERY_TIMEOUT_S old.
             stats.counters["clock offset ms"] = round(clock_ms - 1000 * time.time())
         stats.hot = [each for each in stats.hot if not self._is_private(each[0])]
         stats.hot_last = [each for each in stats.hot_last if not self._is_private(each[0])]
         stats.demand = [each for each in stats.demand if not self._is_private(each[0])]
         return stats
-
-    # -- the dashboard -----------------------------------------------------------------------------
 
     async def _stream(self, query: str, proto: Any) -> None:
         if self._subscribers >= SUBSCRIBERS_MAX or self._closed:
@@ -213,7 +203,7 @@ class Figures:
     def _history(self, since: float) -> bytes:
         points = [point for point in self.watch.points if point[0] > since]
         history = {"fields": FIELDS, "points": points, "poll_s": _POLL_S, "feed": self._feed()}
-        # By it the page tells another host, whose clock is behind, from another worker, whose history is.
+        # This lets the page distinguish another host with an earlier clock from a worker with less history.
         history["clock_s"] = time.monotonic()
         return b"retry: %d\n" % _RECONNECT_MS + framed("history", self._number, _json.encode(history))
 
@@ -224,7 +214,7 @@ class Figures:
         if self._event is None or self._event.done():
             self._event = asyncio.get_running_loop().create_future()
             if self._closed:
-                # A stream that was sending when all were told to end.
+                # This stream was busy sending when `close` ended the others.
                 self._event.set_result(b"")
         return self._event
 
@@ -260,8 +250,6 @@ class Figures:
         if self._subscribers:
             self._publish(framed("feed", self._number, _bounded(watch)))
 
-    # -- status and metrics -----------------------------------------------------------------------
-
     async def _status(self, proto: Any) -> None:
         try:
             taken = await self.taken()
@@ -285,7 +273,7 @@ class Figures:
         proto.response_bytes(200, _JSON, _json.encode(shown))
 
     async def _metrics(self, proto: Any) -> None:
-        # Late, since it is the slowest import here and not everybody scrapes.
+        # Imported lazily, because the import is slow and not every cluster is scraped.
         from dws.http.metrics import CONTENT_TYPE, exposition
 
         try:
@@ -298,12 +286,12 @@ class Figures:
 
 
 def framed(event: str, number: int, data: bytes) -> bytes:
-    """One server-sent event. `data` is JSON on one line."""
+    """Encode one server-sent event. `data` must be JSON on a single line."""
     return b"event: %s\nid: %d\ndata: %s\n\n" % (event.encode(), number, data)
 
 
 def _bounded(watch: Watch) -> bytes:
-    """The feed, with fewer rows if long names made it too large."""
+    """Encode the dashboard feed, dropping rows if long names would make it exceed EVENT_MAX_BYTES."""
     servers, rows = 100, 10
     while True:
         data = _json.encode(watch.feed(time.monotonic(), servers, rows))
@@ -318,13 +306,13 @@ def _reachable(status: ClusterStatus) -> list[ServerStatus]:
 
 
 def _since(query: str) -> float:
-    """The time of the last point that the page has; it asks for those after it."""
+    """Return the time of the last history point that the dashboard already has, or -1 if it has none."""
     found = re.fullmatch(r"since=(\d{1,12}(?:\.\d{1,3})?)", query)
     return float(found[1]) if found else -1.0
 
 
 def _load_page() -> tuple[bytes, Headers]:
-    """The page, and headers under which nothing but what is in it can run or be loaded."""
+    """Return the dashboard HTML and its headers, whose CSP allows only the page's inline code and styles."""
     page = _DASHBOARD.read_bytes()
     sources = {
         kind: " ".join(

@@ -1,14 +1,11 @@
-"""The HTTP front of a cluster: sends a visitor to the best web server, or serves the site itself.
+"""The HTTP gateway of a cluster. It is stateless, so any number of gateways may run. It has two modes.
 
-What lives here: the two modes, the routes that tell of the cluster, and the gateway's books. What
-must not: how a page is found and sent (site.py), figures and dashboard (figures.py). A gateway
-keeps nothing, so any number of them may run.
+redirect: A page request gets a 302 to the same path and query on the least loaded live server that stores the
+page, and the browser stays on that server. Redirects are not cacheable, because a cached one could send
+clients to a server that has since died. The target comes from the cluster's server table, never from a
+request header.
 
-redirect: a page's URL is answered with 302 to the least loaded live server that holds the page, same
-path, same query, and there the whole visit stays. Such a redirect is never stored: a permanent or
-cached one would send clients to a server that has died since, without anybody being asked. Where it
-leads comes from the cluster's own table of servers, never from a header of the request.
-proxy: one address for everything; browsers need not reach the web servers.
+proxy: The gateway serves all pages itself, so browsers do not need to reach the web servers.
 """
 
 import asyncio
@@ -54,8 +51,7 @@ _json = msgspec.json.Encoder()
 
 
 class Gateway(Application):
-    """balancer: its clients' endpoint. name: what the gateway is called in reports. sites: host name → prefix
-    below which its pages lie. max_stale_s: how old pages may be; for the mode proxy."""
+    """The HTTP application of a gateway. See `GatewaySettings` for the arguments."""
 
     def __init__(
         self,
@@ -72,7 +68,7 @@ class Gateway(Application):
     ) -> None:
         super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place)
         self.url = ""
-        """Where it is to be found, once that is known."""
+        """The gateway's public URL, once it is known."""
         self._redirects = redirects
         self._mode = mode
         self._sites = sites or {}
@@ -99,7 +95,7 @@ class Gateway(Application):
         self._tell_whether_there_is_a_balancer()
 
     def _tell_whether_there_is_a_balancer(self) -> None:
-        """Once, at the start: later each request that fails for it is warned of."""
+        """Warn at startup if the balancer is unreachable. Later, failing requests log their own warnings."""
 
         def answered(answer: Any) -> None:
             if isinstance(answer, DwsError):
@@ -114,7 +110,7 @@ class Gateway(Application):
         servers = self.site.lookups.directory.servers
         for number, reporter in self._reporters.items():
             if number in servers:
-                # It may have been started again, elsewhere.
+                # The server may have restarted at another address.
                 reporter.endpoint = servers[number].endpoint
             if not reporter.tally.is_empty:
                 reporter.report()
@@ -124,14 +120,14 @@ class Gateway(Application):
 
     def ending(self) -> None:
         super().ending()
-        # Dashboards' streams would keep the process.
+        # Open dashboard streams would delay the shutdown.
         self._figures.close()
 
     def stop(self) -> None:
         self._figures.close()
 
     def _lead(self, path: str, query: str, holders: list[int]) -> Headers | None:
-        """Headers that lead to the first of the holders that has an HTTP endpoint; None if none has."""
+        """Return redirect headers for the first replica with an HTTP endpoint, or None if there is none."""
         http = self.site.lookups.http
         urls = [http[number] for number in holders if number in http]
         if not urls:
@@ -141,8 +137,6 @@ class Gateway(Application):
         if len(urls) > 1:
             headers.append(("link", f"<{urls[1]}{target}>; rel=duplicate"))
         return headers
-
-    # -- routes of its own ---------------------------------------------------------------------------
 
     async def ready(self) -> str:
         await self.site.lookups.ask(Ping())
@@ -168,7 +162,7 @@ class Gateway(Application):
         return False
 
     async def _why(self, name: str, proto: Any) -> None:
-        """How a lookup of this page would be decided now, as `dws why --json` says it."""
+        """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
         if name.endswith("/"):
             name += INDEX
         fault = fault_of(name)
@@ -185,11 +179,13 @@ class Gateway(Application):
         body = to_plain(told) | {"name": name, "version": format_version(told.version), "place": self.place}
         proto.response_bytes(200, JSON_HEADERS, _json.encode(body))
 
-    # -- books: see fast_path.py -------------------------------------------------------------------------
+    # -- MetricsRecorder ---------------------------------------------------------------------------------
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
-        """From memory, in the name of the server whose copy was chosen: it counts there as a visit. Not as
-        a true one: more copies would spare the servers nothing."""
+        """Record a cache hit as a visit to the selected replica.
+
+        It is excluded from hot-page detection, because extra replicas would not reduce server load.
+        """
         self._observe(seconds)
         reporter = self._reporters.get(holder)
         if reporter is None:
@@ -210,13 +206,18 @@ class Gateway(Application):
 
 
 class GatewaySettings(Struct, frozen=True, kw_only=True):
-    """bind: the host where it listens and, unless `advertise` says otherwise, is found. data: where node.json
-    goes.
+    """The settings of a gateway process.
 
-    mode: `redirect` or `proxy`. public_urls: origins by which browsers reach it. sites: host → what the names
-    of its pages begin with, such as `/www`; "" for all. max_stale_s: how old a page may be that it shows.
-    tls_cert, tls_key: for HTTPS, in PEM.
-    keys: the nodes' file of keys. place: where it is; near copies are read, or led to.
+    Attributes:
+        balancer: The balancer's client endpoint.
+        bind: The host to listen on. It is also advertised, unless `advertise` is set.
+        data: The directory for node.json.
+        mode: `redirect` or `proxy`.
+        public_urls: The origins under which browsers reach the gateway.
+        sites: Maps a host name to the prefix of its pages, such as `/www`, or "" for all pages.
+        max_stale_s: The maximum staleness of pages served in proxy mode.
+        keys: The nodes' key file.
+        place: The gateway's topology label. Nearby replicas are preferred.
     """
 
     name: str
@@ -251,7 +252,7 @@ def serve(settings: GatewaySettings) -> int:
         if settings.data is not None:
             announce(settings.data, ROLE, settings.name, url)
 
-    # Tried before the gateway says that it is up, which it does before its workers read them.
+    # Validate the keys now: the gateway reports that it is up before its workers read them.
     keyring_of(settings.keys)
     listeners = listeners_for(settings.workers, settings.bind, settings.port)
     try:

@@ -1,7 +1,7 @@
-"""The heads of HTTP/1.1: which requests RFC 9112 rules out, and the bytes with which an answer begins.
+"""HTTP/1.1 headers: request validation (RFC 9112) and serialization of response heads.
 
-Field values are text in Latin-1, a character for each byte, in both directions. No value can add a line to
-an answer. What must not live here: parsing (parsing.py), and anything that waits.
+Header values are Latin-1 text, one character per byte, in both directions. No value can inject a line into a
+response.
 """
 
 import re
@@ -36,7 +36,8 @@ def url_path(path: str) -> str:
 
 
 class BadRequest(Exception):
-    """Nothing more can be read on this connection: the status and text to answer."""
+    """An invalid request, after which the connection cannot be read. Carries the status and message to send.
+    """
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -45,7 +46,8 @@ class BadRequest(Exception):
 
 
 class Fields(dict[str, str]):
-    """By lower-case names. Of a repeated field a lookup gives the first; `items` and `get_all` give all."""
+    """Request headers by lower-case name. Lookups return the first value; `items` and `get_all` return all.
+    """
 
     repeated: Sequence[tuple[str, str]] = ()
 
@@ -66,7 +68,7 @@ def _is_host(text: str) -> bool:
 
 
 def check_request(version: str, fields: Fields) -> None:
-    """Raises BadRequest for what a proxy in front may have understood in another way (RFC 9112, 3.2, 6.1)."""
+    """Raise HttpProtocolError for a request that a proxy might interpret differently (RFC 9112, 3.2, 6.1)."""
     if version not in ("1.1", "1.0"):
         raise BadRequest(505, "this server speaks HTTP/1.1")
     host = fields.get("host")
@@ -86,7 +88,7 @@ def check_request(version: str, fields: Fields) -> None:
 
 
 def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
-    """Path and query of a target that begins with no slash. A URL's host replaces Host (RFC 9112, 3.2.2)."""
+    """Return the path and query of an absolute URL target, whose host replaces Host (RFC 9112, 3.2.2)."""
     if method == "OPTIONS" and target == b"*":
         return target
     url = _ABSOLUTE.fullmatch(target)
@@ -97,7 +99,7 @@ def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
 
 
 class Head(NamedTuple):
-    """lines: without the date and the fields of the connection. length: the body's, if it is known."""
+    """A serialized status line and headers, without Date and connection headers, and the body length."""
 
     lines: bytes
     length: int | None
@@ -105,7 +107,10 @@ class Head(NamedTuple):
 
 @lru_cache(_REMEMBERED)
 def answer_head(status: int, headers: tuple[tuple[str, str], ...], length: int | None) -> Head:
-    """length: None leaves it to the headers. Raises ValueError for a field that HTTP cannot carry."""
+    """Serialize a response head. If `length` is None, the Content-Length in `headers` is used, if any.
+
+    Raises ValueError if a header contains a character that HTTP does not allow.
+    """
     lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}"]
     for name, value in headers:
         if not _FIELD.fullmatch(line := f"{name}: {value}"):

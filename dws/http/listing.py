@@ -1,8 +1,4 @@
-"""Folder listings, where the operator wants them.
-
-What lives here: which folders and pages lie directly below a path, and the page that shows
-them. What must not: when one is shown (site.py).
-"""
+"""Directory listings: collecting the entries of a folder and rendering them as HTML."""
 
 import html
 from collections.abc import Awaitable, Callable, Mapping
@@ -20,16 +16,17 @@ from dws.messages import List, Listing, Record
 from dws.names import RESERVED_PREFIX, is_in_releases
 from dws.releases import File
 
+#: The maximum number of entries in a listing. A longer listing is truncated and says so.
 _SHOWN_MAX: Final = 10_000
-#: Questions for one listing. A balancer of an earlier release, which tells the pages in a folder instead of
-#: the folder, is asked once more for each large one.
+#: The maximum number of List requests per listing. An older balancer returns a subfolder's pages instead of
+#: the subfolder, so each large subfolder costs one more request.
 _ASKED_MAX: Final = 200
-#: Behind every name in a folder.
+#: A character that sorts after every name in a folder.
 _LAST: Final = "\U0010ffff"
 
 
 class Folder(Struct):
-    """What lies directly below a path. is_cut: there is more."""
+    """The subfolders and pages directly below a path. `is_truncated` is true if there are more."""
 
     folders: list[str]
     files: list[Record]
@@ -37,7 +34,7 @@ class Folder(Struct):
 
 
 async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder:
-    """prefix: ends in a slash. ask: has the balancer answer a message."""
+    """List the folder `prefix`, which ends with a slash. `ask` sends a request to the balancer."""
     found = Folder([], [])
     after = ""
     for _ in range(_ASKED_MAX):
@@ -62,7 +59,7 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
             return found
         first, slash, _ = after[len(prefix) :].partition("/")
         if slash:
-            # The rest of this folder is not shown.
+            # Skip the remaining pages of this subfolder.
             after = f"{prefix}{first}/{_LAST}"
         if len(found.files) + len(found.folders) > _SHOWN_MAX:
             break
@@ -71,7 +68,7 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
 
 
 def folder_among(files: Mapping[str, File], prefix: str, modified: float) -> Folder:
-    """The same of a release. files: all that it has below the prefix, by their names."""
+    """List a folder of a release, given all the release's files below `prefix` by name."""
     rests = (name[len(prefix) :].partition("/") for name in files)
     entries = sorted({(first, slash) for first, slash, _ in rests})
     found = Folder([], [], is_cut=len(entries) > _SHOWN_MAX)
@@ -85,7 +82,7 @@ def folder_among(files: Mapping[str, File], prefix: str, modified: float) -> Fol
 
 
 def leave_out_locked(folder: Folder, name: str, guard: Guard) -> None:
-    """A listing names no files of rules, and nothing that takes another password than its index would."""
+    """Remove rules files from a listing, and entries that need a different password than its index page."""
     above = name.rstrip("/")
     opened = (None, lock_of(f"{above}/{INDEX}", guard))
     folder.files = [
@@ -95,7 +92,7 @@ def leave_out_locked(folder: Folder, name: str, guard: Guard) -> None:
 
 
 def shown(path: str, folder: Folder) -> str:
-    """As a page; `path` is the folder's, as visitors know it."""
+    """Render a listing as an HTML page. `path` is the folder's URL path."""
     rows = [_row("../", "")] if path != "/" else []
     rows += [_row(f"{name}/", "") for name in sorted(folder.folders)]
     rows += [_row(record.name.rpartition("/")[2], _about(record)) for record in folder.files]
@@ -104,7 +101,7 @@ def shown(path: str, folder: Folder) -> str:
 
 
 def _row(name: str, about: str) -> str:
-    # A colon in a relative link would make its first part a scheme.
+    # Without "./", a name with a colon would be read as a URL scheme.
     return f'<tr><td><a href="./{html.escape(url_path(name))}">{html.escape(name)}</a></td>{about}</tr>\n'
 
 

@@ -1,10 +1,7 @@
-"""Pages from the store of the web server beside this process, checked before they are sent.
+"""Reading pages from the local web server's store, with their digests verified before they are sent.
 
-What lives here: reading and checking small pages whole and large ones by their chunks, and
-what was found damaged. What must not: HTTP, and what is visible.
-
-The chunks that a request asks for are checked in a thread; that they were right is believed
-for a minute. So a large page is sent straight from its file, in constant memory.
+Small pages are verified whole. For a large page, the requested chunks are verified in a thread and the result
+is trusted for a minute, so the page can be sent straight from its file in constant memory.
 """
 
 import asyncio

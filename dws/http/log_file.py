@@ -1,8 +1,7 @@
-"""Lines on their way to a file, or to standard output, for which no request ever waits.
+"""A log writer for a file or standard output that never blocks a request.
 
-A thread writes them, whole, so several processes may share a file. It opens the file by its name each time:
-one that was moved away or emptied needs no signal. What cannot be written is dropped, and the process's
-own log says so. What must not live here: what a line says (access_log.py).
+A background thread writes whole lines, so several processes can share a file. The file is reopened for each
+write, so log rotation needs no signal. Lines that cannot be written are dropped, and an error is logged.
 """
 
 import logging
@@ -19,20 +18,20 @@ from dws.nodes.processes import STANDARD_OUTPUT
 
 _log = logging.getLogger(__name__)
 
-#: Lines that wait to be written; the oldest give way.
+#: The maximum number of queued lines. Beyond it, the oldest lines are dropped.
 WAITING_MAX: Final = 50_000
 _WRITE_EVERY_S: Final = 0.2
 _CLOSE_S: Final = 2.0
 
 
 class LogFile:
-    """Writes while it is entered. Raises ConfigError if the file cannot be opened."""
+    """A context manager that writes queued lines to a file. Raises ConfigError if it cannot be opened."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._waiting: deque[str] = deque(maxlen=WAITING_MAX)
         self.append = self._waiting.append
-        """Takes a line with its end, of ASCII and no longer than PIPE_BUF."""
+        """Queue one ASCII line, including its newline, of at most PIPE_BUF bytes."""
         self._fault = ""
         self._closing = threading.Event()
         self._writer = threading.Thread(target=self._write_on, name="access-log", daemon=True)
@@ -52,7 +51,7 @@ class LogFile:
         self.flush()
 
     def flush(self) -> None:
-        """Write what waits. A fault is told when it begins, and when it is over."""
+        """Write the queued lines. A write failure is logged once when it starts and once when it ends."""
         lines = [self._waiting.popleft() for _ in range(len(self._waiting))]
         if not lines:
             return
@@ -69,7 +68,7 @@ class LogFile:
 
 
 def check_writable(path: str) -> None:
-    """Make the file if it is not there, or raise ConfigError."""
+    """Create the file if it does not exist. Raises ConfigError if it is not writable."""
     try:
         os.close(_open(path))
     except OSError as error:
@@ -79,7 +78,7 @@ def check_writable(path: str) -> None:
 def _open(path: str) -> int:
     if path == STANDARD_OUTPUT:
         return os.dup(sys.stdout.fileno())
-    # Without waiting for the reader of a named pipe. Visitors' addresses are not for every user to read.
+    # Do not block on a named pipe without a reader. The mode hides client addresses from other users.
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o640)
     os.set_blocking(descriptor, True)
     return descriptor
@@ -88,7 +87,7 @@ def _open(path: str) -> int:
 def _write(path: str, lines: bytes) -> None:
     descriptor = _open(path)
     try:
-        # A pipe mixes longer writes with those of other processes.
+        # On a pipe, longer writes can be interleaved with those of other processes.
         most = len(lines) if stat.S_ISREG(os.fstat(descriptor).st_mode) else select.PIPE_BUF
         start = 0
         while start < len(lines):

@@ -1,7 +1,4 @@
-"""What one lookup says of the names that a request may lead to, whether they are pages or files of releases.
-
-What must not live here: who is asked (site_passwords.py, site_releases.py).
-"""
+"""The result of looking up the candidate names for a request, whether ordinary pages or files of releases."""
 
 from typing import Self
 
@@ -14,7 +11,7 @@ from dws.messages import Later, Located
 
 
 class NotInSync(Unavailable):
-    """The balancer says when to ask again."""
+    """A page's replicas are still synchronizing with the balancer. Retry after `retry_s` seconds."""
 
     def __init__(self, retry_s: float) -> None:
         super().__init__("the servers that may hold this page are not in sync yet")
@@ -22,27 +19,27 @@ class NotInSync(Unavailable):
 
 
 class ReleasedFile(Struct, frozen=True, gc=False):
-    """How a page is shown in a site that has releases."""
+    """The details needed to serve a page in a site that has releases."""
 
     name: str
-    """As visitors know it."""
+    """The name under which clients request the file."""
     key: str
-    """In memory. It stays from release to release while the file and its compressed siblings do."""
+    """The page cache key. It is stable across releases while the file and its precompressed versions are."""
     siblings: dict[str, str] | None
-    """Their blobs, by encoding. None: it is an ordinary page, and no blob."""
+    """The blob names of the precompressed versions, by encoding. None for an ordinary page."""
     variant: str
-    """Tells apart answers with these bytes that may differ in their heads."""
+    """A cache key suffix that distinguishes responses with the same body but different headers."""
     cookies: tuple[str, ...]
     is_in_release: bool
-    """False for an ordinary page that no release stands for."""
+    """False for an ordinary page that no release covers."""
 
 
 class Lookup(Struct):
-    """By the names that were asked for; those without a page are left out."""
+    """The pages found by a lookup, keyed by requested name. Names without a page are omitted."""
 
     pages: dict[str, Page]
     later: dict[str, Later]
-    """Why no live server holds a page, by its own name."""
+    """The reason why a page has no live replica, keyed by the page's stored name."""
     guard: Guard = {}
     files: dict[str, ReleasedFile] = {}
 
@@ -55,6 +52,6 @@ class Lookup(Struct):
         return next((name for name in names if name in self.pages), None)
 
     def check_in_sync(self, page: Page) -> None:
-        """Raises NotInSync if a holder of it may yet come."""
+        """Raise NotInSync if the page has no live replica now, but may have one soon."""
         if not page.holders and (later := self.later.get(page.name)) and later.retry_s:
             raise NotInSync(later.retry_s)

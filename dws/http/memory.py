@@ -1,10 +1,8 @@
-"""Small pages in memory, by version, ready to be sent.
+"""A size-limited in-memory cache of small pages and their prepared responses, by page version.
 
-What lives here: what is held of a page, in which encodings, and the bound of it all. What
-must not: which version is visible: the caller has been told so by the balancer, or
-by its lease.
-
-Beside a store, a page that has to go leaves its heads behind: to make one costs more than to read the page.
+The caller must know which version is visible, from the balancer or from its lease. On a web server, an
+evicted page's response heads stay cached, because building a head costs more than reading the page from the
+store.
 """
 
 import asyncio
@@ -23,6 +21,7 @@ from dws.http.serving import is_utf8, page_type
 from dws.limits import CHUNK_BYTES, KIB, MIB
 from dws.messages import Record
 
+#: The cache size per process, including response heads and keys. Least recently used pages are evicted.
 _HELD_BYTES_MAX: Final = 64 * MIB
 #: A page of any kind up to here, and text up to there, since it is sent encoded.
 PAGE_MAX: Final = 256 * KIB
@@ -31,6 +30,7 @@ TEXT_MAX: Final = 8 * MIB
 _OVERHEAD_BYTES: Final = 2 * KIB
 #: Ways in which one page is asked for: paths and Accept-Encoding fields.
 _ANSWERS_MAX: Final = 32
+#: On a web server, the limit for the response heads of evicted pages. The oldest are dropped first.
 _HEADS_BYTES_MAX: Final = 64 * MIB
 _HEAD_OVERHEAD_BYTES: Final = KIB
 #: After so many reads from the store a page is worth its memory again.

@@ -1,11 +1,7 @@
-"""The cluster's figures in Prometheus' text format.
+"""Cluster statistics in the Prometheus text format.
 
-What lives here: names, units and labels of the exported metrics. What must not:
-asking for the figures (figures.py). No page name is ever a label: their number has
-no bound.
-
-A registry is made for each scrape: all values come from the answers just taken, so
-that nothing lingers of servers that are gone.
+Page names are never used as labels, because their number is unlimited. Each scrape builds a new registry from
+fresh replies, so removed servers leave no stale series.
 """
 
 import os
@@ -53,10 +49,10 @@ _STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)
 _BALANCER_STATES: Final = (LEADING, FOLLOWING, AWAY)
 _APP_STATES: Final = (ALIVE, SUSPECT, DEAD, DRAINING, DRAINED)
 _COPIES: Final = ("0", "1", "2", "3+")
-#: Kinds of events that one node may count; what a hostile peer provokes makes no more.
+#: The maximum number of event labels per node, so that a hostile peer cannot create unlimited series.
 _EVENTS_MAX: Final = 200
 
-#: name, what it is, field of ClusterStatus
+#: Metric name, help text, field of ClusterStatus.
 _CLUSTER_GAUGES: Final = (
     ("dws_epoch", "Starts of the balancer's catalog, as fenced on disk.", "epoch"),
     ("dws_pages", "Pages that are visible.", "pages"),
@@ -85,7 +81,7 @@ _SERVER_COUNTERS: Final = (
     ("dws_server_failed_requests", "Requests for pages that the server could not answer.", "failed"),
     ("dws_server_sent_bytes", "Bytes of pages that the server sent.", "bytes_sent"),
 )
-#: name, what it is, field of AppStatus
+#: Metric name, help text, field of AppStatus.
 _APP_GAUGES: Final = (
     ("dws_app_busy_requests", "Requests that the process had at its last heartbeat.", "busy"),
     ("dws_app_room_requests", "Requests that one HTTP process may have there at once.", "room"),
@@ -96,7 +92,7 @@ _APP_COUNTERS: Final = (
     ("dws_app_failed_responses", "Answers with a status of 500 or more.", "failed"),
     ("dws_app_sent_bytes", "Bytes of bodies that the process sent.", "bytes_sent"),
 )
-#: Key of a node's counters → name, what it is, factor to the base unit, whether it only rises.
+#: Key of a node's counter → metric name, help text, factor to the base unit, True for a counter metric.
 _PROCESS: Final = {
     "process cpu ms": ("dws_process_cpu_seconds", "Processor time of a node's process.", 1e-3, True),
     "process resident bytes": ("dws_process_resident_memory_bytes", "Resident memory.", 1.0, False),
@@ -105,7 +101,7 @@ _PROCESS: Final = {
     "clock offset ms": ("dws_clock_offset_seconds", "The node's clock minus the gateway's.", 1e-3, False),
 }
 _CERTIFICATE_END: Final = "certificate end s"
-#: Figures of a server that are exported under a name of their own, and what is no count.
+#: Node counters that are not exported as events: they have a metric of their own or are not counts.
 _ELSEWHERE: Final = frozenset(
     {"served", "failed", "bytes sent", "response s", "orders open", _CERTIFICATE_END, *_PROCESS}
 )
@@ -118,7 +114,7 @@ def exposition(
     redirects: "Redirects",
     certificate_end_s: float | None = None,
 ) -> bytes:
-    """All metrics as text. No status: the balancer did not answer, which is itself a figure."""
+    """Render all metrics as text. `status` is None if the balancer did not reply, which is also exported."""
     registry = CollectorRegistry()
     registry.register(_Families(status, stats, gateway, redirects, certificate_end_s))
     registry.register(ProcessCollector(registry=None) if redirects.workers == 1 else _AllWorkers())
@@ -127,15 +123,17 @@ def exposition(
 
 
 class _AllWorkers(Collector):
-    """The usual figures of a process, for this worker's parent with all its workers. Open files are those of
-    the one that has most, since each has the bound for itself."""
+    """The standard process metrics, summed over the gateway's parent process and all its workers.
+
+    Open files are the maximum instead of the sum, because the limit applies to each process.
+    """
 
     def collect(self) -> Iterator[Metric]:
         parent = psutil.Process(os.getppid())
         cpu_s = resident = virtual = files = 0.0
         for process in (parent, *parent.children()):
-            with suppress(psutil.Error):  # it has just ended
-                # With the time of children that have ended, so that the sum does not fall.
+            with suppress(psutil.Error):  # the process has just exited
+                # Include children that have exited, so that the counter never decreases.
                 cpu_s += sum(process.cpu_times()[:4])
                 memory = process.memory_info()
                 resident += memory.rss
@@ -236,7 +234,7 @@ def _of_spread(status: ClusterStatus) -> Iterator[Metric]:
 
 
 def _of_balancers(balancers: Sequence[BalancerStatus], trouble: str) -> Iterator[Metric]:
-    """Of several. Where their log is in trouble nobody knows what the others do."""
+    """Yield the high-availability metrics. Balancer states are unknown while the shared log is failing."""
     text = "1 if the log that balancers share takes nothing, so that none can lead."
     yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(trouble)))
     if trouble:
@@ -247,7 +245,7 @@ def _of_balancers(balancers: Sequence[BalancerStatus], trouble: str) -> Iterator
     behind = GaugeMetricFamily("dws_balancer_behind_entries", text, labels=["balancer"])
     text = "Time since the one that leads heard of the balancer."
     silence = GaugeMetricFamily("dws_balancer_last_heard_age_seconds", text, labels=["balancer"])
-    # Of two with one name, the one that is there has it for its label.
+    # If two balancers have the same name, the reachable one gets the label without a suffix.
     balancers = sorted(balancers, key=lambda each: each.state == AWAY)
     for label, each in zip(_unique(each.name for each in balancers), balancers, strict=True):
         for state in dict.fromkeys([*_BALANCER_STATES, each.state]):
@@ -274,7 +272,7 @@ def _of_servers(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) 
         gauge = GaugeMetricFamily(name, text, labels=["server"])
         for label, server in named:
             value = getattr(server, field)
-            # A negative load says that there is none: the server must not be chosen.
+            # A negative load means that the server is not eligible for selection.
             if isfinite(value) and value >= 0:
                 gauge.add_metric([label], value)
         yield gauge
@@ -287,13 +285,13 @@ def _of_servers(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) 
     times = HistogramMetricFamily("dws_server_response_seconds", text, labels=["server"])
     for label, each in zip(_unique(each.name for each in stats), stats, strict=True):
         if len(each.response) == len(RESPONSE_BOUNDS_S) + 1:
-            # A server of an earlier release tells no sum; none is better than a wrong one.
+            # An older server reports no sum. Omitting the sum is better than exporting a wrong one.
             times.add_metric([label], _buckets(each.response), sum_value=each.counters.get("response s"))
     yield times
 
 
 def _of_pairs(pairs: Sequence[SilentPair]) -> Metric:
-    """A pair that can talk has no sample: there are as many as servers squared."""
+    """Return the metric for partitioned server pairs. Healthy pairs are omitted, as there are n² of them."""
     text = "For how long the server has got no answer from the other one, though the balancer reaches both."
     silence = GaugeMetricFamily("dws_pair_silence_seconds", text, labels=["server", "other"])
     for names, age_s in {(pair.server, pair.other): pair.age_s for pair in pairs}.items():
@@ -302,9 +300,9 @@ def _of_pairs(pairs: Sequence[SilentPair]) -> Metric:
 
 
 def _of_apps(apps: Sequence[AppStatus]) -> Iterator[Metric]:
-    """By process: a sum over processes would fall when one ends, which no counter may."""
+    """Yield app metrics per process. A sum per app would decrease when a process exits, breaking counters."""
     labels = ["app", "prefix", "process"]
-    # One that was started again may have the address of the one that died: that it lives counts.
+    # A restarted process may reuse the address of a dead one. The live process takes precedence.
     processes = {
         (each.name, each.prefix, each.endpoint): each
         for each in sorted(apps, key=lambda each: each.state != DEAD)
@@ -345,7 +343,7 @@ def _of_nodes(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
 
 
 def _buckets(counts: Sequence[int]) -> list[tuple[str, float]]:
-    """Prometheus' are cumulative."""
+    """Convert per-bucket counts to the cumulative buckets that Prometheus expects."""
     total, buckets = 0, []
     for bound, count in zip((*RESPONSE_BOUNDS_S, inf), counts, strict=True):
         total += count
@@ -354,7 +352,7 @@ def _buckets(counts: Sequence[int]) -> list[tuple[str, float]]:
 
 
 def _unique(names: Iterable[str]) -> list[str]:
-    """Two nodes of one name would spoil the whole scrape."""
+    """Add a suffix to duplicate names, because duplicate labels would invalidate the whole scrape."""
     labels: dict[str, None] = {}
     for name in names:
         label, number = name, 2

@@ -1,14 +1,9 @@
-"""Whether a write may come from the page, in a visitor's browser, that sends it.
+"""Cross-site request forgery (CSRF) checks for writes, based on Origin, Sec-Fetch-Site and Host.
 
-What lives here: the judgement on a request's Origin, Sec-Fetch-Site and Host. What
-must not: sockets, and which requests write.
-
-A site somewhere must not, by a visitor's browser, write to a cluster that only the
-visitor can reach. Browsers say where a request comes from; other clients have no page
-that could be foreign. That the origin is the same as Host is not enough: a foreign site
-can let its own name lead to this machine once its page is loaded (DNS rebinding), and
-browsers take both for one. So Host must be what nobody else can let lead here: an
-address, localhost, or a name that this node was given.
+Another site must not be able to use a visitor's browser to write to a cluster that only the visitor can
+reach. Browsers report where a request comes from; other clients need no check. A match of Origin and Host is
+not enough, because an attacker can point their own domain at this host after their page has loaded (DNS
+rebinding). So Host must be an IP address, localhost, or a name configured for this node.
 """
 
 from collections.abc import Iterable
@@ -19,12 +14,12 @@ from urllib.parse import urlsplit
 
 from dws.addresses import host_name, origin_of
 
-#: As much of a header field as is told in a text.
+#: Header values are truncated to this length in error messages.
 _TOLD_MAX: Final = 100
 
 
 class Fields(Protocol):
-    """A request's header fields, by names in lower case."""
+    """A request's headers, by lower-case name."""
 
     def __contains__(self, name: str, /) -> bool: ...
 
@@ -34,9 +29,9 @@ class Fields(Protocol):
 def own_hosts(
     advertise: str = "", public_urls: Iterable[str] = (), sites: Iterable[str] = ()
 ) -> frozenset[str]:
-    """What `refusal` takes for our own: names of hosts, and whole origins.
+    """Return the host names and origins that the CSRF check trusts.
 
-    advertise: the host that others are told. sites: the hosts that have a site of their own.
+    They come from the advertised host, the public URLs and the hosts that have their own site.
     """
     own = {host_name(name) for name in (advertise, *sites) if name}
     for url in public_urls:
@@ -46,7 +41,7 @@ def own_hosts(
 
 
 def refusal(fields: Fields, own_hosts: frozenset[str]) -> str | None:
-    """Why a write with these header fields is refused, for people; None if it may be done."""
+    """Return an error message if a write with these headers may be cross-site, or None if it is allowed."""
     if "origin" not in fields and "sec-fetch-site" not in fields:
         return None
     host, origin = fields.get("host", "").lower(), fields.get("origin", "").lower()
@@ -54,7 +49,7 @@ def refusal(fields: Fields, own_hosts: frozenset[str]) -> str | None:
         return f"a page of {_told(origin)} must not write to {_told(host)}"
     scheme, _, netloc = origin.partition("://")
     if netloc and origin_of(scheme, netloc) in own_hosts:
-        # Whatever a proxy in front makes of Host.
+        # A configured origin is trusted even if a reverse proxy has rewritten Host.
         return None
     if "origin" in fields and (not netloc or origin_of(scheme, netloc) != origin_of(scheme, host)):
         return (
@@ -72,7 +67,7 @@ def refusal(fields: Fields, own_hosts: frozenset[str]) -> str | None:
 
 
 def _leads_here(name: str) -> bool:
-    """Whether nobody's name service has a say in where this leads."""
+    """Return True for an IP address or localhost, which an attacker's DNS server cannot redirect."""
     with suppress(ValueError):
         return bool(ip_address(name))
     return name == "localhost" or name.endswith(".localhost")

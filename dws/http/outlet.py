@@ -1,7 +1,7 @@
-"""A connection's outgoing bytes: in order, and no faster than the client takes them.
+"""The output queue of a connection, which preserves order and applies backpressure.
 
-A slow client costs the copy of one piece, however large its page: bytes wait where they are, and files go
-by sendfile unless they are encrypted. What must not live here: what the bytes mean (exchange.py).
+A slow client costs at most one copied piece, however large the page is: queued bytes are held by reference,
+and files are sent with sendfile unless the connection uses TLS.
 """
 
 import asyncio
@@ -16,16 +16,16 @@ from dws.http.heads import Headers
 from dws.http.tls import Tls
 from dws.limits import KIB, MIB
 
-#: What is copied at once: to be encrypted, or to save a system call.
+#: The maximum number of bytes copied at once, for encryption or to combine small writes.
 PIECE_BYTES: Final = 64 * KIB
-#: What a fast client gets before the others have their turn.
+#: The bytes sent to one client before yielding to other connections.
 _TURN_BYTES: Final = 2 * MIB
-#: A client that takes nothing for so long is gone.
+#: A client that accepts no bytes for this long is disconnected.
 _STALLED_S: Final = 60.0
 
 
 class ClientGone(Exception):
-    """The client sends no more of its body, or takes no more of the answer."""
+    """The client has disconnected before its request body or the response was complete."""
 
 
 class FileRange:
@@ -41,7 +41,7 @@ class FileRange:
         return self._end - self._start
 
     def send(self, socket: int) -> int:
-        """As many as the socket takes now."""
+        """Send as many bytes as the socket accepts now, and return their number."""
         try:
             sent = os.sendfile(socket, self._descriptor, self._start, min(len(self), _TURN_BYTES))
         except BlockingIOError:
@@ -61,13 +61,13 @@ class FileRange:
 
 
 class Outlet:
-    """socket: the transport's descriptor."""
+    """The output queue of one connection. `socket` is the transport's file descriptor."""
 
     def __init__(self, transport: asyncio.Transport, socket: int, tls: Tls | None) -> None:
         self.tls = tls
         self.waiting_bytes = 0
         self.is_blocked = False
-        """Whether the transport holds bytes that the kernel has not taken; set by its protocol."""
+        """True while the transport buffers bytes that the kernel has not accepted. The protocol sets it."""
         transport.set_write_buffer_limits(0)
         self._transport = transport
         self._socket = socket
@@ -85,11 +85,11 @@ class Outlet:
             self.discard()
 
     def send(self, piece: bytes) -> None:
-        """At once; nothing may be waiting."""
+        """Write bytes immediately, bypassing the queue, which must be empty."""
         self._sent_bytes += self._write(piece)
 
     def flush(self) -> None:
-        """Send for one turn. Raises OSError."""
+        """Send queued output until the socket is full or this round's quota is used. Raises OSError."""
         waiting, until_bytes = self._waiting, self._sent_bytes + _TURN_BYTES
         while waiting and not self.is_blocked and self._sent_bytes < until_bytes:
             if self._transport.is_closing():
@@ -110,7 +110,7 @@ class Outlet:
         self._notify_if_drained()
 
     def unblock(self) -> None:
-        """Note that the kernel has taken everything that the transport held."""
+        """Record that the kernel has accepted everything that the transport had buffered."""
         self.is_blocked = False
         self._notify_if_drained()
 
@@ -120,7 +120,7 @@ class Outlet:
             self._drained = None
 
     def _piece(self) -> bytes | memoryview:
-        """Small parts together, or a large one without a copy."""
+        """Dequeue the next piece to write: several small parts joined, or one large part without copying."""
         parts: list[bytes | memoryview] = []
         waiting, size_bytes = self._waiting, 0
         while waiting and not isinstance(part := waiting[0], FileRange):
@@ -138,7 +138,7 @@ class Outlet:
     def _send_file(self, file: FileRange) -> int:
         sent = file.send(self._socket) if self.tls is None else 0
         if not sent:
-            # Also where the socket is full: the transport then tells when there is room again.
+            # Also used if the socket is full, so that the transport reports when it is writable again.
             sent = self._write(file.read())
         if not len(file):
             self._waiting.popleft()
@@ -150,7 +150,7 @@ class Outlet:
         return len(piece)
 
     async def room(self) -> None:
-        """Until little waits here. Raises ClientGone."""
+        """Wait until the queue has capacity for more output. Raises ClientGone."""
         if self.waiting_bytes >= PIECE_BYTES:
             self._room = asyncio.Event()
             await self._room.wait()
@@ -164,8 +164,8 @@ class Outlet:
             await self._drained.wait()
 
     def is_stalled(self, now: float) -> bool:
-        """To be asked regularly while it is blocked."""
-        # The kernel holds megabytes: a slow client takes from those for minutes before there is room.
+        """Return True if the client has accepted no bytes for too long. Call regularly while blocked."""
+        # Include the kernel's buffer: a slow client can read from it for minutes before writes resume.
         with_kernel = fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))
         progress = (self._sent_bytes, self._transport.get_write_buffer_size(), with_kernel)
         if progress != self._progress:
@@ -173,7 +173,7 @@ class Outlet:
         return now - self._progress_at >= _STALLED_S
 
     def discard(self) -> None:
-        """Drop what waits, once the connection is closed."""
+        """Drop all queued output after the connection has closed."""
         while self._waiting:
             if isinstance(part := self._waiting.pop(), FileRange):
                 part.close()
@@ -190,9 +190,9 @@ async def send_stream(
     part: bytes | memoryview,
     next_part: Callable[[], Awaitable[bytes | memoryview]],
 ) -> None:
-    """Answer with `part`, then with what `next_part` gives until it gives nothing.
+    """Stream a response: first `part`, then the results of `next_part` until one is empty.
 
-    Raises ClientGone. Where `next_part` raises or ends too early, the client sees that the answer broke off.
+    Raises ClientGone. If `next_part` raises or ends early, the client sees an aborted response.
     """
     stream = proto.response_stream(status, headers)
     try:

@@ -1,8 +1,4 @@
-"""Pages of HTTP's own: not found, not now, and what an empty cluster says.
-
-What lives here: their HTML, whole and small, with nothing loaded from elsewhere,
-and the headers they go with. What must not: routes, and pages of the cluster.
-"""
+"""Built-in HTML pages and their headers. The pages are small and load no external resources."""
 
 import html
 from typing import Final
@@ -13,13 +9,13 @@ JSON: Final = ("content-type", "application/json")
 _HTML: Final = ("content-type", "text/html; charset=utf-8")
 _POLICY: Final = ("content-security-policy", "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'")
 
-#: For pages of this module. No cache keeps them: each tells of this moment.
+#: Headers for the built-in pages, which describe the current state and must not be cached.
 PAGE_HEADERS: Final[Headers] = [_HTML, NO_STORE, ANY_ORIGIN, NOSNIFF, _POLICY]
 JSON_HEADERS: Final[Headers] = [JSON, NO_STORE, ANY_ORIGIN, NOSNIFF]
 
 RETRY_AFTER: Final = ("retry-after", "1")
-#: To other origins pages are open, and that is all: a site somewhere must not, by a visitor's browser,
-#: write to a cluster that only the visitor can reach.
+#: Other origins may only read. A site must not be able to use a visitor's browser to write to a cluster that
+#: only the visitor can reach.
 PREFLIGHT: Final[Headers] = [
     ALLOW,
     ANY_ORIGIN,
@@ -44,7 +40,7 @@ footer{margin-top:2.5rem;font-size:.85rem;opacity:.75}
 
 
 def page(title: str, body: str, footer: str = "") -> str:
-    """A whole page. `title` is text; `body` and `footer` are HTML."""
+    """Render a complete HTML page. `title` is plain text; `body` and `footer` are HTML."""
     title = html.escape(title)
     foot = f"<footer>{footer}</footer>\n" if footer else ""
     return (
@@ -56,7 +52,7 @@ def page(title: str, body: str, footer: str = "") -> str:
 
 
 def code(text: str) -> str:
-    """As HTML; long ones cut, and what would not be seen or would turn the text round is escaped."""
+    """Render text as a <code> element, truncated, with invisible and bidirectional characters escaped."""
     shown = text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + "…"
     visible = "".join(each if each.isprintable() else repr(each)[1:-1] for each in shown)
     return f"<code>{html.escape(visible)}</code>"
@@ -85,13 +81,13 @@ def bad_name(fault: str) -> str:
 
 
 def not_now(why: str, dashboard: str = "/_dws/") -> str:
-    """For 503: it says to try again, as the header Retry-After does."""
+    """Render a 503 page that gives the reason and asks the visitor to retry."""
     body = f"<p>{html.escape(why)}</p>\n<p>This passes: try again in a moment.</p>"
     return page("Not available now", body, _dashboard(dashboard))
 
 
 def empty(gateway: str = "") -> str:
-    """What the root of a cluster without pages says. `gateway`: the URL by which it can be reached."""
+    """Render the welcome page of an empty cluster. `gateway` is the URL to use in the upload example."""
     put = f"curl -L -T index.html {gateway or 'http://THIS-HOST'}/index.html"
     body = (
         "<p>The cluster runs, and holds no page yet. Give it some:</p>\n"
@@ -104,7 +100,7 @@ def empty(gateway: str = "") -> str:
 
 
 def no_index(pages: int) -> str:
-    """What the root says when there are pages but no /index.html."""
+    """Render the root page of a cluster that has pages but no /index.html."""
     count = "1 page" if pages == 1 else f"{pages:,} pages"
     body = (
         f"<p>This cluster holds {count}, but no {code('/index.html')} to show here.</p>\n"

@@ -1,8 +1,7 @@
-"""A connection's bytes as requests, however they are cut into reads.
+"""An incremental HTTP/1.1 request parser.
 
-httptools does the parsing, strictly. What lives here is what it leaves open: a bound on heads, trailer
-fields (dropped), offers of another protocol (ignored until `switch`), and targets beyond ASCII
-(percent-encoded). What must not: sockets, time, and answers.
+httptools does the strict parsing. This module adds a size limit for request heads, drops trailer fields,
+ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII request targets.
 """
 
 import re
@@ -16,8 +15,9 @@ from dws.http.exchange import Exchange
 from dws.http.heads import BadRequest, Fields, check_request, origin_form
 from dws.limits import KIB
 
+#: The size limit for the request line and headers together. A larger request gets 431.
 HEAD_MAX_BYTES: Final = 64 * KIB
-#: What a field counts besides its text, as in HTTP/2: many short ones take memory, too.
+#: The overhead counted for each header, as in HTTP/2, because many short headers also use memory.
 _FIELD_BYTES: Final = 32
 _TOO_LARGE: Final = f"a request's head has at most {HEAD_MAX_BYTES:,} bytes"
 _UNKNOWN_METHOD: Final = "this method is not known here"
@@ -30,13 +30,13 @@ _ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
 
 
 class RequestParser:
-    """make: gives the exchange for a method, target, version and fields."""
+    """The parser of one connection. It calls `make(method, target, version, headers)` for each request."""
 
     def __init__(self, make: Callable[[str, bytes, str, Fields], Exchange]) -> None:
         self.requests: deque[Exchange] = deque()
-        """Those whose head is complete, for the caller to take."""
+        """The requests whose headers are complete. The caller removes them."""
         self.is_between = True
-        """Whether it is sure that the next byte begins a request."""
+        """True if the next byte is certain to start a new request."""
         self.is_switched = False
         self._make = make
         self._parser = httptools.HttpRequestParser(self)
@@ -44,13 +44,13 @@ class RequestParser:
         self._target = self._line_start = b""
         self._fields = Fields()
         self._head_bytes = 0
-        #: Fed since the last head or piece of a body: httptools holds a field back until it is complete.
+        #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
         self._held_bytes = 0
         self._is_upgrade = False
         self._has_ended = False
 
     def feed(self, data: bytes) -> None:
-        """What is no request becomes the last one, which has a `refusal`."""
+        """Parse more input. Invalid input ends parsing and queues a final request whose `refusal` is set."""
         if self.is_switched:
             if self._incoming is not None:
                 self._incoming.add_body(data)
@@ -65,7 +65,7 @@ class RequestParser:
                 request.wire = data
 
     def switch(self, exchange: Exchange) -> bool:
-        """All that follows is this request's body. False if the client has ended, or has sent on."""
+        """Treat all further input as this request's body. Return False if input ended or was pipelined."""
         if self._has_ended or self.requests:
             return False
         self._incoming = exchange
@@ -73,7 +73,7 @@ class RequestParser:
         return True
 
     def _feed(self, data: bytes) -> None:
-        # curl sends a query as it was typed, which httptools would refuse.
+        # curl sends a non-ASCII query unencoded, which httptools would reject.
         while self._incoming is None and not self._has_ended and not data.isascii():
             line, end, data = data.partition(b"\n")
             if _REQUEST_LINE.match(self._line_start + line):
@@ -104,7 +104,7 @@ class RequestParser:
                 return
 
     def refuse(self, refusal: BadRequest) -> None:
-        """Within a body, that breaks off instead, and its reader answers."""
+        """Queue an error response and stop parsing. Inside a body, abort the body: its reader responds."""
         if self._incoming is None and not self._has_ended:
             method = self._parser.get_method().decode() if self._target else "-"
             refused = self._make(method, self._target, "1.1", self._fields)
@@ -113,18 +113,20 @@ class RequestParser:
         self.end()
 
     def end(self) -> None:
-        """No more bytes are taken."""
+        """Stop accepting input, and mark an unfinished request body as truncated."""
         if not self._has_ended:
             self._has_ended = True
-            # It refers to this object: both would wait for the garbage collector.
+            # Break the reference cycles, so that no garbage collection is needed.
             del self._parser, self._make
         if self._incoming is not None:
             self._incoming.break_body()
             self._incoming = None
 
     def _without_upgrade(self) -> bytes:
-        """httptools skips the body of a request with Upgrade, as curl --http2 and Java send it. This head
-        makes a new parser read that body."""
+        """Replace the parser, and return a synthetic head that makes the new one read the request body.
+
+        httptools skips the body of a request with an Upgrade header, which `curl --http2` and Java send.
+        """
         assert self._incoming is not None
         self._parser = httptools.HttpRequestParser(self)
         self._is_upgrade = False
@@ -156,7 +158,7 @@ class RequestParser:
 
     def on_headers_complete(self) -> None:
         if self._incoming is not None:
-            return  # the head of _without_upgrade
+            return  # this is the synthetic head from _without_upgrade
         parser, target, fields = self._parser, self._target, self._fields
         method, version = parser.get_method().decode(), parser.get_http_version()
         check_request(version, fields)

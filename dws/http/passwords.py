@@ -1,8 +1,9 @@
-"""Which pages take a password, by `Basic-Auth` in a `_headers`, and whether a request has it.
+"""Password protection of pages through `Basic-Auth` rules in `_headers` files.
 
-Guarantees: a password holds for a page under all its paths: `/about`, `/about.html`, `/about.html.br`. A
-`_headers` holds for all below its folder, since any folder may be a site's root at some gateway, and is
-reached by its full name at all others. Of a password only a digest is kept, and no error quotes one.
+A password protects a page under all its paths: `/about`, `/about.html` and `/about.html.br`. A `_headers`
+file applies to everything below its folder, because any folder may be a site's root at one gateway and is
+reachable by its full name at the others. Only digests of passwords are kept, and no error message quotes a
+password.
 """
 
 import base64
@@ -19,20 +20,20 @@ from dws.http.urls import HEADERS, INDEXES, STATE, fault_of, uncompressed
 from dws.limits import NAME_MAX_BYTES
 from dws.names import SITE_DEPTH_MAX, name_error
 
-#: Folders below the cluster's root in which a `_headers` is looked for.
+#: The maximum folder depth at which `_headers` files are looked up.
 DEPTH_MAX: Final = 16
 
 _CHALLENGE: Final = ("www-authenticate", 'Basic realm="site", charset="UTF-8"')
 
 
 class Lock(NamedTuple):
-    """digests: of each `name:password` that opens it. fault: why none does."""
+    """The digests of the accepted `name:password` pairs, or a configuration error that denies all access."""
 
     digests: frozenset[bytes] = frozenset()
     fault: str = ""
 
     def refusal(self, authorization: Sequence[str]) -> Refusal | None:
-        """authorization: each field of this name that the request has."""
+        """Check the values of a request's Authorization headers. Return None if access is allowed."""
         if self.fault:
             return Refusal(403, f"this page is closed until the site is mended: {self.fault}")
         given = _digest(_credentials(authorization))
@@ -42,7 +43,8 @@ class Lock(NamedTuple):
 
 
 class Passwords:
-    """Of one `_headers`. locks: in the order of the file; None opens a path again."""
+    """The Basic-Auth rules of one `_headers` file, in file order. A rule of None makes a path public again.
+    """
 
     def __init__(self, locks: Sequence[tuple[Pattern, Lock | None]] = ()) -> None:
         self._locks = Index(
@@ -51,23 +53,27 @@ class Passwords:
 
     @classmethod
     def closed(cls, fault: str) -> "Passwords":
-        """Where nobody can tell which pages were meant."""
+        """Return rules that block all pages, for a file where it is unclear which pages should be protected.
+        """
         return cls([(Pattern("/*"), Lock(fault=fault))])
 
     def lock(self, path: str) -> Lock | None:
-        """That of the deepest folder, so that a later `/*` does not open `/admin/*`; of equals the last."""
+        """Return the rule for `path`. The deepest folder wins, so a later `/*` cannot expose `/admin/*`.
+
+        Among rules of equal depth, the last one wins.
+        """
         found = [rule for each in _spellings(path) for rule, _ in self._locks.matching(each)]
         return max(found)[2] if found else None
 
 
 NO_PASSWORDS: Final = Passwords()
 
-#: By the name of each `_headers`.
+#: Basic-Auth rules by the page name of their `_headers` file.
 Guard = Mapping[str, Passwords]
 
 
 def lock_of(name: str, guard: Guard) -> Lock | None:
-    """That of the nearest `_headers` which has one for this page or folder."""
+    """Return the Basic-Auth rule for a page or folder, from the nearest `_headers` file that has one."""
     for file in files_above(name):
         passwords = guard.get(file, NO_PASSWORDS)
         if passwords is not NO_PASSWORDS and (lock := passwords.lock(name[file.rfind("/") :])):
@@ -76,23 +82,24 @@ def lock_of(name: str, guard: Guard) -> Lock | None:
 
 
 def files_above(name: str) -> tuple[str, ...]:
-    """Names of each `_headers` that would have a say about this page, the nearest first."""
+    """Return the names of all possible `_headers` files that could apply to a page, nearest first."""
     return _files_from(_folder_of(name))
 
 
 def states_above(name: str) -> tuple[str, ...]:
-    """The same of the states of releases, since a release brings its own `_headers`."""
+    """Return the names of all possible release state pages above a page. A release has its own `_headers`."""
     return _states_from(_folder_of(name))
 
 
 def names_above(name: str) -> tuple[str, ...]:
-    """Both: all that is looked up together with a page."""
+    """Return the `_headers` and release state names that must be looked up together with a page."""
     folder = _folder_of(name)
     return _files_from(folder) + _states_from(folder)
 
 
 def digests_of(value: str) -> frozenset[bytes]:
-    """Of `ann:one bob:two`. Raises ValueError."""
+    """Return the digests of credentials such as `ann:one bob:two`. Raises ValueError if they are malformed.
+    """
     pairs = value.split()
     if not pairs or not all(all(pair.partition(":")) and pair.isprintable() for pair in pairs):
         raise ValueError("passwords are written 'Basic-Auth: name:password name:password'")
@@ -124,7 +131,7 @@ def _spellings(path: str) -> set[str]:
 
 
 def _credentials(authorization: Sequence[str]) -> str:
-    """`name:password`; empty if there is none."""
+    """Return the request's Basic credentials as `name:password`, or "" if it has none."""
     scheme, _, rest = authorization[0].strip().partition(" ") if len(authorization) == 1 else ("", "", "")
     try:
         given = base64.b64decode(rest) if scheme.lower() == "basic" else b""
@@ -133,7 +140,7 @@ def _credentials(authorization: Sequence[str]) -> str:
     try:
         return given.decode()
     except UnicodeDecodeError:
-        return given.decode("latin-1")  # as clients send it that do not know RFC 7617
+        return given.decode("latin-1")  # sent by clients that do not follow RFC 7617
 
 
 def _digest(pair: str) -> bytes:

@@ -1,13 +1,12 @@
-"""Which rules of a site hold for a path: `/news/*`, `/blog/:year/:slug`, `/*.css`.
+"""Path patterns for site rules, such as `/news/*`, `/blog/:year/:slug` and `/*.css`.
 
-Guarantees: a path is held against the few rules that lie on its way, in the order of the file, each in time
-linear in the path's length. There is no regular expression that a site could make slow, since anybody who
-may upload a page may write such rules.
+A path is tested only against the rules for its ancestor folders, in file order, each in linear time. Patterns
+are not regular expressions, because anyone who can upload a page could otherwise write a slow one.
 
-`*` takes anything, slashes too, and `/news/*` holds for `/news` as well. A placeholder takes what is not
-empty and has no slash; it begins a segment, which may go on (`/:slug.html`). Only where its name is known to
-be used does it count within a segment (`/post-:id`), since colons are letters of many names
-(`/wiki/Help:Contents`). A slash at the end makes no difference, except after a `*`.
+`*` matches anything, including slashes, and `/news/*` also matches `/news`. A placeholder matches non-empty
+text without a slash. It starts a segment and may have a suffix (`/:slug.html`). Inside a segment
+(`/post-:id`) it counts only if its name is used, because many page names contain colons
+(`/wiki/Help:Contents`). A trailing slash is ignored, except after `*`.
 """
 
 import re
@@ -19,21 +18,21 @@ from urllib.parse import unquote
 
 Rule = TypeVar("Rule")
 
-#: As in Cloudflare's rules. What only looks like one, as in "Help:Contents", is told by its name.
+#: The same syntax as Cloudflare's. False matches such as "Help:Contents" are recognized by their unused name.
 PLACEHOLDER: Final = re.compile(r":([A-Za-z]\w*)", re.ASCII)
 
 _ENCODED_SLASH: Final = re.compile("%2f", re.IGNORECASE)
 
 
 class _Segment(NamedTuple):
-    """Of a path, between two slashes. Without a placeholder it is all in `start`."""
+    """One path segment of a pattern. Without a placeholder, its whole text is in `start`."""
 
     start: str
     name: str = ""
     end: str = ""
 
     def take(self, text: str, found: dict[str, str]) -> bool:
-        """Whether it matches; what the placeholder stands for goes into `found`."""
+        """Return True if `text` matches this segment, and add the placeholder's value to `found`."""
         if not self.name:
             return text == self.start
         end = len(text) - len(self.end)
@@ -44,7 +43,7 @@ class _Segment(NamedTuple):
 
 
 class Pattern:
-    """Raises ValueError, saying why, if the text is none. Escapes like %20 are read; %2A is no wildcard."""
+    """A compiled path pattern. Raises ValueError if invalid. Escapes are decoded, but %2A is no wildcard."""
 
     __slots__ = ("_after", "_before", "_chunks", "folder")
 
@@ -54,14 +53,14 @@ class Pattern:
         first, last = (starred[0], starred[-1] + 1) if starred else (len(segments), len(segments))
         self._before = _parse(segments[:first], used)
         self._after = _parse(segments[last:], used)
-        # What stands between the stars, with its slashes.
+        # The segments from the first `*` to the last, joined by slashes.
         middle = "/".join(segments[first:last])
         self._chunks = tuple(_decode(chunk) for chunk in middle.split("*")) if starred else ()
         if any(segment.startswith(":") for segment in segments[first:last]):
             raise ValueError("a placeholder and * cannot share a segment")
         if len(self._chunks) > 2 and "splat" in used:
             raise ValueError(":splat needs exactly one *")
-        #: It holds for nothing outside of this folder and, if it has no wildcard, for nothing but this.
+        #: The literal prefix: only paths in this folder can match. Without wildcards it is the whole path.
         self.folder = ""
         for segment in self._before:
             if segment.name:
@@ -69,7 +68,7 @@ class Pattern:
             self.folder += "/" + segment.start
 
     def match(self, path: str) -> dict[str, str] | None:
-        """What `*` (as "splat") and the placeholders stand for; None if it does not hold for the path."""
+        """Return the values of `*` (as "splat") and the placeholders, or None if the path does not match."""
         return self.match_segments(path.removeprefix("/").split("/"))
 
     def match_segments(self, segments: Sequence[str]) -> dict[str, str] | None:
@@ -95,7 +94,7 @@ class Pattern:
 
 
 class Index(Generic[Rule]):
-    """Rules by the folders in which they hold."""
+    """An index of rules by the literal folder prefix of their patterns."""
 
     def __init__(self, rules: Iterable[tuple[Pattern, Rule]] = ()) -> None:
         self._by_folder: dict[str, list[tuple[int, Pattern, Rule]]] = defaultdict(list)
@@ -104,7 +103,7 @@ class Index(Generic[Rule]):
         self._longest = max(map(len, self._by_folder), default=-1)
 
     def matching(self, path: str) -> Iterator[tuple[Rule, dict[str, str]]]:
-        """Each rule that holds, in the order of the file, with what its wildcards stand for."""
+        """Yield each rule that matches `path`, in file order, with the values of its wildcards."""
         candidates: list[tuple[int, Pattern, Rule]] = []
         closed = path.removesuffix("/") + "/"
         end = closed.find("/")
@@ -120,7 +119,7 @@ class Index(Generic[Rule]):
 
 
 def matches_chunks(chunks: Sequence[str], text: str) -> bool:
-    """Whether the text is these chunks with anything between them."""
+    """Return True if `text` consists of `chunks` in order, with arbitrary text between them."""
     if len(chunks) == 1:
         return text == chunks[0]
     first, *inner, last = chunks

@@ -1,9 +1,4 @@
-"""The checks that a request passes before it reads or writes. Each raises HttpError if it does not.
-
-What lives here: the keys, the clock and a request's fields, brought to the decisions of access.py (tokens)
-and origins.py (other web sites); and how a refusal is sent. What must not: those decisions, and which names
-a request is about (site.py, application.py).
-"""
+"""Token and CSRF checks for HTTP requests. Each check raises HttpError if the request is denied."""
 
 import time
 from collections.abc import Sequence
@@ -18,7 +13,7 @@ from dws.nodes.keyring import Keyring
 
 
 class HttpError(Exception):
-    """The request ends with this answer. text: for people. challenges: its WWW-Authenticate fields."""
+    """An error that ends a request, with the status, message and WWW-Authenticate headers to send."""
 
     def __init__(self, status: int, text: str, challenges: tuple[tuple[str, str], ...] = ()) -> None:
         super().__init__(text)
@@ -32,8 +27,11 @@ class HttpError(Exception):
 
 
 class Permission:
-    """keyring: None in a cluster without keys. own_hosts: what browsers may call this process, by
-    `origins.own_hosts`. Raises ConfigError if there are keys, and no way to check a token."""
+    """The access checks of one HTTP process.
+
+    `keyring` is None in a cluster without keys, and `own_hosts` holds the trusted host names and origins.
+    Raises ConfigError if the cluster has keys but the packages for verifying tokens are not installed.
+    """
 
     def __init__(self, keyring: Keyring | None = None, own_hosts: frozenset[str] = frozenset()) -> None:
         if keyring is not None and not has_tokens():
@@ -46,20 +44,20 @@ class Permission:
         return self._keyring is not None
 
     def check_read(self, scope: Any, private: Sequence[str], *names: str) -> None:
-        """Names below a private prefix take a token that may read them."""
+        """Require a token with read access for each of `names` that is below a private prefix."""
         if private:
             self._check(False, scope, private, names)
 
     def check_write(self, scope: Any, name: str) -> None:
-        """A write takes a token that reaches the name, if there are keys, and is not another web site's."""
+        """Require a token with write access if the cluster has keys, and reject cross-site requests."""
         if self._keyring is not None:
             self._check(True, scope, (), (name,))
         self.check_origin(scope)
 
     def check_origin(self, scope: Any) -> None:
-        """Another web site may not borrow what a visitor's browser can reach, or remembers."""
+        """Reject a cross-site request, which could abuse a browser's network access or cached password."""
         if self._keyring is not None and access.is_bearer(authorization(scope)):
-            # No browser sends it by itself, so the page's author has the token.
+            # Browsers never add a Bearer token automatically, so the sender really has the token.
             return
         if why := origins.refusal(scope.headers, self._own_hosts):
             raise HttpError(403, why)
@@ -72,7 +70,7 @@ class Permission:
 
 
 def authorization(scope: Any) -> list[str]:
-    """All of the request's Authorization fields: of several, a proxy in front may have gone by another."""
+    """Return all Authorization header values. If there are several, a proxy may have checked any of them."""
     headers = scope.headers
     if "authorization" not in headers:
         return []

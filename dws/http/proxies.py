@@ -14,7 +14,7 @@ _FIELD_MAX_CHARS: Final = 1024
 
 
 class TrustedProxies:
-    """The networks whose X-Forwarded-For is believed."""
+    """The networks of the reverse proxies whose X-Forwarded-For header is trusted."""
 
     def __init__(self, networks: Sequence[str] = ()) -> None:
         self._networks = [ip_network(network) for network in networks]
@@ -49,7 +49,7 @@ def _address(text: str) -> IPv4Address | IPv6Address | None:
     elif text.count(":") == 1:
         text = text.partition(":")[0]
     try:
-        # A zone may be any text.
+        # Drop the IPv6 zone, which can contain arbitrary text.
         address = ip_address(text.partition("%")[0])
     except ValueError:
         return None

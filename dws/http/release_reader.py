@@ -1,7 +1,7 @@
-"""States, manifests and rules of releases, read when they are first needed and kept in bounded memory.
+"""On-demand loading of release states, manifests and rules, with a size-limited cache.
 
-Guarantees: all is kept by its digest, so nothing here is ever out of date, and releases share what they have
-in common. Each method raises DwsError where a page cannot be had or read.
+Entries are keyed by digest, so they are never stale, and releases share identical parts. Every method raises
+DwsError if a page is unavailable or cannot be decoded.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from dws.nodes.fetching import PageFetcher
 from dws.nodes.lookups import LookupBatcher
 from dws.releases import File, Release, SiteState, blob_name, read_manifest, read_part, read_state
 
-#: As they are stored; in memory they take several times as much. The least recently used goes first.
+#: The LRU cache limit, measured in stored bytes. Decoded entries use several times as much memory.
 KEPT_MAX_BYTES: Final = 24 * MIB
 _PAGE_MAX_BYTES: Final = 4 * MIB
 _PARTS_AT_ONCE: Final = 32
@@ -28,7 +28,7 @@ _Read = TypeVar("_Read")
 
 
 class ReleaseReader:
-    """Belongs to the loop's thread."""
+    """A caching reader of release metadata. Use it only on the event loop's thread."""
 
     def __init__(self, lookups: LookupBatcher, fetching: PageFetcher) -> None:
         self._lookups = lookups
@@ -42,14 +42,15 @@ class ReleaseReader:
         return state or self._keep(page.digest, read_state(await self._fetch(lookup, page)), page.size)
 
     async def blob_of(self, site: str, release: Release, name: str) -> str | None:
-        """The name of the blob that the release has for this name."""
+        """Return the name of the blob that stores the file `name` in a release, or None if it has no such
+        file."""
         path = name[len(site) :]
         manifest = await self._read(site, release.manifest, read_manifest)
         file = (await self._read(site, manifest.part_of(path), read_part)).get(path)
         return None if file is None else blob_name(site, file.digest)
 
     async def files_below(self, site: str, release: Release, prefix: str) -> dict[str, File]:
-        """By their names."""
+        """Return all files of a release below `prefix`, by full name."""
         parts = (await self._read(site, release.manifest, read_manifest)).parts
         folder, files = prefix[len(site) :], {}
         for start in range(0, len(parts), _PARTS_AT_ONCE):
@@ -59,7 +60,7 @@ class ReleaseReader:
         return files
 
     async def rules(self, root: str, pages: list[Page | None]) -> Rules:
-        """pages: its `_redirects` and `_headers`."""
+        """Return the parsed rules for `pages`, which are a site's `_redirects` and `_headers` files."""
         if not any(pages):
             return NO_RULES
         key = tuple(page and page.digest for page in pages)
@@ -70,7 +71,7 @@ class ReleaseReader:
     async def locate(self, blobs: list[str]) -> Lookup:
         lookup = Lookup.of(blobs, await self._lookups.locate_together(blobs)) if blobs else Lookup({}, {})
         if not all(blob in lookup.pages for blob in blobs):
-            # Removed since the state was read, so the next try knows better; or lost.
+            # The blob is lost, or was removed after the state was read, in which case a retry succeeds.
             raise Unavailable("a file of this site's release is missing")
         return lookup
 

@@ -1,11 +1,11 @@
-"""Answers to GETs that were seen before, found without parsing or judging them again.
+"""A cache of responses to GET requests, looked up by raw request bytes without parsing or access checks.
 
-A request is a line and a block of fields. Many visitors send the same line, and a visitor sends the same
-block again and again. Where each has passed the parser and the site's checks before, the two together do.
+A request is split into its request line and its header block. Many clients send the same line, and each
+client repeats the same block. If both parts have passed the parser and the site's checks before, so does
+their combination.
 
-Guarantees: nothing is replayed beyond the lease under which it was last checked, or after `forget` of its
-page. Once in each lease a request goes the long way, which keeps the lease and the site's rules fresh.
-What must not live here: clocks, and which answers are the same for everybody (fast_path.py).
+No response is served after the lease under which it was last checked, or after `forget` for its page. Once
+per lease, a request takes the uncached path, which renews the lease and refreshes the site's rules.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,7 +20,7 @@ from dws.http.serving import CONDITIONS
 from dws.http.visitors import Visitor, visitor_of
 from dws.limits import KIB, MIB
 
-#: When either is reached, all of its kind are forgotten.
+#: Limits for cached request lines and header blocks. At a limit, all entries of that kind are dropped.
 LINES_MAX_BYTES: Final = 48 * MIB
 BLOCKS_MAX_BYTES: Final = 8 * MIB
 _OVERHEAD_BYTES: Final = KIB

@@ -1,8 +1,6 @@
-"""What an HTTP process served of a web server's pages, told to that server once a second.
+"""Reporting HTTP visits to the web server whose pages were served, once a second.
 
-What lives here: one server's tally on its way there. What must not: counting (tally.py),
-and what the server does with it. So visits by HTTP count in its load and among its most
-visited pages, each exactly once.
+Each visit counts exactly once towards that server's load and its most visited pages.
 """
 
 import logging
@@ -21,7 +19,10 @@ _TIMEOUT_S: Final = 2.0
 
 
 class Reporter:
-    """endpoint: the web server's ROUTER. number: as the balancer knows it; -1 before it has answered."""
+    """A sender of visit reports to the web server at the ROUTER `endpoint`.
+
+    `number` is the server's ID at the balancer, or -1 until the server has replied.
+    """
 
     def __init__(self, calls: LoopCalls, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -32,7 +33,7 @@ class Reporter:
         self._is_reporting = False
 
     def report(self) -> None:
-        """Tell what came since the last time, unless that is still on its way."""
+        """Send the visits counted since the last report, unless a report is still in flight."""
         if self._is_reporting:
             return
         report = self.tally.report()

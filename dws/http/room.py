@@ -1,4 +1,4 @@
-"""A bounded amount that requests share, such as memory. One that finds none left is told to come again."""
+"""A limited resource, such as memory, that requests share. A request that exceeds it gets TryAgain."""
 
 from typing import Self
 
@@ -6,7 +6,7 @@ from dws.errors import TryAgain
 
 
 class Room:
-    """when_full: the text of the TryAgain."""
+    """The free amount of a shared resource. `when_full` is the error message used when it runs out."""
 
     def __init__(self, amount: int, when_full: str) -> None:
         self.free = amount
@@ -14,7 +14,7 @@ class Room:
 
 
 class Claim:
-    """What one request has of a room, until its `with` ends, or `release`."""
+    """One request's share of a budget, held until `release` is called or the `with` block ends."""
 
     def __init__(self, room: Room, amount: int = 0) -> None:
         self._room = room
