@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from dws.http.tokens import Grant
     from dws.nodes.keys import Secret
 
-_SHOWN_MAX: Final = 200
+_NAME_MAX_CHARS: Final = 200
 #: Browsers do not support Bearer. They prompt for a user name and password, and the token is the password.
 _BASIC: Final = ("www-authenticate", 'Basic realm="dws", charset="UTF-8"')
 
@@ -54,20 +54,20 @@ def refusal(
         now: The current Unix time.
     """
     if writes:
-        closed = list(names) if secrets is not None else []
+        protected = list(names) if secrets is not None else []
     else:
-        closed = [name for name in names if is_private(name, private)]
-    if not closed:
+        protected = [name for name in names if is_private(name, private)]
+    if not protected:
         return None
     if secrets is None:
         return Refusal(
-            403, f"{_shown(closed[0])} is private, and this server has no keys to check a token with"
+            403, f"{_printable(protected[0])} is private, and this server has no keys to verify access tokens"
         )
     if len(authorization) > 1:
-        return _refused(400, "invalid_request", "the request has more than one Authorization", writes)
-    token = _token_in(authorization[0]) if authorization else ""
+        return _refused(400, "invalid_request", "the request has more than one Authorization header", writes)
+    token = _extract_token(authorization[0]) if authorization else ""
     if not token:
-        return _asked(writes, closed, private)
+        return _token_required(writes, protected, private)
     # Imported lazily, because clusters without keys never need it.
     from dws.http.tokens import BadToken, check
 
@@ -75,12 +75,12 @@ def refusal(
         grant = check(token, secrets, now)
     except BadToken as error:
         return _refused(401, "invalid_token", f"the token {error}", writes)
-    may = grant.may_write if writes else grant.may_read
-    beyond = next((name for name in closed if not may(name)), None)
-    if beyond is None:
+    is_allowed = grant.may_write if writes else grant.may_read
+    denied = next((name for name in protected if not is_allowed(name)), None)
+    if denied is None:
         return None
-    text = f"the token does not reach {_shown(beyond)}: {_reach(grant, writes)}"
-    return _refused(403, "insufficient_scope", "the token does not reach so far", writes, text)
+    text = f"the token does not grant access to {_printable(denied)}: {_describe_scope(grant, writes)}"
+    return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
 
 
 def is_bearer(authorization: Sequence[str]) -> bool:
@@ -88,7 +88,7 @@ def is_bearer(authorization: Sequence[str]) -> bool:
     return len(authorization) == 1 and authorization[0][:7].lower() == "bearer "
 
 
-def _token_in(field: str) -> str:
+def _extract_token(field: str) -> str:
     """Return the Bearer token, or the Basic password (the user name if that is empty), or "" if absent."""
     scheme, _, rest = field.strip().partition(" ")
     if scheme.lower() == "bearer":
@@ -102,39 +102,39 @@ def _token_in(field: str) -> str:
     return password or name
 
 
-def _asked(writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusal:
+def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) -> Refusal:
     """Return the 401 response for a request without a token. It has no error code (RFC 6750, 3.1)."""
     if writes:
-        what, prefixes = "takes a token that may write there", [name[: name.rfind("/") + 1] for name in names]
+        what, prefixes = "requires a token with write access", [name[: name.rfind("/") + 1] for name in names]
     else:
-        what = "is private: it takes a token"
+        what = "is private and requires a token"
         prefixes = [prefix for prefix in private if any(is_below(name, prefix) for name in names)]
     flags = " ".join(
-        f"--{'write' if writes else 'read'} {shlex.quote(_shown(prefix))}" for prefix in prefixes
+        f"--{'write' if writes else 'read'} {shlex.quote(_printable(prefix))}" for prefix in prefixes
     )
     text = (
-        f"{_shown(names[0])} {what}, as Authorization: Bearer TOKEN, or as the password that a browser asks"
-        f" for. On a host with the cluster's keys `dws token {flags} --for 30d` makes one"
+        f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a browser."
+        f" To create one, run `dws token {flags} --for 30d` on a host that has the cluster's keys"
     )
     return Refusal(401, text, _challenges('Bearer realm="dws"', writes))
 
 
-def _refused(status: int, code: str, told: str, writes: bool, text: str = "") -> Refusal:
+def _refused(status: int, code: str, description: str, writes: bool, text: str = "") -> Refusal:
     """Build a refusal with a Bearer error code. The description goes into a header: use no double quotes."""
-    bearer = f'Bearer realm="dws", error="{code}", error_description="{told}"'
-    return Refusal(status, text or told, _challenges(bearer, writes or status != 401))
+    bearer = f'Bearer realm="dws", error="{code}", error_description="{description}"'
+    return Refusal(status, text or description, _challenges(bearer, writes or status != 401))
 
 
 def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
     return (("www-authenticate", bearer), *(() if writes else (_BASIC,)))
 
 
-def _reach(grant: "Grant", writes: bool) -> str:
+def _describe_scope(grant: "Grant", writes: bool) -> str:
     """Describe the scope of a token for an error message."""
     verb, prefixes = ("write", grant.write) if writes else ("read", (*grant.write, *grant.read))
-    return f"it may {verb} " + (f"below {', '.join(map(_shown, prefixes))} alone" if prefixes else "nothing")
+    return f"it may {verb} " + (f"only below {', '.join(map(_printable, prefixes))}" if prefixes else "nothing")
 
 
-def _shown(name: str) -> str:
+def _printable(name: str) -> str:
     """Truncate `name` and escape its unprintable characters."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in name[:_SHOWN_MAX])
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in name[:_NAME_MAX_CHARS])

@@ -22,7 +22,7 @@ from dws.nodes.processes import AccessLogSettings
 _FIELD_MAX_CHARS: Final = 1200
 _METHOD_MAX_CHARS: Final = 20
 #: Cache size for each kind of formatted field. Clients send the same values repeatedly.
-_REMEMBERED: Final = 512
+_CACHE_SIZE: Final = 512
 
 _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
 _PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
@@ -52,8 +52,8 @@ class AccessLog:
         agent = fields.get("user-agent", "")[:_FIELD_MAX_CHARS]
         self._append(
             f"{self._visitor(peer, fields)}{self._time}"
-            f"{_asked(scope.method, path, query, scope.http_version, status, size_bytes)}"
-            f"{_sender(referer, agent)}"
+            f"{_format_request(scope.method, path, query, scope.http_version, status, size_bytes)}"
+            f"{_format_client(referer, agent)}"
         )
 
 
@@ -73,24 +73,24 @@ def time_field(now: float) -> str:
     return f"{day}/{month}/{year}:{clock} +0000"
 
 
-@lru_cache(_REMEMBERED)
-def _asked(method: str, path: str, query: str, version: str, status: int, size_bytes: int | None) -> str:
-    target = _cleaned(f"{url_path(path)}?{query}" if query else url_path(path))
+@lru_cache(_CACHE_SIZE)
+def _format_request(method: str, path: str, query: str, version: str, status: int, size_bytes: int | None) -> str:
+    target = _sanitize(f"{url_path(path)}?{query}" if query else url_path(path))
     request = f"{method[:_METHOD_MAX_CHARS]} {target} HTTP/{version}"
     return f'"{request}" {status} {"-" if size_bytes is None else size_bytes}'
 
 
-@lru_cache(_REMEMBERED)
-def _sender(referer: str, agent: str) -> str:
-    return f' "{_shown(referer)}" "{_shown(agent)}"\n'
+@lru_cache(_CACHE_SIZE)
+def _format_client(referer: str, agent: str) -> str:
+    return f' "{_format_field(referer)}" "{_format_field(agent)}"\n'
 
 
-@lru_cache(_REMEMBERED)
-def _shown(field: str) -> str:
-    return _cleaned(field) if field else "-"
+@lru_cache(_CACHE_SIZE)
+def _format_field(field: str) -> str:
+    return _sanitize(field) if field else "-"
 
 
-def _cleaned(text: str) -> str:
+def _sanitize(text: str) -> str:
     text = text[:_FIELD_MAX_CHARS]
     if "=" in text:
         text = _PARAMETER.sub(_without_secret, text)

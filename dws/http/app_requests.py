@@ -18,7 +18,7 @@ _HOP_BY_HOP: Final = frozenset({
 })  # fmt: skip
 _VIA: Final = ("via", "1.1 dws")
 #: Values of the Connection header that do not name another header.
-_NAME_NONE: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
+_PLAIN_OPTIONS: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
 _WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket")})
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
@@ -48,19 +48,19 @@ def app_request(
             connection = field[1]
         elif name == "transfer-encoding":
             size = -1
-    if connection and connection not in _NAME_NONE:
+    if connection and connection not in _PLAIN_OPTIONS:
         kept = _end_to_end(kept, connection)
     scheme = scope.scheme
     if own_origins and scheme == "http" and f"https://{host}" in own_origins:
         scheme = "https"
     client = _client_behind(proxies, scope) if proxies else scope.client
-    told = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
-    kept += (_VIA, ("forwarded", f'for="{client}"{told};proto={scheme}'))
+    host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
+    kept += (_VIA, ("forwarded", f'for="{client}"{host_part};proto={scheme}'))
     request = AppRequest(0, scope.method, scheme, host, client, root, path, scope.query_string, kept, size)
     # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
     if "/../" not in f"{scope.path}/":
         request.raw_path = scope.raw_path
-    if connection and connection not in _NAME_NONE and not size:
+    if connection and connection not in _PLAIN_OPTIONS and not size:
         request.websocket = asks_for_websocket(scope)
     return request
 
@@ -103,7 +103,7 @@ def answer_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> 
             lengths.append((lower, value))
         elif lower not in _HOP_BY_HOP:
             kept.append((lower, value))
-    if connection and connection not in _NAME_NONE:
+    if connection and connection not in _PLAIN_OPTIONS:
         kept = _end_to_end(kept, connection)
     return kept + lengths[:1] if keeps_length else kept
 

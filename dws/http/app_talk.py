@@ -18,10 +18,10 @@ from dws.nodes.loop_calls import LoopCalls
 #: Flow control window: the request body bytes that may be sent before the app has consumed them.
 UNTAKEN_BYTES: Final = MIB
 #: A reply normally takes a fraction of this time, unless the process hangs or a message was lost.
-_ANSWER_S: Final = 3.0
+_REPLY_TIMEOUT_S: Final = 3.0
 #: A batch of this size is sent immediately, which keeps it below the frame size limit, headers included.
-_FULL_BYTES: Final = 2 * MIB
-_FULL_ITEMS: Final = 64
+_BATCH_MAX_BYTES: Final = 2 * MIB
+_BATCH_MAX_ITEMS: Final = 64
 
 
 class AppTalker:
@@ -36,27 +36,27 @@ class AppTalker:
         loop: asyncio.AbstractEventLoop,
         calls: LoopCalls,
         endpoint: str,
-        told: Callable[[AppTold], None],
-        silent: Callable[[str], None],
+        on_reply: Callable[[AppTold], None],
+        on_failure: Callable[[str], None],
     ) -> None:
         self.endpoint = endpoint
         self.awaited = 0
         """The number of requests and WebSockets that the app process is handling."""
         self._loop = loop
         self._calls = calls
-        self._told = told
-        self._silent = silent
+        self._on_reply = on_reply
+        self._on_failure = on_failure
         self._items: list[Any] = []
         self._bytes = 0
         self._is_scheduled = False
-        self._is_wanted = False
-        self._on_the_way = 0
+        self._needs_probe = False
+        self._outstanding = 0
         self._is_closed = False
 
     def say(self, item: Any) -> None:
         """Queue an item for the batch that is sent in this event loop iteration."""
         self._items.append(item)
-        if len(self._items) < _FULL_ITEMS:
+        if len(self._items) < _BATCH_MAX_ITEMS:
             self._schedule()
         else:
             self._send()
@@ -65,13 +65,13 @@ class AppTalker:
         """Queue an item that carries body bytes, and send the batch immediately if it is full."""
         self._bytes += len(item.data)
         self.say(item)
-        if self._bytes >= _FULL_BYTES:
+        if self._bytes >= _BATCH_MAX_BYTES:
             self._send()
 
-    def listen(self) -> None:
+    def probe(self) -> None:
         """Make sure that a message is outstanding, so that the app process has to reply."""
-        if not self._on_the_way:
-            self._is_wanted = True
+        if not self._outstanding:
+            self._needs_probe = True
             self._schedule()
 
     def close(self) -> None:
@@ -86,35 +86,35 @@ class AppTalker:
 
     def _flush(self) -> None:
         self._is_scheduled = False
-        if self._items or ((self.awaited or self._is_wanted) and not self._on_the_way):
+        if self._items or ((self.awaited or self._needs_probe) and not self._outstanding):
             self._send()
 
     def _send(self) -> None:
         if self._is_closed:
             return
         items, self._items, self._bytes = self._items, [], 0
-        self._is_wanted = False
+        self._needs_probe = False
         try:
-            self._calls.send(self.endpoint, AppTalk(items), _ANSWER_S, self._replied)
-            self._on_the_way += 1
+            self._calls.send(self.endpoint, AppTalk(items), _REPLY_TIMEOUT_S, self._replied)
+            self._outstanding += 1
         except Unreachable as error:
-            self._loop.call_soon(self._silent, str(error))
+            self._loop.call_soon(self._on_failure, str(error))
 
     def _replied(self, body: "memoryview | None", _: Any) -> None:
-        self._on_the_way -= 1
+        self._outstanding -= 1
         if self._is_closed:
             return
         if body is None:
-            self._silent("it left a message unanswered")
+            self._on_failure("the app process did not reply in time")
             return
         try:
-            told = messages.decode_app_reply(body)
+            reply = messages.decode_app_reply(body)
         except messages.MalformedMessage as error:
-            self._silent(f"it gave no answer that can be read: {error}")
+            self._on_failure(f"the app process sent a malformed reply: {error}")
             return
-        if not isinstance(told, AppTold):
-            self._silent(told.text)
+        if not isinstance(reply, AppTold):
+            self._on_failure(reply.text)
             return
-        self._told(told)
+        self._on_reply(reply)
         if self.awaited:
             self._schedule()

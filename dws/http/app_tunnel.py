@@ -26,10 +26,10 @@ class Tunnel:
         self.process: Final = process
         self._visitor = visitor
         self._head = head
-        self._asked: asyncio.Future[AppPart] | None = None
-        self._untaken: deque[int] = deque()
-        self._untaken_bytes = 0
-        self._room = asyncio.Event()
+        self._next_part: asyncio.Future[AppPart] | None = None
+        self._unacked: deque[int] = deque()
+        self._unacked_bytes = 0
+        self._window_open = asyncio.Event()
 
     async def run(self) -> None:
         """Relay bytes until the app closes or the client is gone. The caller must then call `close`."""
@@ -41,15 +41,15 @@ class Tunnel:
                 await self._to_visitor(stream)
                 reading.cancel()
         except* ClientGone:
-            _log.debug("%s has left its WebSocket", self._visitor.client)
+            _log.debug("%s disconnected from its WebSocket", self._visitor.client)
 
-    def told(self, item: object) -> None:
+    def handle_item(self, item: object) -> None:
         """Handle a flow control acknowledgement or a data part from the app process."""
-        if isinstance(item, AppTaken) and self._untaken:
-            self._untaken_bytes -= self._untaken.popleft()
-            self._room.set()
-        elif isinstance(item, AppPart) and self._asked is not None and not self._asked.done():
-            self._asked.set_result(item)
+        if isinstance(item, AppTaken) and self._unacked:
+            self._unacked_bytes -= self._unacked.popleft()
+            self._window_open.set()
+        elif isinstance(item, AppPart) and self._next_part is not None and not self._next_part.done():
+            self._next_part.set_result(item)
 
     def close(self) -> None:
         self.process.say(AppLeave(self._head.call))
@@ -60,21 +60,21 @@ class Tunnel:
         # Signal the client's close after its data. AppLeave would drop messages that the app has not read.
         with suppress(ClientGone):
             async for data in self._visitor:
-                self._untaken.append(len(data))
-                self._untaken_bytes += len(data)
+                self._unacked.append(len(data))
+                self._unacked_bytes += len(data)
                 self.process.say_much(AppBody(self._head.call, data, more=True))
-                while self._untaken_bytes >= UNTAKEN_BYTES:
-                    self._room.clear()
-                    await self._room.wait()
+                while self._unacked_bytes >= UNTAKEN_BYTES:
+                    self._window_open.clear()
+                    await self._window_open.wait()
         self.process.say(AppBody(self._head.call, b"", more=False))
 
     async def _to_visitor(self, stream: Stream) -> None:
         part: AppHead | AppPart = self._head
         while part.more:
             # Request the next part while this one is being sent.
-            self._asked = asyncio.get_running_loop().create_future()
+            self._next_part = asyncio.get_running_loop().create_future()
             self.process.say(AppNext(part.call))
             await stream.send_bytes(part.data)
-            part = await self._asked
+            part = await self._next_part
         await stream.send_bytes(part.data)
         stream.end()

@@ -31,7 +31,7 @@ from dws.http.outlet import ClientGone
 from dws.http.pages import JSON_HEADERS, PREFLIGHT
 from dws.http.permission import HttpError, Permission, send_refusal
 from dws.http.proxies import TrustedProxies
-from dws.http.replays import Replays
+from dws.http.response_cache import Replays
 from dws.http.site import Site, send_page
 from dws.http.uploads import Uploads
 from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
@@ -75,14 +75,14 @@ class Application:
         self.permission = Permission(keyring, own_hosts)
         self.access_log: AccessLog | None = None
         self.proxies = TrustedProxies()
-        self.replays = Replays(lease_clock)
+        self.response_cache = Replays(lease_clock)
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
         self._keyring = keyring
         self._max_stale_s = max_stale_s
         self.place = place
         """The topology label of this process, as returned by `parse_place`."""
-        self._refusals = KeyMismatchLog(keyring.key if keyring else None)
+        self._key_mismatches = KeyMismatchLog(keyring.key if keyring else None)
         self._expired = 0
 
     # -- for subclasses ------------------------------------------------------------------------
@@ -96,15 +96,15 @@ class Application:
     def stop(self) -> None:
         """Release resources at shutdown, before the cluster connections are closed."""
 
-    async def ready(self) -> str:
+    async def readiness_error(self) -> str:
         """Return the reason why this process should get no traffic now, or "" if it is ready."""
         raise NotImplementedError
 
-    async def trouble(self) -> str:
+    async def health_error(self) -> str:
         """Return the reason why this process cannot serve anything, or "" if it is healthy."""
         return ""
 
-    async def reserved(self, path: str, scope: Any, proto: Any) -> bool:
+    async def handle_reserved(self, path: str, scope: Any, proto: Any) -> bool:
         """Handle an authorized request for a subclass's route below /_dws/. Return False if none matches."""
         return False
 
@@ -119,11 +119,11 @@ class Application:
         self._deploys = Deploys(AsyncClient(self.runner))
         self._reservations = AppReservations(loop, AsyncClient(self.runner))
         self.apps = AppFront(
-            loop, self.calls, self.balancer, self._own_hosts, self.replays.clear, self._reservations.reserve,
+            loop, self.calls, self.balancer, self._own_hosts, self.response_cache.clear, self._reservations.reserve,
             self.proxies,
         )  # fmt: skip
         self.start(loop)
-        self.site.rest = self._by_app
+        self.site.rest = self._to_root_app
         self.site.is_hidden = lambda site, path: self.apps.route(site, path) is not None
         self._tick()
 
@@ -146,21 +146,21 @@ class Application:
         self.apps.tick(now)
         if self.apps:
             self.site.learn_private()
-        self._look_for_refusal()
+        self._check_key_mismatch()
         self._timer = self._loop.call_later(_TICK_S, self._tick)
 
-    def _look_for_refusal(self) -> None:
+    def _check_key_mismatch(self) -> None:
         if self.calls.expired != self._expired:
             self._expired = self.calls.expired
-            self._refusals.silent(self.calls.balancer)
-        if self._refusals.given_up():
+            self._key_mismatches.silent(self.calls.balancer)
+        if self._key_mismatches.given_up():
             self.calls.drop(self.calls.balancer)
 
     # -- requests ----------------------------------------------------------------------------------
 
     def begin(self, scope: Any, proto: Any) -> bool:
         """Try to handle the request on the fast path, without a task. Return True if it was accepted."""
-        if self.replays.answer(scope):
+        if self.response_cache.answer(scope):
             return True
         if not self.apps.are_known:
             return False
@@ -177,7 +177,7 @@ class Application:
 
     async def __rsgi__(self, scope: Any, proto: Any) -> None:
         try:
-            await self._answer(scope.method, scope, proto)
+            await self._route(scope.method, scope, proto)
         except HttpError as error:
             send_refusal(proto, scope.method, error)
         except ClientGone:
@@ -186,9 +186,9 @@ class Application:
             self.site.not_now(proto, error)
         except Exception:
             _log.exception("%s %s", scope.method, ascii(scope.path[:200]))
-            proto.response_str(500, TEXT_HEADERS, f"this is a fault of {self.name}; its log says more\n")
+            proto.response_str(500, TEXT_HEADERS, f"internal server error; see the log of {self.name}\n")
 
-    async def _answer(self, method: str, scope: Any, proto: Any) -> None:
+    async def _route(self, method: str, scope: Any, proto: Any) -> None:
         path = resolved(scope.path)
         if not self.apps.are_known and (not is_reserved(path) or path.startswith(VERSIONS)):
             # Otherwise an app's data could be served, and a PUT to an app would become a page.
@@ -198,8 +198,8 @@ class Application:
         if method == "OPTIONS":
             proto.response_empty(204, PREFLIGHT)
         elif is_reserved(path):
-            await self._admit(path, method, scope)
-            if not await self.reserved(path, scope, proto):
+            await self._authorize(path, method, scope)
+            if not await self.handle_reserved(path, scope, proto):
                 await self._shared_route(path, method, scope, proto)
         elif method in ("GET", "HEAD"):
             await self.site.answer(scope, proto)
@@ -210,7 +210,7 @@ class Application:
             await self.site.check_token_and_password(scope, site + path)
             await self.apps.answer(scope, proto, route)
         else:
-            proto.response_str(405, [*TEXT_HEADERS, ALLOW], f"{method[:20]} is not known here\n")
+            proto.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {method[:20]} is not allowed\n")
 
     async def _to_app(self, path: str, scope: Any, proto: Any) -> bool:
         """Forward the request if `path` is below an app's prefix. Return True if it was forwarded."""
@@ -218,20 +218,20 @@ class Application:
         route = self.apps.route(site, path)
         if route is not None:
             await self.site.check_token(scope, site + path)
-            self._admit_websocket(scope, site + path)
+            self._authorize_websocket(scope, site + path)
             await self.apps.answer(scope, proto, route)
         return route is not None
 
-    async def _by_app(self, scope: Any, proto: Any, path: str) -> bool:
+    async def _to_root_app(self, scope: Any, proto: Any, path: str) -> bool:
         """Forward a request that matches no page to the site's root app. Return False if there is none."""
         site = self.site.root_of(scope)
         route = self.apps.rest(site, path)
         if route is not None:
-            self._admit_websocket(scope, site + path)
+            self._authorize_websocket(scope, site + path)
             await self.apps.answer(scope, proto, route)
         return route is not None
 
-    def _admit_websocket(self, scope: Any, name: str) -> None:
+    def _authorize_websocket(self, scope: Any, name: str) -> None:
         """Raise HttpError for a cross-site WebSocket to a private path.
 
         Browsers let any site open a WebSocket and read from it, and they send the cached password.
@@ -239,7 +239,7 @@ class Application:
         if asks_for_websocket(scope) and self.site.is_private(name):
             self.permission.check_origin(scope)
 
-    async def _admit(self, path: str, method: str, scope: Any) -> None:
+    async def _authorize(self, path: str, method: str, scope: Any) -> None:
         """Raise HttpError unless the request is allowed. Runs before every route below /_dws/."""
         if path not in HEALTH_PATHS:
             await self.site.check_read(scope, *read_by(path))
@@ -251,18 +251,18 @@ class Application:
             await self._deploys.handle(scope, proto, path)
         elif method not in ("GET", "HEAD"):
             allow = ("allow", "GET, HEAD, OPTIONS")
-            proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} can be read only\n")
+            proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} is read-only\n")
         elif path.startswith(VERSIONS) and self.apps.route("", read_by(path)[-1]) is None:
             # Pages below an app's prefix are never served directly, because the app may store data there.
             await self.site.version(scope, proto, path)
-        elif path == HEALTH and (why := await self.trouble()):
-            told = {"status": "unhealthy", "server": self.name, "reason": why}
-            proto.response_bytes(503, [*JSON_HEADERS, pages.RETRY_AFTER], msgspec.json.encode(told))
+        elif path == HEALTH and (reason := await self.health_error()):
+            body = {"status": "unhealthy", "server": self.name, "reason": reason}
+            proto.response_bytes(503, [*JSON_HEADERS, pages.RETRY_AFTER], msgspec.json.encode(body))
         elif path in (HEALTH, "/_dws/livez"):
             proto.response_bytes(200, JSON_HEADERS, self._health)
         elif path != "/_dws/readyz":
             send_page(proto, method, 404, pages.not_found(path))
-        elif why := await self.ready():
-            proto.response_str(503, [*TEXT_HEADERS, pages.RETRY_AFTER], f"{why}\n")
+        elif reason := await self.readiness_error():
+            proto.response_str(503, [*TEXT_HEADERS, pages.RETRY_AFTER], f"{reason}\n")
         else:
             proto.response_str(200, TEXT_HEADERS, "ok\n")

@@ -53,16 +53,16 @@ _log = logging.getLogger("dws.http.apps")
 #: The part size of request bodies. A smaller body is sent together with its request.
 _PART_BYTES: Final = 256 * KIB
 #: How long a request waits for a free app process, for example during a restart, before it gets 503.
-_WAIT_S: Final = 10.0
+_QUEUE_TIMEOUT_S: Final = 10.0
 #: A busy process replies several times a second. A silent one is probed, and treated as lost if it stays
 #: silent. Together this takes less than a second.
 _PROBE_AFTER_S: Final = 0.3
 _LOST_AFTER_S: Final = 0.5
-_LOOK_EVERY_S: Final = 0.05
+_POLL_MIN_S: Final = 0.05
 #: The longest interval between pool checks, so that a new process gets requests within this time.
-_LOOK_MOST_S: Final = 0.5
+_POLL_MAX_S: Final = 0.5
 #: How long requests for an app without processes still get 503. A reserved prefix has no such limit.
-_REMEMBERED_S: Final = 600.0
+_APP_EXPIRY_S: Final = 600.0
 #: Requests older than this are monitored for a client disconnect.
 _WATCHED_AFTER_S: Final = 1.0
 #: Concurrent streamed responses; more get 503. Each buffers a few parts if the client is slower than the app.
@@ -71,9 +71,9 @@ _STREAMS_MAX: Final = 512
 _TUNNELS_MAX: Final = 4096
 _ROUTES_MAX: Final = 8192
 #: The grace period for responses in progress at shutdown.
-_LAST_S: Final = 5.0
+_SHUTDOWN_GRACE_S: Final = 5.0
 #: Only a stalled request body times out here. The app decides how large a body may be.
-_BOUNDS: Final = BodyBounds(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page_max_bytes=1 << 62)
+_BODY_LIMITS: Final = BodyBounds(small_s=3600.0, mib_s=3600.0, idle_s=60.0, page_max_bytes=1 << 62)
 
 
 class _App:
@@ -81,7 +81,7 @@ class _App:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        self.pool: Pool[_Visit, AppTalker] = Pool(
+        self.pool: Pool[_Proxied, AppTalker] = Pool(
             waiting_max=1024, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S
         )
         self.processes: dict[str, AppTalker] = {}
@@ -90,10 +90,10 @@ class _App:
 
     def is_expected(self, now: float) -> bool:
         """Return True if the app is running, or stopped so recently that it may be restarting."""
-        return bool(self.processes) or now - self.gone_at < _REMEMBERED_S
+        return bool(self.processes) or now - self.gone_at < _APP_EXPIRY_S
 
 
-class _Visit:
+class _Proxied:
     """The state of one request to an app.
 
     Attributes:
@@ -105,8 +105,8 @@ class _Visit:
     """
 
     __slots__ = (
-        "answered", "app", "began", "body", "is_answered", "process", "proto", "request", "room", "untaken",
-        "waiting", "watch",
+        "answered", "app", "began", "body", "is_answered", "process", "proto", "request", "unacked",
+        "waiting", "watch", "window_open",
     )  # fmt: skip
 
     def __init__(
@@ -121,8 +121,8 @@ class _Visit:
         self.began = monotonic()
         self.is_answered = False
         self.waiting: asyncio.Future[AppPart] | None = None
-        self.untaken: deque[int] = deque()
-        self.room: asyncio.Event | None = None
+        self.unacked: deque[int] = deque()
+        self.window_open: asyncio.Event | None = None
         self.watch: asyncio.Task[None] | None = None
 
     def is_with_app(self) -> bool:
@@ -132,12 +132,12 @@ class _Visit:
         if self.answered is not None and not self.answered.done():
             self.answered.set_result(None)
 
-    def give_up(self, why: Exception) -> None:
+    def abort(self, why: Exception) -> None:
         """Wake the tasks that wait for this request, because no more of its response will arrive."""
         if self.waiting is not None and not self.waiting.done():
             self.waiting.set_exception(why)
-        if self.room is not None:
-            self.room.set()
+        if self.window_open is not None:
+            self.window_open.set()
 
 
 class AppFront:
@@ -169,21 +169,21 @@ class AppFront:
         self._proxies = proxies
         self._apps: dict[str, _App] = {}
         self._table = 0
-        self._is_asking = False
+        self._is_refreshing = False
         self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
-        self._visits: dict[int, _Visit] = {}
+        self._visits: dict[int, _Proxied] = {}
         """The requests that have been sent to a process, by call number."""
         self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._number = 0
         self._streams = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._on_item: dict[type[Any], Callable[[_Visit, Any], None]] = {
-            AppHead: self._answered,
-            AppHeld: self._held,
-            AppRefused: self._refused,
-            AppTaken: self._taken,
-            AppPart: self._hand_on,
+        self._on_item: dict[type[Any], Callable[[_Proxied, Any], None]] = {
+            AppHead: self._on_head,
+            AppHeld: self._on_held,
+            AppRefused: self._on_refused,
+            AppTaken: self._on_taken,
+            AppPart: self._on_part,
         }
 
     # -- app discovery -------------------------------------------------------------------------------
@@ -191,7 +191,7 @@ class AppFront:
     def __bool__(self) -> bool:
         return bool(self._apps)
 
-    async def learn(self) -> None:
+    async def refresh(self) -> None:
         """Fetch the list of apps from the balancer now. Raises DwsError if the list remains unknown."""
         try:
             self._update(await self._calls.ask(self._balancer, Apps(), self._calls.patience_s))
@@ -210,16 +210,16 @@ class AppFront:
                 del self._apps[app.prefix]
                 self._routes.clear()
                 # Fail the requests that wait for this app. They would otherwise never get a response.
-                self._do(app, app.pool.tick(now + _WAIT_S))
-        if not self._is_asking:
-            self._is_asking = True
+                self._apply(app, app.pool.tick(now + _QUEUE_TIMEOUT_S))
+        if not self._is_refreshing:
+            self._is_refreshing = True
             try:
-                self._calls.call(self._balancer, Apps(self._table), self._calls.patience_s, self._told)
+                self._calls.call(self._balancer, Apps(self._table), self._calls.patience_s, self._on_app_list)
             except Unreachable as error:
-                self._told(error)
+                self._on_app_list(error)
 
-    def _told(self, answer: Any) -> None:
-        self._is_asking = False
+    def _on_app_list(self, answer: Any) -> None:
+        self._is_refreshing = False
         self._update(answer)
 
     def _update(self, answer: object) -> None:
@@ -228,13 +228,13 @@ class AppFront:
         if not isinstance(answer, AppsAre):
             return
         if answer.apps is not None:
-            self._learn(answer.apps, answer.settled)
+            self._set_processes(answer.apps, answer.settled)
             # Keep requesting the full list until the balancer has heard from all app processes.
             self._table = answer.table if answer.settled else 0
         if answer.reserved is not None:
-            self._learn_reserved(frozenset(answer.reserved))
+            self._set_reserved(frozenset(answer.reserved))
 
-    def _learn_reserved(self, reserved: frozenset[str]) -> None:
+    def _set_reserved(self, reserved: frozenset[str]) -> None:
         for prefix in self._reserved - reserved:
             # The operator released the prefix, so its app is not expected to return.
             self._apps[prefix].gone_at = -inf
@@ -244,25 +244,25 @@ class AppFront:
         # An app at the root hides no pages.
         self._reserve(self._serving - reserved - {"/"})
 
-    def _learn(self, refs: Sequence[AppRef], settled: bool) -> None:
+    def _set_processes(self, refs: Sequence[AppRef], settled: bool) -> None:
         now = monotonic()
         known = {(ref.prefix, ref.endpoint) for ref in refs}
         for app in list(self._apps.values()):
             gone = [each for each in app.processes if (app.prefix, each) not in known]
             for endpoint in gone if settled else ():
                 process = app.processes.pop(endpoint)
-                self._cut_tunnels(process)
+                self._abort_tunnels(process)
                 app.gone_at = now
-                self._do(app, app.pool.remove(process, now))
+                self._apply(app, app.pool.remove(process, now))
                 process.close()
         self._serving = {ref.prefix for ref in refs if not ref.draining}
         for ref in refs:
             app = self._app_at(ref.prefix)
-            process = app.processes.get(ref.endpoint) or self._made(app, ref.endpoint)
+            process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint)
             if ref.draining:
                 app.pool.drain(process)
             else:
-                self._do(app, app.pool.add(process, ref.room, now))
+                self._apply(app, app.pool.add(process, ref.room, now))
 
     def _app_at(self, prefix: str) -> _App:
         if prefix not in self._apps:
@@ -271,10 +271,10 @@ class AppFront:
             self._routes.clear()
         return self._apps[prefix]
 
-    def _made(self, app: _App, endpoint: str) -> AppTalker:
+    def _connect(self, app: _App, endpoint: str) -> AppTalker:
         process = app.processes[endpoint] = AppTalker(
-            self._loop, self._calls, endpoint, partial(self._heard, app, endpoint),
-            partial(self._silent, app, endpoint),
+            self._loop, self._calls, endpoint, partial(self._on_reply, app, endpoint),
+            partial(self._on_failure, app, endpoint),
         )  # fmt: skip
         return process
 
@@ -298,7 +298,7 @@ class AppFront:
             self._routes[key] = found
         return found
 
-    def rest(self, site: str, path: str) -> tuple[_App, str, str] | None:
+    def root_route(self, site: str, path: str) -> tuple[_App, str, str] | None:
         """Return the route to the app at the site's root, or None if there is no such app."""
         app = self._apps.get(f"{site}/")
         return (app, "", path) if app is not None and app.is_expected(monotonic()) else None
@@ -320,17 +320,17 @@ class AppFront:
     ) -> None:
         """Start to forward a request. The future `answered` is completed when the response is finished."""
         app, root, path = route
-        visit = _Visit(app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered)
+        visit = _Proxied(app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered)
         if is_simple(visit.request):
             self._submit(visit)
         else:
             self._begin_task(self._with_body(visit))
 
-    async def _with_body(self, visit: _Visit) -> None:
+    async def _with_body(self, visit: _Proxied) -> None:
         request = visit.request
-        visit.body = body = BodyReader(visit.proto, request.size, _BOUNDS)
+        visit.body = body = BodyReader(visit.proto, request.size, _BODY_LIMITS)
         try:
-            request.data = await self._first_of(body)
+            request.data = await self._read_first_part(body)
         except BodyFailed as error:
             visit.proto.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
             visit.settle()
@@ -339,7 +339,7 @@ class AppFront:
         request.hold = True
         self._submit(visit)
 
-    async def _first_of(self, body: BodyReader) -> bytes:
+    async def _read_first_part(self, body: BodyReader) -> bytes:
         """Read all of a small body, so that no app thread waits for a slow client, or else its first part."""
         if body.is_complete:
             return b""
@@ -347,36 +347,36 @@ class AppFront:
             return b"".join(await body.up_to(body.length - 1, lambda _: None))
         return await body.next()
 
-    def _submit(self, visit: _Visit) -> None:
+    def _submit(self, visit: _Proxied) -> None:
         now = monotonic()
-        self._do(visit.app, visit.app.pool.submit(visit, now + _WAIT_S, now))
+        self._apply(visit.app, visit.app.pool.submit(visit, now + _QUEUE_TIMEOUT_S, now))
         if self._timer is None:
-            self._timer = self._loop.call_later(_LOOK_EVERY_S, self._look)
+            self._timer = self._loop.call_later(_POLL_MIN_S, self._poll_pools)
 
-    def _look(self) -> None:
+    def _poll_pools(self) -> None:
         self._timer = None
         now = monotonic()
         apps = list(self._apps.values())
         for app in apps:
-            self._do(app, app.pool.tick(now))
+            self._apply(app, app.pool.tick(now))
         wake_at = min((at for app in apps if (at := app.pool.wake_at()) is not None), default=None)
         # A request that was submitted in the meantime may have set the timer.
         if wake_at is not None and not self._timer:
-            wait_s = min(max(_LOOK_EVERY_S, wake_at - now), _LOOK_MOST_S)
-            self._timer = self._loop.call_later(wait_s, self._look)
+            wait_s = min(max(_POLL_MIN_S, wake_at - now), _POLL_MAX_S)
+            self._timer = self._loop.call_later(wait_s, self._poll_pools)
 
-    def _do(self, app: _App, effects: "Sequence[Effect[_Visit, AppTalker]]") -> None:
+    def _apply(self, app: _App, effects: "Sequence[Effect[_Visit, AppTalker]]") -> None:
         for effect in effects:
             if isinstance(effect, Send):
                 self._send(effect.request, effect.worker)
             elif isinstance(effect, Probe):
-                effect.worker.listen()
+                effect.worker.probe()
             else:
-                self._let_go(effect.request)
+                self._detach(effect.request)
                 self._failed(effect.request, effect.reason)
 
-    def _send(self, visit: _Visit, process: AppTalker) -> None:
-        self._let_go(visit)
+    def _send(self, visit: _Proxied, process: AppTalker) -> None:
+        self._detach(visit)
         # Each attempt gets a new call number, so that late replies from a previous process are ignored.
         self._number += 1
         visit.request.call = self._number
@@ -388,49 +388,49 @@ class AppFront:
         else:
             process.say(visit.request)
 
-    def _let_go(self, visit: _Visit) -> None:
+    def _detach(self, visit: _Proxied) -> None:
         """Detach the request from its current process."""
-        if visit.room is not None:
-            visit.room.set()
+        if visit.window_open is not None:
+            visit.window_open.set()
         if visit.process is not None:
             visit.process.awaited -= 1
             visit.process = None
             del self._visits[visit.request.call]
 
-    def _heard(self, app: _App, endpoint: str, told: AppTold) -> None:
+    def _on_reply(self, app: _App, endpoint: str, reply: AppTold) -> None:
         process = app.processes[endpoint]
         app.pool.heard(process, monotonic())
-        app.pool.told(process, told.busy)
+        app.pool.told(process, reply.busy)
         visits, on_item = self._visits, self._on_item
-        for item in told.items:
+        for item in reply.items:
             visit = visits.get(item.call)
             # A process that was considered lost may resume after its requests were taken from it.
             if visit is not None and app.pool.worker_of(visit) is process:
                 on_item[type(item)](visit, item)
             elif item.call in self._tunnels:
                 tunnel, _ = self._tunnels[item.call]
-                tunnel.told(item)
+                tunnel.handle_item(item)
             elif type(item) is AppHead and item.more:
                 process.say(AppLeave(item.call))
 
-    def _silent(self, app: _App, endpoint: str, why: str) -> None:
+    def _on_failure(self, app: _App, endpoint: str, why: str) -> None:
         """Drop a process after a failed exchange, because messages in either direction may have been lost."""
         process = app.processes.get(endpoint)
         if process is None:
             return
-        self._cut_tunnels(process)
+        self._abort_tunnels(process)
         if app.pool.state(process) == LOST:
             return
         _log.warning("%s: %s", endpoint, why)
         now = monotonic()
-        self._do(app, app.pool.remove(process, now))
+        self._apply(app, app.pool.remove(process, now))
         # The balancer's next app list adds the process again.
         del app.processes[endpoint]
         app.gone_at = now
         process.close()
         self._table = 0
 
-    def _answered(self, visit: _Visit, head: AppHead) -> None:
+    def _on_head(self, visit: _Proxied, head: AppHead) -> None:
         visit.is_answered = True
         if head.status == 101 and visit.request.websocket:
             self._open_tunnel(visit, head)
@@ -449,34 +449,34 @@ class AppFront:
             visit.proto.response_empty(head.status, answer_headers(head.headers, keeps_length=keeps_length))
         visit.settle()
 
-    def _held(self, visit: _Visit, _: AppHeld) -> None:
+    def _on_held(self, visit: _Proxied, _: AppHeld) -> None:
         visit.app.pool.began(visit)
         assert visit.process is not None
         visit.process.say(AppGo(visit.request.call))
         if visit.request.more:
             self._begin_task(self._upload(visit))
 
-    def _refused(self, visit: _Visit, _: AppRefused) -> None:
-        self._do(visit.app, visit.app.pool.refused(visit, monotonic()))
+    def _on_refused(self, visit: _Proxied, _: AppRefused) -> None:
+        self._apply(visit.app, visit.app.pool.refused(visit, monotonic()))
 
-    def _taken(self, visit: _Visit, _: AppTaken) -> None:
-        if visit.untaken and visit.room is not None:
-            visit.untaken.popleft()
-            visit.room.set()
+    def _on_taken(self, visit: _Proxied, _: AppTaken) -> None:
+        if visit.unacked and visit.window_open is not None:
+            visit.unacked.popleft()
+            visit.window_open.set()
 
-    def _hand_on(self, visit: _Visit, part: AppPart) -> None:
+    def _on_part(self, visit: _Proxied, part: AppPart) -> None:
         if visit.waiting is not None and not visit.waiting.done():
             visit.waiting.set_result(part)
 
-    def _end(self, visit: _Visit) -> None:
+    def _end(self, visit: _Proxied) -> None:
         if visit.watch is not None:
             visit.watch.cancel()
-        self._let_go(visit)
-        self._do(visit.app, visit.app.pool.ended(visit, monotonic()))
+        self._detach(visit)
+        self._apply(visit.app, visit.app.pool.ended(visit, monotonic()))
 
-    def _failed(self, visit: _Visit, reason: str) -> None:
+    def _failed(self, visit: _Proxied, reason: str) -> None:
         """Fail a request that no process will handle, with 502 or 503."""
-        visit.give_up(Unreachable(f"a process of the app at {visit.app.prefix} was lost"))
+        visit.abort(Unreachable(f"a process of the app at {visit.app.prefix} was lost"))
         if visit.watch is not None:
             visit.watch.cancel()
         if visit.is_answered:
@@ -485,30 +485,30 @@ class AppFront:
         visit.is_answered = True
         if reason == LOST:
             method, path = visit.request.method, ascii(visit.request.path[:200])
-            text = "the process of the app at %s was lost with it"
+            text = "the process of the app at %s was lost while handling this request"
             _log.warning("%s %s: " + text, method, path, visit.app.prefix)
-            body = pages.page("Bad gateway", "<p>The app was lost while it worked on this request.</p>")
+            body = pages.page("Bad gateway", "<p>The app stopped responding during this request.</p>")
             visit.proto.response_str(502, PAGE_HEADERS, body)
         else:
-            why = "has too many requests" if reason == FULL else "does not run at the moment"
+            why = "has too many requests" if reason == FULL else "is not running"
             visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], pages.not_now(f"The app {why}."))
         visit.settle()
 
     # -- streaming -----------------------------------------------------------------------------------
 
-    async def _upload(self, visit: _Visit) -> None:
+    async def _upload(self, visit: _Proxied) -> None:
         """Stream the rest of the request body to the app, with flow control."""
-        body, visit.room = visit.body, asyncio.Event()
+        body, visit.window_open = visit.body, asyncio.Event()
         assert body is not None
         try:
             while visit.is_with_app() and not body.is_complete:
                 part = await body.next()
-                while visit.is_with_app() and sum(visit.untaken) >= UNTAKEN_BYTES:
-                    visit.room.clear()
-                    await visit.room.wait()
+                while visit.is_with_app() and sum(visit.unacked) >= UNTAKEN_BYTES:
+                    visit.window_open.clear()
+                    await visit.window_open.wait()
                 process = visit.process
                 if process is not None:
-                    visit.untaken.append(len(part))
+                    visit.unacked.append(len(part))
                     process.say_much(AppBody(visit.request.call, part, not body.is_complete))
             await body.drain()
         except BodyFailed as error:
@@ -519,17 +519,17 @@ class AppFront:
                     visit.proto.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
                     visit.settle()
 
-    def _ask_on(self, visit: _Visit) -> None:
+    def _request_part(self, visit: _Proxied) -> None:
         """Request the next part of the response from the app process."""
         visit.waiting = self._loop.create_future()
         if visit.process is None:
-            visit.give_up(Unreachable(f"nobody has the rest of an answer of {visit.app.prefix}"))
+            visit.abort(Unreachable(f"lost the process of the app at {visit.app.prefix} during a response"))
         else:
             visit.process.say(AppNext(visit.request.call))
 
-    async def _stream(self, visit: _Visit, head: AppHead) -> None:
+    async def _stream(self, visit: _Proxied, head: AppHead) -> None:
         more = True
-        self._ask_on(visit)
+        self._request_part(visit)
 
         async def next_part() -> bytes:
             nonlocal more
@@ -537,11 +537,11 @@ class AppFront:
                 assert visit.waiting is not None
                 part = await visit.waiting
                 if part.broken:
-                    raise Unreachable(f"the app at {visit.app.prefix} broke its answer off")
+                    raise Unreachable(f"the app at {visit.app.prefix} aborted its response")
                 more = part.more
                 if more:
                     # Request the next part while this one is being sent.
-                    self._ask_on(visit)
+                    self._request_part(visit)
                 if part.data:
                     return part.data
             return b""
@@ -550,12 +550,12 @@ class AppFront:
         self._streams += 1
         try:
             if self._streams > _STREAMS_MAX:
-                text = pages.not_now("As many answers are on their way as are sent at once.")
+                text = pages.not_now("This server is streaming too many app responses at once.")
                 visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
             else:
                 await send_stream(visit.proto, head.status, headers, head.data, next_part)
         except ClientGone:
-            _log.debug("the visitor left %s", visit.app.prefix)
+            _log.debug("the client disconnected from the app at %s", visit.app.prefix)
         except DwsError as error:
             _log.warning("%s", error)
         finally:
@@ -567,10 +567,10 @@ class AppFront:
                 else:
                     self._end(visit)
 
-    def _open_tunnel(self, visit: _Visit, head: AppHead) -> None:
+    def _open_tunnel(self, visit: _Proxied, head: AppHead) -> None:
         if len(self._tunnels) >= _TUNNELS_MAX:
             self._leave(visit)
-            text = pages.not_now(f"This server has {_TUNNELS_MAX:,} WebSockets, and takes no more.")
+            text = pages.not_now(f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets.")
             visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
             visit.settle()
             return
@@ -583,18 +583,18 @@ class AppFront:
         # Clean up in a callback, because the task may be cancelled before it starts.
         task.add_done_callback(lambda _: self._close_tunnel(visit))
 
-    def _close_tunnel(self, visit: _Visit) -> None:
+    def _close_tunnel(self, visit: _Proxied) -> None:
         tunnel, _ = self._tunnels.pop(visit.request.call)
         tunnel.process.awaited -= 1
         tunnel.close()
         visit.settle()
 
-    def _cut_tunnels(self, process: AppTalker) -> None:
+    def _abort_tunnels(self, process: AppTalker) -> None:
         for tunnel, task in self._tunnels.values():
             if tunnel.process is process:
                 task.cancel()
 
-    async def _watch(self, visit: _Visit) -> None:
+    async def _watch(self, visit: _Proxied) -> None:
         """Wait for the client to disconnect, then notify the app."""
         await visit.proto.client_disconnect()
         visit.watch = None
@@ -603,10 +603,10 @@ class AppFront:
             self._leave(visit)
         visit.settle()
 
-    def _leave(self, visit: _Visit) -> None:
+    def _leave(self, visit: _Proxied) -> None:
         process, call = visit.process, visit.request.call
         self._end(visit)
-        visit.give_up(ClientGone())
+        visit.abort(ClientGone())
         if process is not None:
             process.say(AppLeave(call))
 
@@ -619,11 +619,11 @@ class AppFront:
     def _done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("a request to an app failed here", exc_info=error)
+            _log.error("internal error while forwarding a request to an app", exc_info=error)
 
     def ending(self) -> None:
         """Cancel responses after the shutdown grace period, because some never end on their own."""
-        self._loop.call_later(_LAST_S, self._cancel)
+        self._loop.call_later(_SHUTDOWN_GRACE_S, self._cancel)
 
     def _cancel(self) -> None:
         for task in self._tasks:

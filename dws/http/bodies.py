@@ -42,8 +42,8 @@ class BodyFailed(Exception):
         self.text = text
 
 
-def too_large(bound: int) -> BodyFailed:
-    return BodyFailed(413, f"a page has at most {bound:,} bytes")
+def too_large(limit_bytes: int) -> BodyFailed:
+    return BodyFailed(413, f"request body too large (limit: {limit_bytes:,} bytes per page)")
 
 
 class BodyReader:
@@ -110,10 +110,10 @@ class BodyReader:
         except TimeoutError:
             if self._interrupted is not None:
                 raise self._interrupted from None
-            raise BodyFailed(408, f"the body came too slowly: {self.received:,} bytes so far") from None
+            raise BodyFailed(408, f"request body timed out after {self.received:,} bytes") from None
         except ClientGone:
-            promised = f" of the {self.length:,} promised" if self.length >= 0 else ""
-            raise BodyFailed(400, f"the body broke off after {self.received:,} bytes{promised}") from None
+            expected = f" of the expected {self.length:,}" if self.length >= 0 else ""
+            raise BodyFailed(400, f"request body ended after {self.received:,} bytes{expected}") from None
         finally:
             self._limit = None
         self._waited_s += loop.time() - began

@@ -14,11 +14,11 @@ from dws.errors import ConfigError
 _Stamp = tuple[tuple[int, int, int], ...]
 
 #: OpenSSL's error reasons for a private key that does not match the certificate.
-_OTHER_KEY: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
+_KEY_MISMATCH: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 
 
 #: Key types that OpenSSL supports but Chromium does not, by their DER object identifiers.
-_TOO_RARE: Final = {bytes.fromhex("06052b81040023"): "P-521", bytes.fromhex("06032b6571"): "Ed448"}
+_UNSUPPORTED_KEYS: Final = {bytes.fromhex("06052b81040023"): "P-521", bytes.fromhex("06032b6571"): "Ed448"}
 
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python does not expose.
 _NO_CHECK_TIME: Final = 0x200000
@@ -56,15 +56,11 @@ class Certificate(Struct, frozen=True):
             (self.key, key, "PRIVATE KEY-----"),
         ):
             if wanted not in text:
-                raise ConfigError(f"{path} has no {wanted.rstrip('-').lower()} in PEM, which HTTPS needs")
+                raise ConfigError(f"{path} contains no PEM {wanted.rstrip('-').lower()}, which HTTPS needs")
         if "ENCRYPTED" in key:
-            raise ConfigError(
-                f"the key in {self.key} has a passphrase, which nobody is there to give: decrypt it"
-            )
-        if kind := _rare_kind(key):
-            raise ConfigError(
-                f"the key in {self.key} is of a kind that is not served, {kind}: take P-256 or RSA"
-            )
+            raise ConfigError(f"the private key in {self.key} is encrypted; remove its passphrase")
+        if kind := _unsupported_key_type(key):
+            raise ConfigError(f"unsupported key type {kind} in {self.key}; use P-256 or RSA")
         server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.options |= ssl.OP_NO_RENEGOTIATION
         server.set_alpn_protocols(["http/1.1"])
@@ -75,45 +71,45 @@ class Certificate(Struct, frozen=True):
         try:
             server.load_cert_chain(self.cert, self.key, password="")
             client.load_verify_locations(cadata=chain)
-            begins, ends = _validity(server, client)
+            begins, expiry = _validity(server, client)
         except ssl.SSLCertVerificationError as error:
             raise ConfigError(f"{self.cert}: {error.verify_message}") from None
         except OSError as error:
-            if isinstance(error, ssl.SSLError) and error.reason in _OTHER_KEY:
-                raise ConfigError(f"{self.key} is not the key of the certificate in {self.cert}") from None
+            if isinstance(error, ssl.SSLError) and error.reason in _KEY_MISMATCH:
+                raise ConfigError(f"{self.key} does not match the certificate in {self.cert}") from None
             raise ConfigError(f"{self.cert} and {self.key} cannot be used for HTTPS: {error}") from None
         if begins > datetime.now(UTC):
             raise ConfigError(f"{self.cert}: certificate is not yet valid")
-        return server, ends
+        return server, expiry
 
 
 class Reminder:
     """A schedule for logging a certificate's expiry: once at first, then daily in the last three weeks."""
 
     def __init__(self) -> None:
-        self._told: tuple[datetime, int] | None = None
+        self._last_logged: tuple[datetime, int] | None = None
 
-    def due(self, ends: datetime, now: datetime) -> tuple[int, str] | None:
+    def due(self, expiry: datetime, now: datetime) -> tuple[int, str] | None:
         """Return the log level and message that are due now, or None if there is nothing new to log."""
-        left = min(ends - now, _WARN_BEFORE)
-        if self._told == (ends, left.days):
+        left = min(expiry - now, _WARN_BEFORE)
+        if self._last_logged == (expiry, left.days):
             return None
-        self._told = (ends, left.days)
-        when = f"{ends:%Y-%m-%d %H:%M} UTC"
+        self._last_logged = (expiry, left.days)
+        when = f"{expiry:%Y-%m-%d %H:%M} UTC"
         if left == _WARN_BEFORE:
-            return logging.INFO, f"is good until {when}"
+            return logging.INFO, f"is valid until {when}"
         if left.days >= 0:
-            return logging.WARNING, f"ends on {when}: renew it; new files are taken without a restart"
-        return logging.ERROR, f"has expired, on {when}: browsers refuse it until it is renewed"
+            return logging.WARNING, f"expires on {when}: renew it; new files are loaded without a restart"
+        return logging.ERROR, f"has expired (on {when}): browsers reject it until it is renewed"
 
 
-def _rare_kind(key: str) -> str:
+def _unsupported_key_type(key: str) -> str:
     """Return the type of a PEM key if browsers do not support it, else "". OpenSSL reports corrupt keys."""
     try:
         der = binascii.a2b_base64(key.partition("PRIVATE KEY-----")[2].partition("-----END")[0])
     except binascii.Error:
         return ""
-    return next((kind for oid, kind in _TOO_RARE.items() if oid in der), "")
+    return next((kind for oid, kind in _UNSUPPORTED_KEYS.items() if oid in der), "")
 
 
 def certificate_of(cert: Path | None, key: Path | None) -> Certificate | None:
@@ -121,7 +117,7 @@ def certificate_of(cert: Path | None, key: Path | None) -> Certificate | None:
     if cert is None and key is None:
         return None
     if cert is None or key is None:
-        raise ConfigError("HTTPS needs both, --tls-cert and --tls-key")
+        raise ConfigError("HTTPS requires both --tls-cert and --tls-key")
     return Certificate(cert, key)
 
 
@@ -133,7 +129,7 @@ def _read(path: Path) -> str:
     try:
         return path.read_text("ascii", "replace")
     except PermissionError:
-        raise ConfigError(f"this user may not read {path}, which HTTPS needs") from None
+        raise ConfigError(f"cannot read {path}, which HTTPS needs: permission denied") from None
     except OSError as error:
         raise ConfigError(f"cannot read {path}, which HTTPS needs: {error.strerror}") from None
 
@@ -141,18 +137,18 @@ def _read(path: Path) -> str:
 def _validity(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[datetime, datetime]:
     """Return the certificate's validity period. Python only exposes it after a handshake, here in memory."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [
+    peers = [
         client.wrap_bio(to_client, to_server),
         server.wrap_bio(to_server, to_client, server_side=True),
     ]
-    waiting = list(ends)
+    waiting = list(peers)
     while waiting:
-        for end in list(waiting):
+        for peer in list(waiting):
             try:
-                end.do_handshake()
-                waiting.remove(end)
+                peer.do_handshake()
+                waiting.remove(peer)
             except ssl.SSLWantReadError:
                 pass
-    shown = ends[0].getpeercert() or {}
-    first_s, last_s = (ssl.cert_time_to_seconds(str(shown[field])) for field in ("notBefore", "notAfter"))
+    info = peers[0].getpeercert() or {}
+    first_s, last_s = (ssl.cert_time_to_seconds(str(info[field])) for field in ("notBefore", "notAfter"))
     return datetime.fromtimestamp(first_s, UTC), datetime.fromtimestamp(last_s, UTC)

@@ -29,29 +29,29 @@ _log = logging.getLogger(__name__)
 IDLE_S: Final = 10.0
 #: How long input is discarded after the last response, which a TCP reset could destroy (RFC 9112, 9.6).
 LINGER_S: Final = 5.0
-_LINGER_AT_END_S: Final = 0.5
+_SHUTDOWN_LINGER_S: Final = 0.5
 #: Input is parsed in slices of this size, which limits the number of queued pipelined requests.
 _SLICE_BYTES: Final = 16 * KIB
 #: Parsing pauses while this much of a request body is buffered.
-_UNREAD_BYTES: Final = 256 * KIB
+_UNREAD_MAX_BYTES: Final = 256 * KIB
 #: The slices and requests that one connection may process before it yields to the others.
 _TURN_STEPS: Final = range(64)
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
-_PLAIN_HTTP: Final = "this port speaks HTTPS, and the request was plain HTTP: begin the URL with https://"
+_PLAIN_HTTP: Final = "plain HTTP request sent to an HTTPS port; use a URL that starts with https://"
 
 
-class ResponseCache(Protocol):
+class ResponseSource(Protocol):
     def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[Head, bytes] | None:
         """Return the cached response if `data` is exactly one request that has one."""
 
 
-class Rounds(Shared, Protocol):
+class Scheduler(Shared, Protocol):
     """The interface that a connection needs from the service that schedules it."""
 
     now: float
     tls: ssl.SSLContext | None
     connections: "set[Connection]"
-    replays: ResponseCache | None
+    response_cache: ResponseSource | None
 
     def schedule(self, connection: "Connection") -> None: ...
     def begin(self, exchange: Exchange) -> None: ...
@@ -66,7 +66,7 @@ class Connection(asyncio.Protocol):
 
     outlet: Outlet
 
-    def __init__(self, service: Rounds, socket: int, host: str, port: int) -> None:
+    def __init__(self, service: Scheduler, socket: int, host: str, port: int) -> None:
         self.service = service
         self.host = f"[{host}]" if ":" in host else host
         self.port = port
@@ -97,7 +97,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, _: Exception | None) -> None:
         self.service.connections.discard(self)
-        self._take_no_more()
+        self._stop_input()
         self.outlet.discard()
         self.left.set()
 
@@ -107,7 +107,7 @@ class Connection(asyncio.Protocol):
             return
         if self.tls is not None:
             data = self._decrypted(self.tls, data)
-        if self._is_idle and self._replayed(data):
+        if self._is_idle and self._send_cached(data):
             return
         if len(data) > _SLICE_BYTES:
             self._unparsed.extend(data[at : at + _SLICE_BYTES] for at in range(0, len(data), _SLICE_BYTES))
@@ -132,12 +132,12 @@ class Connection(asyncio.Protocol):
         self._active_at = self.service.now
         self.wake()
 
-    def _replayed(self, data: bytes) -> bool:
+    def _send_cached(self, data: bytes) -> bool:
         service = self.service
-        replays = service.replays
-        if replays is None or (answer := replays.find(data, self.host, service.access_log)) is None:
+        response_cache = service.response_cache
+        if response_cache is None or (cached := response_cache.find(data, self.host, service.access_log)) is None:
             return False
-        head, body = answer
+        head, body = cached
         self._active_at = service.now
         if len(body) < PIECE_BYTES:
             self.outlet.send(head.lines + service.end_of_head + body)
@@ -200,7 +200,7 @@ class Connection(asyncio.Protocol):
             current = self._current
             if current is not None and current.is_answered:
                 if not current.is_kept:
-                    self._take_no_more()
+                    self._stop_input()
                 current = self._current = None
             if requests:
                 if current is not None:
@@ -212,7 +212,7 @@ class Connection(asyncio.Protocol):
                     current.is_kept = False
                 self.service.begin(current)
             elif self._unparsed:
-                if current is not None and len(current.unread) >= _UNREAD_BYTES:
+                if current is not None and len(current.unread) >= _UNREAD_MAX_BYTES:
                     return
                 self._parser.feed(self._unparsed.popleft())
             else:
@@ -220,7 +220,7 @@ class Connection(asyncio.Protocol):
                     self._parser.end()
                     self.left.set()
                 if current is None and (self._is_at_eof or self._is_ending):
-                    self._take_no_more()
+                    self._stop_input()
                 return
         self._has_more = True
 
@@ -252,10 +252,10 @@ class Connection(asyncio.Protocol):
             if self.outlet.is_stalled(now):
                 self.abort()
         elif self._is_lingering:
-            if idle_s > (_LINGER_AT_END_S if self._is_ending else LINGER_S):
+            if idle_s > (_SHUTDOWN_LINGER_S if self._is_ending else LINGER_S):
                 self.abort()
         elif idle_s > IDLE_S and (self._current is None or self._is_at_eof):
-            self._take_no_more()
+            self._stop_input()
             self.wake()
 
     def end(self) -> None:
@@ -269,7 +269,7 @@ class Connection(asyncio.Protocol):
         self.wake()
 
     def abort(self) -> None:
-        self._take_no_more()
+        self._stop_input()
         self._transport.abort()
 
     def reset(self) -> None:
@@ -286,7 +286,7 @@ class Connection(asyncio.Protocol):
             else:
                 self._transport.resume_reading()
 
-    def _take_no_more(self) -> None:
+    def _stop_input(self) -> None:
         self._is_closing = True
         if self._current is not None:
             self._current.is_answered = True

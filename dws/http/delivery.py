@@ -59,7 +59,7 @@ _STREAMS_MAX: Final = 512
 _SHORT_BYTES: Final = MIB
 #: Large pages whose records are remembered.
 _LARGE_MAX: Final = 4096
-_REFUSALS: Final = {412: "the page is another one than was asked for\n", 416: "the page has no such part\n"}
+_REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "range not satisfiable\n"}
 #: Of the page that was asked for, and so not of one that tells that it is missing.
 _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
 
@@ -206,7 +206,7 @@ class Delivery:
 
     async def _send_small(self, request: Request, page: Page, record: Record, key: str) -> Sent:
         held, is_fetched = await self._held(page, record, key)
-        answer = _Answer(request, record, held.is_utf8)
+        answer = _PageResponse(request, record, held.is_utf8)
         accept = request.scope.headers.get("accept-encoding")
         encoding, body, sibling = "", held.bodies[""], None
         if answer.encodings:
@@ -304,7 +304,7 @@ class Delivery:
 
     async def _send_large(self, request: Request, page: Page, record: Record, key: str) -> Sent:
         is_text = await self._is_utf8(page, record, key)
-        answer, shown = _Answer(request, record, is_text), shown_of(record, is_text)
+        answer, shown = _PageResponse(request, record, is_text), shown_of(record, is_text)
         if answer.encodings and not request.is_exact:
             siblings = await self._siblings(request, record)
             if encoding := next((each for each in answer.encodings if each in siblings), ""):
@@ -323,7 +323,7 @@ class Delivery:
                 raise Unavailable(f"{page.name} was replaced while it was read") from None
             return Sent(end - start, is_first=not start)
         if self._streams >= _STREAMS_MAX:
-            raise Unavailable("as many large pages are on their way as are sent at once")
+            raise Unavailable("this server is streaming too many large pages at once")
         self._streams += 1
         try:
             return await self._stream(request, page, status, headers, start, end)
@@ -346,7 +346,7 @@ class Delivery:
             await send_stream(request.proto, status, headers, part, reader.next)
         except DwsError as error:
             # Its head is sent: that it breaks off is all that the client can be told.
-            _log.warning("%s broke off: %s", ascii(page.name[:200]), error)
+            _log.warning("aborted the response for %s: %s", ascii(page.name[:200]), error)
             self._broken_off()
         # It counts as a stream until the client has taken the last chunks, which stay in memory until then.
         await request.proto.connection.outlet.drained()
@@ -371,7 +371,7 @@ class Delivery:
         return await self.fetching.open(page, 0, min(page.size, CHUNK_BYTES)).next()
 
 
-class _Answer:
+class _PageResponse:
     """What a request makes of a page. is_text: its bytes are UTF-8."""
 
     def __init__(self, request: Request, record: Record, is_text: bool) -> None:

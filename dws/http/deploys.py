@@ -34,7 +34,7 @@ class Deploys:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        busy = "the gateway has as many deploys under way as it takes"
+        busy = "the gateway has too many deploy requests in progress; retry later"
         self._requests = Room(_REQUESTS_MAX, busy)
         self._collected_bytes = Room(64 * MIB, busy)
 
@@ -45,7 +45,7 @@ class Deploys:
             # A step whose client has disconnected must not undo a release that was made since.
             store = ReleaseStore(self._client, site, is_wanted=proto.is_awaited)
             with Claim(self._requests, 1):
-                answer = await self._answer(store, scope, reader)
+                result = await self._run_step(store, scope, reader)
         except BodyFailed as error:
             status, code, text = error.status, DwsError.code, error.text
         except DwsError as error:
@@ -53,14 +53,14 @@ class Deploys:
             await reader.drain()
         else:
             headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]
-            proto.response_bytes(200, headers, msgspec.msgpack.encode(answer))
+            proto.response_bytes(200, headers, msgspec.msgpack.encode(result))
             return
         proto.response_str(status, [*TEXT_HEADERS, (ERROR_FIELD, code)], f"{text}\n")
 
-    async def _answer(self, store: ReleaseStore, scope: Any, reader: BodyReader) -> StepResult:
+    async def _run_step(self, store: ReleaseStore, scope: Any, reader: BodyReader) -> StepResult:
         if scope.method == "PUT":
             if not re.fullmatch("[0-9a-f]{64}", scope.query_string):
-                raise BadRequest("the query is to be the file's BLAKE3 digest")
+                raise BadRequest("the query string must be the file's BLAKE3 digest in hex")
             await store.store_large(bytes.fromhex(scope.query_string), SizedStream(_chunks(reader), -1))
             while await reader.next():
                 # the file is already stored, but the client reads no response until it has sent the body
@@ -69,11 +69,11 @@ class Deploys:
         with Claim(self._collected_bytes) as collected:
             body = b"".join(await reader.up_to(_STEP_MAX_BYTES, collected.add))
             if len(body) > _STEP_MAX_BYTES:
-                raise OverBound(f"a step of a deploy has at most {_STEP_MAX_BYTES:,} bytes")
+                raise OverBound(f"deploy step too large (limit: {_STEP_MAX_BYTES:,} bytes)")
             try:
                 step = _decoder.decode(body)
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-                raise BadRequest(f"this is no step of `dws deploy`: {error}") from None
+                raise BadRequest(f"the request body is not a valid `dws deploy` step: {error}") from None
             return await store.take(step)
 
 

@@ -44,21 +44,21 @@ def wanted(accept_encoding: str | None) -> tuple[str, ...]:
     """
     if accept_encoding is None or len(accept_encoding) > _FIELD_MAX:
         return ()
-    return _wanted(accept_encoding)
+    return _parse_accepted(accept_encoding)
 
 
 # Browsers send the same few values with every request.
 @lru_cache(256)
-def _wanted(field: str) -> tuple[str, ...]:
+def _parse_accepted(field: str) -> tuple[str, ...]:
     qualities = {coding.lower(): quality for coding, quality in parse_accept_header(field, Accept)}
     others = qualities.get("*", 0)
-    taken = {each: qualities.get(each, others) for each in ENCODINGS}
+    accepted = {each: qualities.get(each, others) for each in ENCODINGS}
     if "gzip" not in qualities:
-        taken["gzip"] = qualities.get("x-gzip", others)
+        accepted["gzip"] = qualities.get("x-gzip", others)
     least = qualities.get("identity", 0)
-    acceptable = [each for each in ENCODINGS if taken[each] and taken[each] >= least]
+    acceptable = [each for each in ENCODINGS if accepted[each] and accepted[each] >= least]
     # The sort is stable, so encodings of equal quality keep the server's order.
-    return tuple(sorted(acceptable, key=taken.__getitem__, reverse=True))
+    return tuple(sorted(acceptable, key=accepted.__getitem__, reverse=True))
 
 
 def is_compressible(content_type: str, size: int = _SIZE_MIN) -> bool:
@@ -75,4 +75,4 @@ def compress(body: bytes, encoding: str) -> bytes:
         return zstandard.ZstdCompressor(_ZSTD_LEVEL).compress(body)
     if encoding == "gzip":
         return gzip.compress(body, _GZIP_LEVEL, mtime=0)
-    raise ValueError(f"no such encoding: {encoding!r}")
+    raise ValueError(f"unsupported encoding: {encoding!r}")

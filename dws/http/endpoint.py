@@ -74,7 +74,7 @@ class Endpoint(Application):
             self.balancer,
             runner=self.runner,
             books=self,
-            replays=self.replays,
+            replays=self.response_cache,
             local=self._local,
             listings=self._listings,
             permission=self.permission,
@@ -87,10 +87,10 @@ class Endpoint(Application):
     def stop(self) -> None:
         self._local.close()
 
-    async def ready(self) -> str:
+    async def readiness_error(self) -> str:
         reporter = self._reporter
         is_ready = reporter.number >= 0 and time.monotonic() - reporter.answered_at < _READY_S
-        return "" if is_ready else "not in touch with its cluster"
+        return "" if is_ready else "not connected to the cluster"
 
     # -- MetricsRecorder -------------------------------------------------------------------------
 
@@ -123,7 +123,7 @@ def serve_endpoint(settings: EndpointProcessSettings) -> int:
 
     workers = settings.http.workers
     try:
-        listeners = listeners_for(workers, settings.bind, settings.http.port, _port_before(directory))
+        listeners = listeners_for(workers, settings.bind, settings.http.port, _previous_port(directory))
         if workers > 1:
             return run_workers(ROLE, settings, listeners, on_listening)
         with listeners[0] as listener:
@@ -145,27 +145,27 @@ def _run(
 ) -> None:
     """Serve HTTP on `listener`. Only the first worker (`is_first`) records the certificate's expiry."""
 
-    def on_certificate(ends: datetime) -> None:
+    def on_certificate(expiry: datetime) -> None:
         if not is_first:
             return
         try:
-            write_atomic(settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE, f"{ends.timestamp():.0f}\n")
+            write_atomic(settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE, f"{expiry.timestamp():.0f}\n")
         except OSError as error:
-            _log.warning("cannot tell the web server when the certificate ends: %s", error)
+            _log.warning("cannot record the certificate's expiry for the web server: %s", error)
 
     certificate = certificate_of(settings.http.tls_cert, settings.http.tls_key)
-    told = EndpointSettings(
+    app_settings = EndpointSettings(
         settings.name, settings.server, settings.balancer, advertised(settings.bind, settings.advertise),
         settings.http.listings, settings.keys, settings.place,
     )  # fmt: skip
     with closing(SharedPageReader(settings.data)) as reader:
-        app = Endpoint(told, reader)
+        app = Endpoint(app_settings, reader)
         app.proxies = TrustedProxies(settings.http.access_log.proxies)
         with access_log_of(settings.http.access_log) as app.access_log:
             run_http(app, listener, on_listening, certificate=certificate, on_certificate=on_certificate)
 
 
-def _port_before(directory: Path) -> int:
+def _previous_port(directory: Path) -> int:
     """Return the port that this process used last time, or 0 if it is unknown."""
     try:
         port = int((directory / _PORT_FILE).read_text("ascii"))

@@ -194,7 +194,7 @@ class Exchange:
 
     def fail(self) -> None:
         """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""
-        self.response_str(500, TEXT_HEADERS, "this is a fault of the server; its log says more\n")
+        self.response_str(500, TEXT_HEADERS, "internal server error; see the server log\n")
 
     def _has_body(self, status: int) -> bool:
         return self.method != "HEAD" and status not in WITHOUT_BODY
@@ -263,18 +263,18 @@ class Stream:
             connection.write(b"%x\r\n%b\r\n" % (len(part), bytes(part)) if self._is_chunked else part)
 
     def end(self) -> None:
-        self._finish(is_whole=not self._left_bytes)
+        self._finish(is_complete=not self._left_bytes)
 
     def break_off(self) -> None:
         """Abort an unfinished response by closing the connection."""
-        self._finish(is_whole=False)
+        self._finish(is_complete=False)
 
-    def _finish(self, *, is_whole: bool) -> None:
+    def _finish(self, *, is_complete: bool) -> None:
         exchange = self._exchange
         if exchange.is_answered:
             return
         exchange.is_answered, exchange.stream = True, None
-        if not is_whole:
+        if not is_complete:
             exchange.is_kept = False
             if self._left_bytes is None and exchange.http_version == "1.0":
                 # Here a normal close marks the end of the body, so it would look complete.

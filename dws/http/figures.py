@@ -37,10 +37,10 @@ STREAM_MAX_S: Final = 120.0
 """The two stream limits cap the memory and time that a slow reader can use. It reconnects afterwards."""
 
 _POLL_S: Final = 1.0
-_WATCH_ON_S: Final = 60.0
-_ASK_S: Final = 0.8
+_KEEP_POLLING_S: Final = 60.0
+_QUERY_TIMEOUT_S: Final = 0.8
 #: The servers queried per dashboard poll, in rotation. A metrics request queries all servers.
-_SERVERS_A_POLL: Final = 50
+_SERVERS_PER_POLL: Final = 50
 #: The most visited pages are requested only on every fifth poll, because servers must sort to find them.
 _HOT_EVERY: Final = 5
 _HOT_TOP: Final = 20
@@ -58,7 +58,7 @@ _EVENTS: Final[Headers] = [*_FRESH, ("content-type", "text/event-stream; charset
 _json = msgspec.json.Encoder()
 
 
-class Taken(Struct):
+class StatsSnapshot(Struct):
     """The cluster status and node statistics from one round of queries."""
 
     at: float
@@ -90,9 +90,9 @@ class Figures:
         self._watched_until = 0.0
         self._event: asyncio.Future[bytes] | None = None
         self._number = 0
-        self._turn = 0
-        self._asking: asyncio.Task[Taken] | None = None
-        self._taken: Taken | None = None
+        self._poll_count = 0
+        self._query_task: asyncio.Task[StatsSnapshot] | None = None
+        self._snapshot: StatsSnapshot | None = None
         self._closed = False
 
     async def handle(self, path: str, scope: Any, proto: Any) -> bool:
@@ -100,7 +100,7 @@ class Figures:
         if path not in _ROUTES:
             return False
         if scope.method not in ("GET", "HEAD"):
-            proto.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} can be read only\n")
+            proto.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")
         elif path == "/_dws":
             proto.response_empty(302, [*_FRESH, ("location", PREFIX)])
         elif path == PREFIX:
@@ -117,47 +117,47 @@ class Figures:
     def close(self) -> None:
         """Stop polling and end all event streams. The gateway closes the cluster connections afterwards."""
         self._closed = True
-        for task in (self._poller, self._asking):
+        for task in (self._poller, self._query_task):
             if task is not None:
                 task.cancel()
         self._publish(b"")
 
-    async def taken(self) -> Taken:
+    async def snapshot(self) -> StatsSnapshot:
         """Return statistics for all servers, at most a second old. Concurrent callers share one query."""
-        if self._taken and time.monotonic() - self._taken.at < _POLL_S:
-            return self._taken
-        if self._asking is None or self._asking.done():
-            self._asking = asyncio.create_task(self._take_all())
+        if self._snapshot and time.monotonic() - self._snapshot.at < _POLL_S:
+            return self._snapshot
+        if self._query_task is None or self._query_task.done():
+            self._query_task = asyncio.create_task(self._query_all())
         # A client that disconnects must not cancel the query for the others.
-        return await asyncio.shield(self._asking)
+        return await asyncio.shield(self._query_task)
 
-    async def _take_all(self) -> Taken:
-        status = await self._ask_status()
+    async def _query_all(self) -> StatsSnapshot:
+        status = await self._query_status()
         servers, stats = _reachable(status), []
-        for start in range(0, len(servers), _SERVERS_A_POLL):
-            stats += await self._ask_servers(servers[start : start + _SERVERS_A_POLL], 0)
-        balancer = await self._ask_node(self._balancer, NodeStats(0))
-        self._taken = Taken(time.monotonic(), status, stats + ([balancer] if balancer else []))
-        return self._taken
+        for start in range(0, len(servers), _SERVERS_PER_POLL):
+            stats += await self._query_servers(servers[start : start + _SERVERS_PER_POLL], 0)
+        balancer = await self._query_node(self._balancer, NodeStats(0))
+        self._snapshot = StatsSnapshot(time.monotonic(), status, stats + ([balancer] if balancer else []))
+        return self._snapshot
 
-    async def _ask_status(self) -> ClusterStatus:
-        status = await self._calls.ask(self._balancer, Status(), _ASK_S)
+    async def _query_status(self) -> ClusterStatus:
+        status = await self._calls.ask(self._balancer, Status(), _QUERY_TIMEOUT_S)
         if not isinstance(status, ClusterStatus):
-            raise Unreachable(f"{self._balancer} is no balancer")
+            raise Unreachable(f"{self._balancer} is not a balancer")
         status.choices = [each for each in status.choices if not self._is_private(each.name)]
         status.apps = [each for each in status.apps if not self._is_private(each.prefix)]
         status.hot = [each for each in status.hot if not self._is_private(each.name)]
         return status
 
-    async def _ask_servers(self, servers: Iterable[ServerStatus], top: int) -> list[NodeStatsAre]:
+    async def _query_servers(self, servers: Iterable[ServerStatus], top: int) -> list[NodeStatsAre]:
         """Return the statistics of the servers that reply in time."""
-        question = NodeStats(top)
-        found = await asyncio.gather(*(self._ask_node(each.endpoint, question) for each in servers))
+        request = NodeStats(top)
+        found = await asyncio.gather(*(self._query_node(each.endpoint, request) for each in servers))
         return [stats for stats in found if stats is not None]
 
-    async def _ask_node(self, endpoint: str, question: NodeStats) -> NodeStatsAre | None:
+    async def _query_node(self, endpoint: str, request: NodeStats) -> NodeStatsAre | None:
         try:
-            stats = await self._calls.ask(endpoint, question, _ASK_S)
+            stats = await self._calls.ask(endpoint, request, _QUERY_TIMEOUT_S)
         except DwsError:
             return None
         if not isinstance(stats, NodeStatsAre):
@@ -173,16 +173,16 @@ class Figures:
     async def _stream(self, query: str, proto: Any) -> None:
         if self._subscribers >= SUBSCRIBERS_MAX or self._closed:
             headers = [*_TEXT, ("retry-after", "10")]
-            proto.response_str(503, headers, f"{SUBSCRIBERS_MAX} dashboards are open already\n")
+            proto.response_str(503, headers, f"too many open dashboards (limit: {SUBSCRIBERS_MAX})\n")
             return
         self._subscribers += 1
         gone = asyncio.ensure_future(proto.client_disconnect())
         try:
-            self._watch()
+            self._start_polling()
             await self._send_events(_since(query), proto.response_stream(200, _EVENTS), gone)
         finally:
             self._subscribers -= 1
-            self._watched_until = time.monotonic() + _WATCH_ON_S
+            self._watched_until = time.monotonic() + _KEEP_POLLING_S
             gone.cancel()
 
     async def _send_events(self, since: float, transport: Any, gone: "asyncio.Future[Any]") -> None:
@@ -222,12 +222,12 @@ class Figures:
         if self._event is not None and not self._event.done():
             self._event.set_result(event)
 
-    def _watch(self) -> None:
-        self._watched_until = time.monotonic() + _WATCH_ON_S
+    def _start_polling(self) -> None:
+        self._watched_until = time.monotonic() + _KEEP_POLLING_S
         if self._poller is None or self._poller.done():
-            self._poller = asyncio.create_task(self._poll_on())
+            self._poller = asyncio.create_task(self._poll_loop())
 
-    async def _poll_on(self) -> None:
+    async def _poll_loop(self) -> None:
         due = time.monotonic()
         while self._subscribers or time.monotonic() < self._watched_until:
             await self._poll()
@@ -237,12 +237,12 @@ class Figures:
     async def _poll(self) -> None:
         watch, redirects = self.watch, self.redirects
         try:
-            status = await self._ask_status()
+            status = await self._query_status()
             servers = _reachable(status)
-            start = self._turn * _SERVERS_A_POLL % max(1, len(servers))
-            top = _HOT_TOP if self._turn % _HOT_EVERY == 0 or len(servers) > _SERVERS_A_POLL else 0
-            self._turn += 1
-            stats = await self._ask_servers(servers[start : start + _SERVERS_A_POLL], top)
+            start = self._poll_count * _SERVERS_PER_POLL % max(1, len(servers))
+            top = _HOT_TOP if self._poll_count % _HOT_EVERY == 0 or len(servers) > _SERVERS_PER_POLL else 0
+            self._poll_count += 1
+            stats = await self._query_servers(servers[start : start + _SERVERS_PER_POLL], top)
             watch.take(status, stats, redirects.counts, redirects.failures, time.monotonic())
         except DwsError as error:
             watch.lost(str(error), time.monotonic())
@@ -252,35 +252,35 @@ class Figures:
 
     async def _status(self, proto: Any) -> None:
         try:
-            taken = await self.taken()
+            snapshot = await self.snapshot()
         except DwsError as error:
             body = _json.encode({"gateway": self.name, "error": str(error)})
             proto.response_bytes(503, [*_JSON, ("retry-after", "1")], body)
             return
         counts = self.redirects.counts
-        shown = {
+        report = {
             "gateway": self.name,
-            "age_s": round(time.monotonic() - taken.at, 3),
+            "age_s": round(time.monotonic() - snapshot.at, 3),
             "redirects": {
                 "answered": sum(counts),
                 "failed": self.redirects.failures,
                 "p50_s": quantile(counts, 0.5),
                 "p99_s": quantile(counts, 0.99),
             },
-            "cluster": to_plain(taken.status),
-            "nodes": [to_plain(stats) for stats in taken.stats],
+            "cluster": to_plain(snapshot.status),
+            "nodes": [to_plain(stats) for stats in snapshot.stats],
         }
-        proto.response_bytes(200, _JSON, _json.encode(shown))
+        proto.response_bytes(200, _JSON, _json.encode(report))
 
     async def _metrics(self, proto: Any) -> None:
         # Imported lazily, because the import is slow and not every cluster is scraped.
         from dws.http.metrics import CONTENT_TYPE, exposition
 
         try:
-            taken: Taken | None = await self.taken()
+            snapshot: StatsSnapshot | None = await self.snapshot()
         except DwsError:
-            taken = None
-        status, stats = (taken.status, taken.stats) if taken else (None, [])
+            snapshot = None
+        status, stats = (snapshot.status, snapshot.stats) if snapshot else (None, [])
         body = exposition(status, stats, self.name, self.redirects, self.certificate_end_s)
         proto.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
 

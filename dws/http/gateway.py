@@ -76,35 +76,35 @@ class Gateway(Application):
         self._reporters: dict[int, Reporter] = {}
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        leads = self._lead if self._mode == REDIRECT else None
+        leads = self._redirect_headers if self._mode == REDIRECT else None
         self.site = Site(
             loop,
             self.calls,
             self.balancer,
             runner=self.runner,
             books=self,
-            replays=self.replays,
+            replays=self.response_cache,
             leads=leads,
             sites=self._sites,
             listings=self._listings,
             url=self.url,
             permission=self.permission,
         )
-        self._figures = Figures(self.calls, self.balancer, self.name, self.site.is_private, self._redirects)
-        self._observe = self._figures.redirects.observe
-        self._tell_whether_there_is_a_balancer()
+        self._monitoring = Figures(self.calls, self.balancer, self.name, self.site.is_private, self._redirects)
+        self._observe = self._monitoring.redirects.observe
+        self._check_balancer()
 
-    def _tell_whether_there_is_a_balancer(self) -> None:
+    def _check_balancer(self) -> None:
         """Warn at startup if the balancer is unreachable. Later, failing requests log their own warnings."""
 
-        def answered(answer: Any) -> None:
-            if isinstance(answer, DwsError):
-                _log.warning("%s; requests are answered 503 until it does", answer)
+        def on_reply(reply: Any) -> None:
+            if isinstance(reply, DwsError):
+                _log.warning("%s; requests get 503 until the balancer responds", reply)
 
         try:
-            self.calls.call(self.balancer, Ping(), self.calls.patience_s, answered)
+            self.calls.call(self.balancer, Ping(), self.calls.patience_s, on_reply)
         except DwsError as error:
-            answered(error)
+            on_reply(error)
 
     def tick(self, now: float) -> None:
         servers = self.site.lookups.directory.servers
@@ -115,18 +115,18 @@ class Gateway(Application):
             if not reporter.tally.is_empty:
                 reporter.report()
 
-    def certificate_taken(self, ends: datetime) -> None:
-        self._figures.certificate_end_s = ends.timestamp()
+    def on_certificate(self, expiry: datetime) -> None:
+        self._monitoring.certificate_end_s = expiry.timestamp()
 
     def ending(self) -> None:
         super().ending()
         # Open dashboard streams would delay the shutdown.
-        self._figures.close()
+        self._monitoring.close()
 
     def stop(self) -> None:
-        self._figures.close()
+        self._monitoring.close()
 
-    def _lead(self, path: str, query: str, holders: list[int]) -> Headers | None:
+    def _redirect_headers(self, path: str, query: str, holders: list[int]) -> Headers | None:
         """Return redirect headers for the first replica with an HTTP endpoint, or None if there is none."""
         http = self.site.lookups.http
         urls = [http[number] for number in holders if number in http]
@@ -138,18 +138,18 @@ class Gateway(Application):
             headers.append(("link", f"<{urls[1]}{target}>; rel=duplicate"))
         return headers
 
-    async def ready(self) -> str:
+    async def readiness_error(self) -> str:
         await self.site.lookups.ask(Ping())
         return ""
 
-    async def trouble(self) -> str:
+    async def health_error(self) -> str:
         try:
-            return await self.ready()
+            return await self.readiness_error()
         except DwsError as error:
             return str(error)
 
-    async def reserved(self, path: str, scope: Any, proto: Any) -> bool:
-        if await self._figures.handle(path, scope, proto):
+    async def handle_reserved(self, path: str, scope: Any, proto: Any) -> bool:
+        if await self._monitoring.handle(path, scope, proto):
             return True
         if scope.method not in ("GET", "HEAD"):
             return False
@@ -165,18 +165,18 @@ class Gateway(Application):
         """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
         if name.endswith("/"):
             name += INDEX
-        fault = fault_of(name)
-        if fault:
-            body = {"name": name[:NAME_MAX_BYTES], "error": f"a page's name {fault}"}
+        problem = fault_of(name)
+        if problem:
+            body = {"name": name[:NAME_MAX_BYTES], "error": f"the page name {problem}"}
             proto.response_bytes(status_of(name), JSON_HEADERS, _json.encode(body))
             return
         stored, _ = await self.site.as_shown(name)
-        told = stored and await self.site.lookups.ask(Why(stored, self.place))
-        if not isinstance(told, Because) or not told.version:
+        explanation = stored and await self.site.lookups.ask(Why(stored, self.place))
+        if not isinstance(explanation, Because) or not explanation.version:
             body = {"name": name, "error": "there is no such page"}
             proto.response_bytes(404, JSON_HEADERS, _json.encode(body))
             return
-        body = to_plain(told) | {"name": name, "version": format_version(told.version), "place": self.place}
+        body = to_plain(explanation) | {"name": name, "version": format_version(explanation.version), "place": self.place}
         proto.response_bytes(200, JSON_HEADERS, _json.encode(body))
 
     # -- MetricsRecorder ---------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ class Gateway(Application):
         self._observe(seconds)
 
     def failed(self) -> None:
-        self._figures.redirects.failed()
+        self._monitoring.redirects.failed()
 
 
 class GatewaySettings(Struct, frozen=True, kw_only=True):
@@ -302,5 +302,5 @@ def _run(
     gateway.proxies = TrustedProxies(settings.access_log.proxies)
     with access_log_of(settings.access_log) as gateway.access_log:
         run_http(
-            gateway, listener, listening, certificate=certificate, on_certificate=gateway.certificate_taken
+            gateway, listener, listening, certificate=certificate, on_certificate=gateway.on_certificate
         )

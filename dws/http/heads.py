@@ -15,7 +15,7 @@ _HOST: Final = re.compile(r"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?", re.AS
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
 _FIELD: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+: [\t -~\x80-\xff]*", re.ASCII)
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
-_REMEMBERED: Final = 256
+_CACHE_SIZE: Final = 256
 #: The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
 _SAFE_IN_PATH: Final = "/-._~!$&'()*+,;=:@"
 WITHOUT_BODY: Final = frozenset({204, 304})
@@ -62,7 +62,7 @@ class Fields(dict[str, str]):
         return [value for other, value in self.items() if other == name]
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def _is_host(text: str) -> bool:
     return _HOST.fullmatch(text) is not None
 
@@ -70,21 +70,21 @@ def _is_host(text: str) -> bool:
 def check_request(version: str, fields: Fields) -> None:
     """Raise HttpProtocolError for a request that a proxy might interpret differently (RFC 9112, 3.2, 6.1)."""
     if version not in ("1.1", "1.0"):
-        raise BadRequest(505, "this server speaks HTTP/1.1")
+        raise BadRequest(505, "unsupported HTTP version; use HTTP/1.1")
     host = fields.get("host")
     if host is None:
         if version == "1.1":
-            raise BadRequest(400, "the request has no Host")
+            raise BadRequest(400, "the request has no Host header")
     elif fields.repeated and len(fields.get_all("host")) > 1:
-        raise BadRequest(400, "the request has more than one Host")
+        raise BadRequest(400, "the request has more than one Host header")
     elif not _is_host(host):
-        raise BadRequest(400, "the request's Host is no name or address in ASCII")
+        raise BadRequest(400, "the Host header is not a valid ASCII host name or address")
     if "transfer-encoding" in fields:
         *others, last = ",".join(fields.get_all("transfer-encoding")).lower().split(",")
         if version == "1.0" or last.strip() != "chunked":
-            raise BadRequest(400, "with this Transfer-Encoding the body's end cannot be found")
+            raise BadRequest(400, "Transfer-Encoding requires HTTP/1.1 and must end with chunked")
         if others:
-            raise BadRequest(501, "the only Transfer-Encoding that is known here is chunked")
+            raise BadRequest(501, "unsupported Transfer-Encoding; only chunked is supported")
 
 
 def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
@@ -93,7 +93,7 @@ def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
         return target
     url = _ABSOLUTE.fullmatch(target)
     if url is None or not _is_host(host := url[1].decode("latin-1")):
-        raise BadRequest(400, "the request's target is neither a path nor a URL")
+        raise BadRequest(400, "the request target is neither a path nor a URL")
     fields["host"] = host
     return b"/" + url[2]
 
@@ -105,7 +105,7 @@ class Head(NamedTuple):
     length: int | None
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def answer_head(status: int, headers: tuple[tuple[str, str], ...], length: int | None) -> Head:
     """Serialize a response head. If `length` is None, the Content-Length in `headers` is used, if any.
 

@@ -17,10 +17,10 @@ from dws.names import RESERVED_PREFIX, is_in_releases
 from dws.releases import File
 
 #: The maximum number of entries in a listing. A longer listing is truncated and says so.
-_SHOWN_MAX: Final = 10_000
+_ENTRIES_MAX: Final = 10_000
 #: The maximum number of List requests per listing. An older balancer returns a subfolder's pages instead of
 #: the subfolder, so each large subfolder costs one more request.
-_ASKED_MAX: Final = 200
+_REQUESTS_MAX: Final = 200
 #: A character that sorts after every name in a folder.
 _LAST: Final = "\U0010ffff"
 
@@ -37,7 +37,7 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
     """List the folder `prefix`, which ends with a slash. `ask` sends a request to the balancer."""
     found = Folder([], [])
     after = ""
-    for _ in range(_ASKED_MAX):
+    for _ in range(_REQUESTS_MAX):
         listing = await ask(List(prefix, after, LIST_MAX_ENTRIES, "/"))
         if not isinstance(listing, Listing):
             break
@@ -61,7 +61,7 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
         if slash:
             # Skip the remaining pages of this subfolder.
             after = f"{prefix}{first}/{_LAST}"
-        if len(found.files) + len(found.folders) > _SHOWN_MAX:
+        if len(found.files) + len(found.folders) > _ENTRIES_MAX:
             break
     found.is_cut = True
     return found
@@ -71,8 +71,8 @@ def folder_among(files: Mapping[str, File], prefix: str, modified: float) -> Fol
     """List a folder of a release, given all the release's files below `prefix` by name."""
     rests = (name[len(prefix) :].partition("/") for name in files)
     entries = sorted({(first, slash) for first, slash, _ in rests})
-    found = Folder([], [], is_cut=len(entries) > _SHOWN_MAX)
-    for first, slash in entries[:_SHOWN_MAX]:
+    found = Folder([], [], is_cut=len(entries) > _ENTRIES_MAX)
+    for first, slash in entries[:_ENTRIES_MAX]:
         if slash:
             found.folders.append(first)
         else:
@@ -84,27 +84,27 @@ def folder_among(files: Mapping[str, File], prefix: str, modified: float) -> Fol
 def leave_out_locked(folder: Folder, name: str, guard: Guard) -> None:
     """Remove rules files from a listing, and entries that need a different password than its index page."""
     above = name.rstrip("/")
-    opened = (None, lock_of(f"{above}/{INDEX}", guard))
+    allowed = (None, lock_of(f"{above}/{INDEX}", guard))
     folder.files = [
-        each for each in folder.files if not is_rules_file(each.name) and lock_of(each.name, guard) in opened
+        each for each in folder.files if not is_rules_file(each.name) and lock_of(each.name, guard) in allowed
     ]
-    folder.folders = [each for each in folder.folders if lock_of(f"{above}/{each}/", guard) in opened]
+    folder.folders = [each for each in folder.folders if lock_of(f"{above}/{each}/", guard) in allowed]
 
 
 def shown(path: str, folder: Folder) -> str:
     """Render a listing as an HTML page. `path` is the folder's URL path."""
     rows = [_row("../", "")] if path != "/" else []
     rows += [_row(f"{name}/", "") for name in sorted(folder.folders)]
-    rows += [_row(record.name.rpartition("/")[2], _about(record)) for record in folder.files]
-    cut = "<p>There is more than is shown here.</p>\n" if folder.is_cut else ""
-    return pages.page(f"Index of {path}", f"<table>\n{''.join(rows)}</table>\n{cut}")
+    rows += [_row(record.name.rpartition("/")[2], _detail_cells(record)) for record in folder.files]
+    notice = "<p>This listing is truncated.</p>\n" if folder.is_cut else ""
+    return pages.page(f"Index of {path}", f"<table>\n{''.join(rows)}</table>\n{notice}")
 
 
-def _row(name: str, about: str) -> str:
+def _row(name: str, details: str) -> str:
     # Without "./", a name with a colon would be read as a URL scheme.
-    return f'<tr><td><a href="./{html.escape(url_path(name))}">{html.escape(name)}</a></td>{about}</tr>\n'
+    return f'<tr><td><a href="./{html.escape(url_path(name))}">{html.escape(name)}</a></td>{details}</tr>\n'
 
 
-def _about(record: Record) -> str:
+def _detail_cells(record: Record) -> str:
     at = datetime.fromtimestamp(record.modified, UTC)
     return f"<td>{record.size:,}</td><td>{at:%Y-%m-%d %H:%M}</td>"

@@ -30,7 +30,7 @@ _HEAD_BYTES: Final = 64 * KIB
 _CHECKED_FILES_MAX: Final = 4_096
 
 
-class _Checked:
+class _VerifiedChunks:
     """Which chunks of a file were right, until when that is believed."""
 
     __slots__ = ("chunks", "until")
@@ -50,7 +50,7 @@ class LocalPages:
         self._reader = reader
         self._damaged = damaged
         self._threads = ThreadPoolExecutor(2, "dws-check")
-        self._checked: OrderedDict[tuple[str, int], _Checked] = OrderedDict()
+        self._checked: OrderedDict[tuple[str, int], _VerifiedChunks] = OrderedDict()
         self._checking: dict[tuple[str, int], asyncio.Lock] = {}
         self._readers_at = 0.0
 
@@ -119,7 +119,7 @@ class LocalPages:
     def _tell_damaged(self, record: Record) -> None:
         # One that was dropped meanwhile is none.
         if self.record(record.name, record.version) is not None:
-            _log.error("%s (version %s) is damaged on this disk", record.name, format_version(record.version))
+            _log.error("%s (version %s) is corrupt on this disk", record.name, format_version(record.version))
             self._damaged(record.name, record.version)
 
     # -- chunks of large pages ---------------------------------------------------------------
@@ -138,7 +138,7 @@ class LocalPages:
                 checked = self._checked.get(key)
                 if checked is None or checked.until < time.monotonic():
                     count = -(-record.size // CHUNK_BYTES)
-                    checked = self._checked[key] = _Checked(count, time.monotonic() + _CHECKED_S)
+                    checked = self._checked[key] = _VerifiedChunks(count, time.monotonic() + _CHECKED_S)
                     self._checked.move_to_end(key)
                     if len(self._checked) > _CHECKED_FILES_MAX:
                         self._checked.popitem(last=False)

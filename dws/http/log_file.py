@@ -32,9 +32,9 @@ class LogFile:
         self._waiting: deque[str] = deque(maxlen=WAITING_MAX)
         self.append = self._waiting.append
         """Queue one ASCII line, including its newline, of at most PIPE_BUF bytes."""
-        self._fault = ""
+        self._failure = ""
         self._closing = threading.Event()
-        self._writer = threading.Thread(target=self._write_on, name="access-log", daemon=True)
+        self._writer = threading.Thread(target=self._write_loop, name="access-log", daemon=True)
         check_writable(path)
 
     def __enter__(self) -> Self:
@@ -45,7 +45,7 @@ class LogFile:
         self._closing.set()
         self._writer.join(_CLOSE_S)
 
-    def _write_on(self) -> None:
+    def _write_loop(self) -> None:
         while not self._closing.wait(_WRITE_EVERY_S):
             self.flush()
         self.flush()
@@ -55,16 +55,16 @@ class LogFile:
         lines = [self._waiting.popleft() for _ in range(len(self._waiting))]
         if not lines:
             return
-        fault = "they come faster than it takes them" if len(lines) == WAITING_MAX else ""
+        failure = "the write queue is full" if len(lines) == WAITING_MAX else ""
         try:
             _write(self._path, "".join(lines).encode())
         except OSError as error:
-            fault = error.strerror or str(error)
-        if fault and fault != self._fault:
-            _log.error("lines of the access log %s are lost: %s", self._path, fault)
-        elif self._fault and not fault:
-            _log.warning("the access log %s is written again", self._path)
-        self._fault = fault
+            failure = error.strerror or str(error)
+        if failure and failure != self._failure:
+            _log.error("dropping lines of the access log %s: %s", self._path, failure)
+        elif self._failure and not failure:
+            _log.warning("writing to the access log %s has resumed", self._path)
+        self._failure = failure
 
 
 def check_writable(path: str) -> None:
@@ -88,10 +88,10 @@ def _write(path: str, lines: bytes) -> None:
     descriptor = _open(path)
     try:
         # On a pipe, longer writes can be interleaved with those of other processes.
-        most = len(lines) if stat.S_ISREG(os.fstat(descriptor).st_mode) else select.PIPE_BUF
+        limit_bytes = len(lines) if stat.S_ISREG(os.fstat(descriptor).st_mode) else select.PIPE_BUF
         start = 0
         while start < len(lines):
-            end = lines.rindex(b"\n", start, start + most) + 1
+            end = lines.rindex(b"\n", start, start + limit_bytes) + 1
             start += os.write(descriptor, lines[start:end])
     finally:
         os.close(descriptor)

@@ -54,55 +54,55 @@ _EVENTS_MAX: Final = 200
 
 #: Metric name, help text, field of ClusterStatus.
 _CLUSTER_GAUGES: Final = (
-    ("dws_epoch", "Starts of the balancer's catalog, as fenced on disk.", "epoch"),
-    ("dws_pages", "Pages that are visible.", "pages"),
-    ("dws_visible_bytes", "Bytes of all visible pages, each counted once.", "bytes_visible"),
-    ("dws_copies_wanted", "Copies of each page that the cluster keeps by default.", "copies"),
-    ("dws_open_batches", "Uploads and removals that are not decided yet.", "open_batches"),
-    ("dws_garbage_records", "Records on servers that the catalog no longer names.", "garbage"),
+    ("dws_epoch", "The balancer's epoch, a fencing number that increases at each start.", "epoch"),
+    ("dws_pages", "Number of visible pages.", "pages"),
+    ("dws_visible_bytes", "Total size of all visible pages, not counting replicas.", "bytes_visible"),
+    ("dws_copies_wanted", "Default number of copies of each page.", "copies"),
+    ("dws_open_batches", "Uploads and deletions that are not yet committed or aborted.", "open_batches"),
+    ("dws_garbage_records", "Records on servers that the catalog no longer references.", "garbage"),
     ("dws_balancer_uptime_seconds", "Time since the balancer started.", "uptime_s"),
 )
 _SERVER_GAUGES: Final = (
-    ("dws_server_pages", "Records that the server holds.", "pages"),
-    ("dws_server_stored_bytes", "Bytes that the server stores.", "bytes_stored"),
-    ("dws_server_free_bytes", "Bytes that uploads may still take there.", "bytes_free"),
-    ("dws_server_period_visits", "Visits in this statistics period so far.", "visits"),
-    ("dws_server_last_period_visits", "Visits in the whole last statistics period.", "visits_last_period"),
-    ("dws_server_waiting_requests", "Requests that waited at the last heartbeat.", "waiting"),
-    ("dws_server_service_seconds", "Time that the server needs for one page.", "service_s"),
-    ("dws_server_probe_rtt_seconds", "Response time as probed by the balancer.", "rtt_s"),
-    ("dws_server_download_load_seconds", "What lookups choose by: the least wins.", "download_load_s"),
-    ("dws_server_upload_load_ratio", "What uploads are placed by, relative to the mean.", "upload_load"),
-    ("dws_server_cpu_ratio", "Share of one processor core in use.", "cpu_share"),
+    ("dws_server_pages", "Number of page records stored on the server.", "pages"),
+    ("dws_server_stored_bytes", "Bytes stored on the server.", "bytes_stored"),
+    ("dws_server_free_bytes", "Space available for uploads on the server.", "bytes_free"),
+    ("dws_server_period_visits", "Visits so far in the current statistics period.", "visits"),
+    ("dws_server_last_period_visits", "Visits in the previous statistics period.", "visits_last_period"),
+    ("dws_server_waiting_requests", "Queued requests at the last heartbeat.", "waiting"),
+    ("dws_server_service_seconds", "Time that the server needs to serve one page.", "service_s"),
+    ("dws_server_probe_rtt_seconds", "Round-trip time of the balancer's probes.", "rtt_s"),
+    ("dws_server_download_load_seconds", "Read load score; reads go to the lowest.", "download_load_s"),
+    ("dws_server_upload_load_ratio", "Load score for upload placement, relative to the mean.", "upload_load"),
+    ("dws_server_cpu_ratio", "CPU usage as a fraction of one core.", "cpu_share"),
     ("dws_server_last_heartbeat_age_seconds", "Time since the last heartbeat.", "last_beat_age_s"),
 )
 _SERVER_COUNTERS: Final = (
     ("dws_server_served_pages", "Pages, or chunks of large pages, that the server sent.", "served"),
-    ("dws_server_failed_requests", "Requests for pages that the server could not answer.", "failed"),
-    ("dws_server_sent_bytes", "Bytes of pages that the server sent.", "bytes_sent"),
+    ("dws_server_failed_requests", "Page requests that failed on the server.", "failed"),
+    ("dws_server_sent_bytes", "Page bytes that the server sent.", "bytes_sent"),
 )
 #: Metric name, help text, field of AppStatus.
 _APP_GAUGES: Final = (
-    ("dws_app_busy_requests", "Requests that the process had at its last heartbeat.", "busy"),
-    ("dws_app_room_requests", "Requests that one HTTP process may have there at once.", "room"),
-    ("dws_app_cpu_ratio", "Share of one processor core in use.", "cpu_share"),
-    ("dws_app_last_heartbeat_age_seconds", "Time since the process was last heard of.", "last_beat_age_s"),
+    ("dws_app_busy_requests", "Requests in progress in the app process at its last heartbeat.", "busy"),
+    ("dws_app_room_requests", "Concurrent requests that one HTTP process may send to this process.", "room"),
+    ("dws_app_cpu_ratio", "CPU usage as a fraction of one core.", "cpu_share"),
+    ("dws_app_last_heartbeat_age_seconds", "Time since the app process's last heartbeat.", "last_beat_age_s"),
 )
 _APP_COUNTERS: Final = (
-    ("dws_app_failed_responses", "Answers with a status of 500 or more.", "failed"),
-    ("dws_app_sent_bytes", "Bytes of bodies that the process sent.", "bytes_sent"),
+    ("dws_app_failed_responses", "App responses with a status of 500 or higher.", "failed"),
+    ("dws_app_sent_bytes", "Response body bytes that the app process sent.", "bytes_sent"),
 )
 #: Key of a node's counter → metric name, help text, factor to the base unit, True for a counter metric.
 _PROCESS: Final = {
-    "process cpu ms": ("dws_process_cpu_seconds", "Processor time of a node's process.", 1e-3, True),
+    "process cpu ms": ("dws_process_cpu_seconds", "CPU time used by the node's process.", 1e-3, True),
     "process resident bytes": ("dws_process_resident_memory_bytes", "Resident memory.", 1.0, False),
     "process open files": ("dws_process_open_fds", "Open file descriptors.", 1.0, False),
-    "process open files at most": ("dws_process_max_fds", "Bound on open file descriptors.", 1.0, False),
+    "process open files at most": ("dws_process_max_fds", "Limit on open file descriptors.", 1.0, False),
     "clock offset ms": ("dws_clock_offset_seconds", "The node's clock minus the gateway's.", 1e-3, False),
 }
 _CERTIFICATE_END: Final = "certificate end s"
 #: Node counters that are not exported as events: they have a metric of their own or are not counts.
-_ELSEWHERE: Final = frozenset(
+_NOT_EVENTS: Final = frozenset(
     {"served", "failed", "bytes sent", "response s", "orders open", _CERTIFICATE_END, *_PROCESS}
 )
 
@@ -139,13 +139,13 @@ class _AllWorkers(Collector):
                 resident += memory.rss
                 virtual += memory.vms
                 files = max(files, process.num_fds())
-        yield CounterMetricFamily("process_cpu_seconds", "Processor time of all processes.", cpu_s)
+        yield CounterMetricFamily("process_cpu_seconds", "CPU time of all gateway processes.", cpu_s)
         for name, text, value in (
-            ("process_resident_memory_bytes", "Resident memory of all processes.", resident),
-            ("process_virtual_memory_bytes", "Virtual memory of all processes.", virtual),
-            ("process_start_time_seconds", "When the gateway started.", parent.create_time()),
-            ("process_open_fds", "Open file descriptors of the process that has most.", files),
-            ("process_max_fds", "Bound on those of each.", os.sysconf("SC_OPEN_MAX")),
+            ("process_resident_memory_bytes", "Resident memory of all gateway processes.", resident),
+            ("process_virtual_memory_bytes", "Virtual memory of all gateway processes.", virtual),
+            ("process_start_time_seconds", "Unix time at which the gateway started.", parent.create_time()),
+            ("process_open_fds", "Highest number of open file descriptors in any gateway process.", files),
+            ("process_max_fds", "Limit on open file descriptors per process.", os.sysconf("SC_OPEN_MAX")),
         ):
             yield GaugeMetricFamily(name, text, value)
 
@@ -167,23 +167,23 @@ class _Families(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily(
-            "dws_balancer_up", "Whether the balancer answered this scrape.", float(self._status is not None)
+            "dws_balancer_up", "1 if the balancer responded to this scrape.", float(self._status is not None)
         )
-        yield from self._of_gateway()
+        yield from self._gateway_metrics()
         if self._status is not None:
-            yield from _of_cluster(self._status)
-            yield from _of_spread(self._status)
+            yield from _cluster_metrics(self._status)
+            yield from _placement_metrics(self._status)
             if self._status.balancers:
-                yield from _of_balancers(self._status.balancers, self._status.log)
-            yield from _of_servers(self._status.servers, self._stats)
-            yield _of_pairs(self._status.pairs)
+                yield from _balancer_metrics(self._status.balancers, self._status.log)
+            yield from _server_metrics(self._status.servers, self._stats)
+            yield _pair_metric(self._status.pairs)
             if self._status.apps:
-                yield from _of_apps(self._status.apps)
-        yield from _of_nodes(self._stats)
-        yield self._of_certificates()
+                yield from _app_metrics(self._status.apps)
+        yield from _node_metrics(self._stats)
+        yield self._certificate_metric()
 
-    def _of_certificates(self) -> Metric:
-        text = "When the certificate ends that the node shows by HTTPS."
+    def _certificate_metric(self) -> Metric:
+        text = "Unix time at which the node's HTTPS certificate expires."
         family = GaugeMetricFamily("dws_certificate_end_timestamp_seconds", text, labels=["node"])
         names = [*(each.name for each in self._stats), self._gateway]
         ends = [*(each.counters.get(_CERTIFICATE_END) for each in self._stats), self._certificate_end_s]
@@ -192,21 +192,21 @@ class _Families(Collector):
                 family.add_metric([label], end_s)
         return family
 
-    def _of_gateway(self) -> Iterator[Metric]:
+    def _gateway_metrics(self) -> Iterator[Metric]:
         redirects = self._redirects
-        text = "Time from a request for a page to its redirect, lookup included."
+        text = "Time that the gateway took to redirect or serve a page request, including the lookup."
         times = HistogramMetricFamily("dws_gateway_redirect_seconds", text, labels=["gateway"])
         times.add_metric([self._gateway], _buckets(redirects.counts), sum_value=redirects.total_s)
         yield times
-        text = "Requests for pages that no redirect could be given for."
+        text = "Page requests that the gateway failed to redirect or serve."
         failed = CounterMetricFamily("dws_gateway_failed_redirects", text, labels=["gateway"])
         failed.add_metric([self._gateway], redirects.failures)
         yield failed
 
 
-def _of_cluster(status: ClusterStatus) -> Iterator[Metric]:
+def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     about = {"id": status.cluster.hex(), "policy": status.policy}
-    yield InfoMetricFamily("dws_cluster", "The cluster's identity and how it chooses.", about)
+    yield InfoMetricFamily("dws_cluster", "The cluster's ID and load balancing policy.", about)
     for name, text, field in _CLUSTER_GAUGES:
         yield GaugeMetricFamily(name, text, getattr(status, field))
     copies = GaugeMetricFamily("dws_pages_by_copies", "Visible pages by live copies.", labels=["copies"])
@@ -214,36 +214,34 @@ def _of_cluster(status: ClusterStatus) -> Iterator[Metric]:
         copies.add_metric([label], count)
     yield copies
     open_orders = status.counters.get("orders open", 0)
-    yield GaugeMetricFamily(
-        "dws_open_orders", "Copies and drops ordered from servers, not done.", open_orders
-    )
-    yield CounterMetricFamily("dws_looked_up_names", "Page names that lookups asked for.", status.lookups)
+    yield GaugeMetricFamily("dws_open_orders", "Replica copies and deletions in progress.", open_orders)
+    yield CounterMetricFamily("dws_looked_up_names", "Page names looked up at the balancer.", status.lookups)
 
 
-def _of_spread(status: ClusterStatus) -> Iterator[Metric]:
+def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:
     apart = status.separation
     lacking = sum(max(0, page.wanted - page.copies) for page in status.hot)
     for name, text, value in (
-        ("dws_too_near_pages", "Pages whose copies could lie farther apart.", apart.too_near),
-        ("dws_too_near_bytes", "Bytes of those pages, each counted once.", apart.too_near_bytes),
-        ("dws_hot_pages", "Pages that are hot, but for private ones.", len(status.hot)),
-        ("dws_hot_missing_copies", "Further copies that those are yet to get.", lacking),
+        ("dws_too_near_pages", "Pages whose copies could be in more distant places.", apart.too_near),
+        ("dws_too_near_bytes", "Size of the pages whose copies are too close.", apart.too_near_bytes),
+        ("dws_hot_pages", "Hot (heavily requested) pages, excluding private ones.", len(status.hot)),
+        ("dws_hot_missing_copies", "Extra copies of hot pages that are not created yet.", lacking),
     ):
         yield GaugeMetricFamily(name, text, value)
-    yield CounterMetricFamily("dws_separated_bytes", "Bytes copied to lie farther apart.", apart.copied_bytes)
+    yield CounterMetricFamily("dws_separated_bytes", "Bytes copied to spread replicas.", apart.copied_bytes)
 
 
-def _of_balancers(balancers: Sequence[BalancerStatus], trouble: str) -> Iterator[Metric]:
+def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> Iterator[Metric]:
     """Yield the high-availability metrics. Balancer states are unknown while the shared log is failing."""
-    text = "1 if the log that balancers share takes nothing, so that none can lead."
-    yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(trouble)))
-    if trouble:
+    text = "1 if the balancers' shared log (etcd) rejects writes, so that no balancer can lead."
+    yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(log_error)))
+    if log_error:
         return
-    text = "1 for the state that the balancer is in."
+    text = "1 for the balancer's current state, 0 for the other states."
     states = GaugeMetricFamily("dws_balancer_state", text, labels=["balancer", "state"])
-    text = "Entries of the log that the balancer has yet to take in."
+    text = "Shared log entries that the balancer has not applied yet."
     behind = GaugeMetricFamily("dws_balancer_behind_entries", text, labels=["balancer"])
-    text = "Time since the one that leads heard of the balancer."
+    text = "Time since the leader last heard from the balancer."
     silence = GaugeMetricFamily("dws_balancer_last_heard_age_seconds", text, labels=["balancer"])
     # If two balancers have the same name, the reachable one gets the label without a suffix.
     balancers = sorted(balancers, key=lambda each: each.state == AWAY)
@@ -255,16 +253,16 @@ def _of_balancers(balancers: Sequence[BalancerStatus], trouble: str) -> Iterator
     yield from (states, behind, silence)
 
 
-def _of_servers(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
+def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
     named = list(zip(_unique(server.name for server in servers), servers, strict=True))
     states = GaugeMetricFamily(
-        "dws_server_state", "1 for the state that the server is in.", labels=["server", "state"]
+        "dws_server_state", "1 for the server's current state, otherwise 0.", labels=["server", "state"]
     )
     for label, server in named:
         for state in dict.fromkeys([*_STATES, server.state]):
             states.add_metric([label, state], float(state == server.state))
     yield states
-    places = InfoMetricFamily("dws_server", "Where the server is.", labels=["server"])
+    places = InfoMetricFamily("dws_server", "The server's place (failure domain).", labels=["server"])
     for label, server in named:
         places.add_metric([label], {"place": server.place})
     yield places
@@ -281,7 +279,7 @@ def _of_servers(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) 
         for label, server in named:
             counter.add_metric([label], getattr(server, field))
         yield counter
-    text = "Time in which the server answered requests for pages."
+    text = "The server's response time for page requests."
     times = HistogramMetricFamily("dws_server_response_seconds", text, labels=["server"])
     for label, each in zip(_unique(each.name for each in stats), stats, strict=True):
         if len(each.response) == len(RESPONSE_BOUNDS_S) + 1:
@@ -290,16 +288,16 @@ def _of_servers(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) 
     yield times
 
 
-def _of_pairs(pairs: Sequence[SilentPair]) -> Metric:
+def _pair_metric(pairs: Sequence[SilentPair]) -> Metric:
     """Return the metric for partitioned server pairs. Healthy pairs are omitted, as there are n² of them."""
-    text = "For how long the server has got no answer from the other one, though the balancer reaches both."
+    text = "Time since the server got a reply from the other server, although the balancer reaches both."
     silence = GaugeMetricFamily("dws_pair_silence_seconds", text, labels=["server", "other"])
     for names, age_s in {(pair.server, pair.other): pair.age_s for pair in pairs}.items():
         silence.add_metric(names, age_s)
     return silence
 
 
-def _of_apps(apps: Sequence[AppStatus]) -> Iterator[Metric]:
+def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
     """Yield app metrics per process. A sum per app would decrease when a process exits, breaking counters."""
     labels = ["app", "prefix", "process"]
     # A restarted process may reuse the address of a dead one. The live process takes precedence.
@@ -307,9 +305,9 @@ def _of_apps(apps: Sequence[AppStatus]) -> Iterator[Metric]:
         (each.name, each.prefix, each.endpoint): each
         for each in sorted(apps, key=lambda each: each.state != DEAD)
     }
-    text = "1 for the state that the app's process is in."
+    text = "1 for the app process's current state, 0 for the other states."
     states = GaugeMetricFamily("dws_app_state", text, labels=[*labels, "state"])
-    text = "Time until the process began to answer."
+    text = "Time until the app process started its response."
     times = HistogramMetricFamily("dws_app_response_seconds", text, labels=labels)
     for names, each in processes.items():
         for state in dict.fromkeys([*_APP_STATES, each.state]):
@@ -325,18 +323,18 @@ def _of_apps(apps: Sequence[AppStatus]) -> Iterator[Metric]:
             yield family
 
 
-def _of_nodes(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
+def _node_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
     named = list(zip(_unique(each.name for each in stats), stats, strict=True))
-    for key, (name, text, factor, rises) in _PROCESS.items():
-        family: Any = (CounterMetricFamily if rises else GaugeMetricFamily)(name, text, labels=["node"])
+    for key, (name, text, factor, is_counter) in _PROCESS.items():
+        family: Any = (CounterMetricFamily if is_counter else GaugeMetricFamily)(name, text, labels=["node"])
         for label, each in named:
             if key in each.counters:
                 family.add_metric([label], each.counters[key] * factor)
         yield family
-    text = "What nodes count: refusals, malformed frames, retries and the like."
+    text = "Events counted by each node, such as refused requests, malformed frames and retries."
     events = CounterMetricFamily("dws_node_events", text, labels=["node", "event"])
     for label, each in named:
-        kinds = [key for key in each.counters if key not in _ELSEWHERE]
+        kinds = [key for key in each.counters if key not in _NOT_EVENTS]
         for key in kinds[:_EVENTS_MAX]:
             events.add_metric([label, key], each.counters[key])
     yield events

@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 from dws.addresses import host_name, origin_of
 
 #: Header values are truncated to this length in error messages.
-_TOLD_MAX: Final = 100
+_VALUE_MAX_CHARS: Final = 100
 
 
-class Fields(Protocol):
+class RequestHeaders(Protocol):
     """A request's headers, by lower-case name."""
 
     def __contains__(self, name: str, /) -> bool: ...
@@ -40,38 +40,37 @@ def own_hosts(
     return frozenset(own)
 
 
-def refusal(fields: Fields, own_hosts: frozenset[str]) -> str | None:
+def refusal(fields: RequestHeaders, own_hosts: frozenset[str]) -> str | None:
     """Return an error message if a write with these headers may be cross-site, or None if it is allowed."""
     if "origin" not in fields and "sec-fetch-site" not in fields:
         return None
     host, origin = fields.get("host", "").lower(), fields.get("origin", "").lower()
     if fields.get("sec-fetch-site", "none").lower() not in ("none", "same-origin"):
-        return f"a page of {_told(origin)} must not write to {_told(host)}"
+        return f"cross-site write from {_printable(origin)} to {_printable(host)} is not allowed"
     scheme, _, netloc = origin.partition("://")
     if netloc and origin_of(scheme, netloc) in own_hosts:
         # A configured origin is trusted even if a reverse proxy has rewritten Host.
         return None
     if "origin" in fields and (not netloc or origin_of(scheme, netloc) != origin_of(scheme, host)):
         return (
-            f"a page of {_told(origin)} must not write to {_told(host)}. If both are the same site, let the"
-            f" proxy in front of the gateway pass Host on, or start the gateway with --public-url"
+            f"cross-site write from {_printable(origin)} to {_printable(host)} is not allowed. If both are the same"
+            " site, make the reverse proxy forward the Host header, or start the gateway with --public-url"
         )
     name = host_name(host)
-    if name in own_hosts or _leads_here(name):
+    if name in own_hosts or _is_dns_independent(name):
         return None
     return (
-        f"a browser wrote to {_told(host)}, which is no name that this server was given, and any site can"
-        " let a name lead here. If it is right, say so: to a gateway by --public-url, to a web server by"
-        " --advertise"
+        f"browser write to the unknown host name {_printable(host)} was refused to prevent DNS rebinding. To allow"
+        " this name, start the gateway with --public-url or the web server with --advertise"
     )
 
 
-def _leads_here(name: str) -> bool:
+def _is_dns_independent(name: str) -> bool:
     """Return True for an IP address or localhost, which an attacker's DNS server cannot redirect."""
     with suppress(ValueError):
         return bool(ip_address(name))
     return name == "localhost" or name.endswith(".localhost")
 
 
-def _told(field: str) -> str:
-    return ascii(field[:_TOLD_MAX])[1:-1] or "an unknown origin"
+def _printable(field: str) -> str:
+    return ascii(field[:_VALUE_MAX_CHARS])[1:-1] or "an unknown origin"

@@ -52,7 +52,7 @@ class FileRange:
     def read(self) -> bytes:
         piece = os.pread(self._descriptor, min(len(self), PIECE_BYTES), self._start)
         if not piece and len(self):
-            raise OSError(f"{self._path} is shorter than it was")
+            raise OSError(f"{self._path} was truncated while it was being sent")
         self._start += len(piece)
         return piece
 
@@ -75,7 +75,7 @@ class Outlet:
         self._sent_bytes = 0
         self._progress: tuple[int, int, bytes] | None = None
         self._progress_at = 0.0
-        self._room: asyncio.Event | None = None
+        self._writable: asyncio.Event | None = None
         self._drained: asyncio.Event | None = None
 
     def add(self, part: bytes | memoryview | FileRange) -> None:
@@ -105,8 +105,8 @@ class Outlet:
                 sent = self._write(self._piece())
             self._sent_bytes += sent
             self.waiting_bytes -= sent
-        if self._room is not None and not waiting:
-            self._room.set()
+        if self._writable is not None and not waiting:
+            self._writable.set()
         self._notify_if_drained()
 
     def unblock(self) -> None:
@@ -149,11 +149,11 @@ class Outlet:
         self._transport.write(piece if self.tls is None else self.tls.encrypt(piece))
         return len(piece)
 
-    async def room(self) -> None:
+    async def wait_writable(self) -> None:
         """Wait until the queue has capacity for more output. Raises ClientGone."""
         if self.waiting_bytes >= PIECE_BYTES:
-            self._room = asyncio.Event()
-            await self._room.wait()
+            self._writable = asyncio.Event()
+            await self._writable.wait()
         if self._transport.is_closing():
             raise ClientGone
 
@@ -178,7 +178,7 @@ class Outlet:
             if isinstance(part := self._waiting.pop(), FileRange):
                 part.close()
         self.waiting_bytes = 0
-        for event in (self._room, self._drained):
+        for event in (self._writable, self._drained):
             if event is not None:
                 event.set()
 

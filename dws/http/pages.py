@@ -24,7 +24,7 @@ PREFLIGHT: Final[Headers] = [
     ("access-control-max-age", "86400"),
 ]
 
-_SHOWN_MAX: Final = 200
+_CODE_MAX_CHARS: Final = 200
 
 _STYLE: Final = """\
 :root{color-scheme:light dark}
@@ -53,15 +53,15 @@ def page(title: str, body: str, footer: str = "") -> str:
 
 def code(text: str) -> str:
     """Render text as a <code> element, truncated, with invisible and bidirectional characters escaped."""
-    shown = text if len(text) <= _SHOWN_MAX else text[:_SHOWN_MAX] + "…"
-    visible = "".join(each if each.isprintable() else repr(each)[1:-1] for each in shown)
+    truncated = text if len(text) <= _CODE_MAX_CHARS else text[:_CODE_MAX_CHARS] + "…"
+    visible = "".join(each if each.isprintable() else repr(each)[1:-1] for each in truncated)
     return f"<code>{html.escape(visible)}</code>"
 
 
 def not_found(name: str, dashboard: str = "/_dws/") -> str:
     body = (
         f"<p>There is no page {code(name)} on this cluster.</p>\n"
-        "<p>Names are exact: case and spaces count. A directory shows its "
+        "<p>Page names must match exactly, including case and spaces. A directory URL serves its "
         f"{code('index.html')}, if it has one.</p>"
     )
     return page("Not found", body, _dashboard(dashboard))
@@ -71,30 +71,31 @@ def not_in_release(path: str) -> str:
     name = f"{path}index.html" if path.endswith("/") else path
     body = (
         f"<p>This release of the site has no page {code(name)}.</p>\n"
-        f"<p>Names are exact: case and spaces count. Pages get here by {code('dws deploy')} alone.</p>"
+        "<p>Page names must match exactly, including case and spaces. "
+        f"Only {code('dws deploy')} can add pages to this site.</p>"
     )
     return page("Not found", body, _dashboard("/_dws/"))
 
 
-def bad_name(fault: str) -> str:
-    return page("No page has such a name", f"<p>A page's name {html.escape(fault)}.</p>")
+def bad_name(problem: str) -> str:
+    return page("Invalid page name", f"<p>The page name {html.escape(problem)}.</p>")
 
 
-def not_now(why: str, dashboard: str = "/_dws/") -> str:
+def not_now(reason: str, dashboard: str = "/_dws/") -> str:
     """Render a 503 page that gives the reason and asks the visitor to retry."""
-    body = f"<p>{html.escape(why)}</p>\n<p>This passes: try again in a moment.</p>"
-    return page("Not available now", body, _dashboard(dashboard))
+    body = f"<p>{html.escape(reason)}</p>\n<p>Please try again in a moment.</p>"
+    return page("Service unavailable", body, _dashboard(dashboard))
 
 
 def empty(gateway: str = "") -> str:
     """Render the welcome page of an empty cluster. `gateway` is the URL to use in the upload example."""
     put = f"curl -L -T index.html {gateway or 'http://THIS-HOST'}/index.html"
     body = (
-        "<p>The cluster runs, and holds no page yet. Give it some:</p>\n"
+        "<p>The cluster is running, but has no pages yet. Upload a directory:</p>\n"
         "<pre><code>dws put site/ --to /</code></pre>\n"
-        "<p>uploads a directory, or, without anything installed,</p>\n"
+        "<p>Or upload a single page without installing anything:</p>\n"
         f"<pre><code>{html.escape(put)}</code></pre>\n"
-        f"<p>one page. Then load this page again: it shows {code('/index.html')}.</p>"
+        f"<p>Then reload this page to see your {code('/index.html')}.</p>"
     )
     return page("Nothing here yet", body, _dashboard("/_dws/"))
 
@@ -104,10 +105,10 @@ def no_index(pages: int) -> str:
     count = "1 page" if pages == 1 else f"{pages:,} pages"
     body = (
         f"<p>This cluster holds {count}, but no {code('/index.html')} to show here.</p>\n"
-        "<p>Ask for a page by its name, or list them:</p>\n<pre><code>dws ls</code></pre>"
+        "<p>Request a page by its name, or list all pages:</p>\n<pre><code>dws ls</code></pre>"
     )
     return page("No front page", body, _dashboard("/_dws/"))
 
 
 def _dashboard(url: str) -> str:
-    return f'<a href="{html.escape(url)}">The cluster at work</a>' if url else ""
+    return f'<a href="{html.escape(url)}">Cluster dashboard</a>' if url else ""

@@ -19,12 +19,12 @@ from dws.limits import KIB
 HEAD_MAX_BYTES: Final = 64 * KIB
 #: The overhead counted for each header, as in HTTP/2, because many short headers also use memory.
 _FIELD_BYTES: Final = 32
-_TOO_LARGE: Final = f"a request's head has at most {HEAD_MAX_BYTES:,} bytes"
-_UNKNOWN_METHOD: Final = "this method is not known here"
+_TOO_LARGE: Final = f"request line and headers too large (limit: {HEAD_MAX_BYTES:,} bytes)"
+_UNKNOWN_METHOD: Final = "unsupported HTTP method"
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
 _METHOD_MAX_BYTES: Final = 20
 _END: Final = b"\r\n\r\n"
-_BEYOND_ASCII: Final = re.compile(rb"[\x80-\xff]")
+_NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
 #: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
 _ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
 
@@ -45,7 +45,7 @@ class RequestParser:
         self._fields = Fields()
         self._head_bytes = 0
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
-        self._held_bytes = 0
+        self._buffered_bytes = 0
         self._is_upgrade = False
         self._has_ended = False
 
@@ -77,13 +77,13 @@ class RequestParser:
         while self._incoming is None and not self._has_ended and not data.isascii():
             line, end, data = data.partition(b"\n")
             if _REQUEST_LINE.match(self._line_start + line):
-                line = _BEYOND_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
+                line = _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
             self._parse(line + end)
         self._parse(data)
 
     def _parse(self, data: bytes) -> None:
         while data and not self._has_ended:
-            self._held_bytes += len(data)
+            self._buffered_bytes += len(data)
             try:
                 self._parser.feed_data(data)
             except httptools.HttpParserUpgrade as upgrade:
@@ -95,11 +95,11 @@ class RequestParser:
             except httptools.HttpParserInvalidMethodError:
                 self.refuse(BadRequest(501, _UNKNOWN_METHOD))
             except httptools.HttpParserError as error:
-                self.refuse(BadRequest(400, f"this is no request of HTTP/1.1: {error}"))
+                self.refuse(BadRequest(400, f"malformed HTTP/1.1 request: {error}"))
             else:
-                if self._held_bytes:
+                if self._buffered_bytes:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
-                if self._held_bytes > HEAD_MAX_BYTES:
+                if self._buffered_bytes > HEAD_MAX_BYTES:
                     self.refuse(BadRequest(431, _TOO_LARGE))
                 return
 
@@ -171,11 +171,11 @@ class RequestParser:
         self.requests.append(exchange)
         self._is_upgrade = parser.should_upgrade()
         self._fields = Fields()
-        self._head_bytes = self._held_bytes = 0
+        self._head_bytes = self._buffered_bytes = 0
 
     def on_body(self, part: bytes) -> None:
         assert self._incoming is not None
-        self._held_bytes = 0
+        self._buffered_bytes = 0
         self._incoming.add_body(part)
 
     def on_message_complete(self) -> None:
@@ -185,6 +185,6 @@ class RequestParser:
         self._incoming.end_body()
         self._incoming = None
         self._target = self._line_start = b""
-        self._head_bytes = self._held_bytes = 0
+        self._head_bytes = self._buffered_bytes = 0
         if self._fields:
             self._fields = Fields()

@@ -35,20 +35,20 @@ class Lock(NamedTuple):
     def refusal(self, authorization: Sequence[str]) -> Refusal | None:
         """Check the values of a request's Authorization headers. Return None if access is allowed."""
         if self.fault:
-            return Refusal(403, f"this page is closed until the site is mended: {self.fault}")
+            return Refusal(403, f"this page is blocked until the site's _headers file is fixed: {self.fault}")
         given = _digest(_credentials(authorization))
         if any(hmac.compare_digest(given, digest) for digest in self.digests):
             return None
-        return Refusal(401, "this page takes a name and a password", (_CHALLENGE,))
+        return Refusal(401, "this page requires a user name and password", (_CHALLENGE,))
 
 
 class Passwords:
     """The Basic-Auth rules of one `_headers` file, in file order. A rule of None makes a path public again.
     """
 
-    def __init__(self, locks: Sequence[tuple[Pattern, Lock | None]] = ()) -> None:
-        self._locks = Index(
-            (pattern, (len(pattern.folder), index, lock)) for index, (pattern, lock) in enumerate(locks)
+    def __init__(self, rules: Sequence[tuple[Pattern, Lock | None]] = ()) -> None:
+        self._rules = Index(
+            (pattern, (len(pattern.folder), index, rule)) for index, (pattern, rule) in enumerate(rules)
         )
 
     @classmethod
@@ -57,12 +57,12 @@ class Passwords:
         """
         return cls([(Pattern("/*"), Lock(fault=fault))])
 
-    def lock(self, path: str) -> Lock | None:
+    def rule_for(self, path: str) -> Lock | None:
         """Return the rule for `path`. The deepest folder wins, so a later `/*` cannot expose `/admin/*`.
 
         Among rules of equal depth, the last one wins.
         """
-        found = [rule for each in _spellings(path) for rule, _ in self._locks.matching(each)]
+        found = [rule for each in _spellings(path) for rule, _ in self._rules.matching(each)]
         return max(found)[2] if found else None
 
 
@@ -76,8 +76,8 @@ def lock_of(name: str, guard: Guard) -> Lock | None:
     """Return the Basic-Auth rule for a page or folder, from the nearest `_headers` file that has one."""
     for file in files_above(name):
         passwords = guard.get(file, NO_PASSWORDS)
-        if passwords is not NO_PASSWORDS and (lock := passwords.lock(name[file.rfind("/") :])):
-            return lock
+        if passwords is not NO_PASSWORDS and (rule := passwords.rule_for(name[file.rfind("/") :])):
+            return rule
     return None
 
 
@@ -102,7 +102,7 @@ def digests_of(value: str) -> frozenset[bytes]:
     """
     pairs = value.split()
     if not pairs or not all(all(pair.partition(":")) and pair.isprintable() for pair in pairs):
-        raise ValueError("passwords are written 'Basic-Auth: name:password name:password'")
+        raise ValueError("invalid credentials, expected 'Basic-Auth: name:password name:password'")
     return frozenset(map(_digest, pairs))
 
 

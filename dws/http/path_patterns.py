@@ -31,7 +31,7 @@ class _Segment(NamedTuple):
     name: str = ""
     end: str = ""
 
-    def take(self, text: str, found: dict[str, str]) -> bool:
+    def match_into(self, text: str, found: dict[str, str]) -> bool:
         """Return True if `text` matches this segment, and add the placeholder's value to `found`."""
         if not self.name:
             return text == self.start
@@ -79,10 +79,10 @@ class Pattern:
             return None
         found: dict[str, str] = {}
         for wanted, segment in zip(self._before, segments, strict=False):
-            if not wanted.take(segment, found):
+            if not wanted.match_into(segment, found):
                 return None
         for wanted, segment in zip(self._after, segments[end:], strict=True):
-            if not wanted.take(segment, found):
+            if not wanted.match_into(segment, found):
                 return None
         if self._chunks:
             middle = "/".join(segments[len(self._before) : end])
@@ -105,11 +105,11 @@ class Index(Generic[Rule]):
     def matching(self, path: str) -> Iterator[tuple[Rule, dict[str, str]]]:
         """Yield each rule that matches `path`, in file order, with the values of its wildcards."""
         candidates: list[tuple[int, Pattern, Rule]] = []
-        closed = path.removesuffix("/") + "/"
-        end = closed.find("/")
+        with_slash = path.removesuffix("/") + "/"
+        end = with_slash.find("/")
         while 0 <= end <= self._longest:
-            candidates += self._by_folder.get(closed[:end], ())
-            end = closed.find("/", end + 1)
+            candidates += self._by_folder.get(with_slash[:end], ())
+            end = with_slash.find("/", end + 1)
         candidates.sort(key=itemgetter(0))
         segments = path.removeprefix("/").split("/")
         for _, pattern, rule in candidates:

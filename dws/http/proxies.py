@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.http.heads import Fields
 
-_REMEMBERED: Final = 512
+_CACHE_SIZE: Final = 512
 _HOPS_MAX: Final = 16
 #: Enough for that many addresses. The field becomes a cache key, so the rest is cut off.
 _FIELD_MAX_CHARS: Final = 1024
@@ -18,7 +18,7 @@ class TrustedProxies:
 
     def __init__(self, networks: Sequence[str] = ()) -> None:
         self._networks = [ip_network(network) for network in networks]
-        self._visitor = lru_cache(_REMEMBERED)(self._find_visitor)
+        self._visitor = lru_cache(_CACHE_SIZE)(self._find_visitor)
 
     def __bool__(self) -> bool:
         return bool(self._networks)

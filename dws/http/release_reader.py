@@ -20,7 +20,7 @@ from dws.nodes.lookups import LookupBatcher
 from dws.releases import File, Release, SiteState, blob_name, read_manifest, read_part, read_state
 
 #: The LRU cache limit, measured in stored bytes. Decoded entries use several times as much memory.
-KEPT_MAX_BYTES: Final = 24 * MIB
+CACHE_MAX_BYTES: Final = 24 * MIB
 _PAGE_MAX_BYTES: Final = 4 * MIB
 _PARTS_AT_ONCE: Final = 32
 
@@ -33,13 +33,13 @@ class ReleaseReader:
     def __init__(self, lookups: LookupBatcher, fetching: PageFetcher) -> None:
         self._lookups = lookups
         self._fetching = fetching
-        self._kept: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
-        self._kept_bytes = 0
+        self._cache: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
+        self._cache_bytes = 0
 
     async def state(self, lookup: Lookup, name: str) -> SiteState:
         page = lookup.pages[name]
         state: SiteState | None = self._get(page.digest)
-        return state or self._keep(page.digest, read_state(await self._fetch(lookup, page)), page.size)
+        return state or self._put(page.digest, read_state(await self._fetch(lookup, page)), page.size)
 
     async def blob_of(self, site: str, release: Release, name: str) -> str | None:
         """Return the name of the blob that stores the file `name` in a release, or None if it has no such
@@ -66,7 +66,7 @@ class ReleaseReader:
         key = tuple(page and page.digest for page in pages)
         rules: Rules | None = self._get(key)
         size_bytes = sum(min(page.size, _PAGE_MAX_BYTES) for page in pages if page)
-        return rules or self._keep(key, await read_rules(self._fetching, root, pages), size_bytes)
+        return rules or self._put(key, await read_rules(self._fetching, root, pages), size_bytes)
 
     async def locate(self, blobs: list[str]) -> Lookup:
         lookup = Lookup.of(blobs, await self._lookups.locate_together(blobs)) if blobs else Lookup({}, {})
@@ -76,31 +76,31 @@ class ReleaseReader:
         return lookup
 
     async def _read(self, site: str, digest: bytes, read: Callable[[bytes], _Read]) -> _Read:
-        kept: _Read | None = self._get(key := (site, digest, read))
-        if kept is not None:
-            return kept
+        cached: _Read | None = self._get(key := (site, digest, read))
+        if cached is not None:
+            return cached
         lookup = await self.locate([name := blob_name(site, digest)])
         data = await self._fetch(lookup, lookup.pages[name])
-        return self._keep(key, read(data), len(data))
+        return self._put(key, read(data), len(data))
 
     async def _fetch(self, lookup: Lookup, page: Page) -> bytes:
         lookup.check_in_sync(page)
         if not page.holders:
-            raise Unavailable("no live server holds the list of this site's files")
+            raise Unavailable("no live server has a copy of this site's release metadata")
         if page.size > _PAGE_MAX_BYTES:
-            raise OverBound(f"a list of this site's releases or files is over {_PAGE_MAX_BYTES:,} bytes long")
+            raise OverBound(f"this site's release metadata is too large (limit: {_PAGE_MAX_BYTES:,} bytes)")
         return await self._fetching.whole(page)
 
     def _get(self, key: Hashable) -> Any:
-        if key not in self._kept:
+        if key not in self._cache:
             return None
-        self._kept.move_to_end(key)
-        return self._kept[key][0]
+        self._cache.move_to_end(key)
+        return self._cache[key][0]
 
-    def _keep(self, key: Hashable, value: _Read, size_bytes: int) -> _Read:
-        if key not in self._kept:
-            self._kept[key] = value, size_bytes + KIB
-            self._kept_bytes += size_bytes + KIB
-        while self._kept_bytes > KEPT_MAX_BYTES:
-            self._kept_bytes -= self._kept.popitem(last=False)[1][1]
+    def _put(self, key: Hashable, value: _Read, size_bytes: int) -> _Read:
+        if key not in self._cache:
+            self._cache[key] = value, size_bytes + KIB
+            self._cache_bytes += size_bytes + KIB
+        while self._cache_bytes > CACHE_MAX_BYTES:
+            self._cache_bytes -= self._cache.popitem(last=False)[1][1]
         return value

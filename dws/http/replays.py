@@ -27,11 +27,11 @@ _OVERHEAD_BYTES: Final = KIB
 _FIELD_OVERHEAD_BYTES: Final = 200
 
 #: Gives an answer, and counts the visit. None: the request has to go the long way.
-Answering = Callable[[], tuple[Head, bytes] | None]
+Responder = Callable[[], tuple[Head, bytes] | None]
 
 
-class _Replay(Struct, gc=False):
-    answering: Answering
+class _CachedResponse(Struct, gc=False):
+    answering: Responder
     status: int
     path: str
     query: str
@@ -40,11 +40,11 @@ class _Replay(Struct, gc=False):
 class _Audience(Struct, eq=False):
     """Visitors who get the same answers: those with one Host, one Accept-Encoding and the same releases."""
 
-    replays: dict[bytes, _Replay] = {}
+    replays: dict[bytes, _CachedResponse] = {}
     until: float = 0.0
 
 
-class _Logged(Struct, gc=False):
+class _LoggedRequest(Struct, gc=False):
     """What an access log reads of a request."""
 
     path: str
@@ -77,7 +77,7 @@ class Replays:
             return None
         answer = replay.answering()
         if log is not None and answer is not None:
-            log.note(_Logged(replay.path, replay.query, fields), peer, replay.status, len(answer[1]))
+            log.note(_LoggedRequest(replay.path, replay.query, fields), peer, replay.status, len(answer[1]))
         return answer
 
     def answer(self, request: Exchange) -> bool:
@@ -95,7 +95,7 @@ class Replays:
         self._keep_block(block, audience, fields)
         return True
 
-    def keep(self, request: Exchange, name: str, status: int, answering: Answering, until: float) -> None:
+    def keep(self, request: Exchange, name: str, status: int, answering: Responder, until: float) -> None:
         """It has passed all checks, and leads to this page. until: the end of the lease."""
         fields = request.headers
         if not request.wire or not CONDITIONS.isdisjoint(fields):
@@ -110,7 +110,7 @@ class Replays:
         if line not in audience.replays:
             self._lines_of.setdefault(name, []).append((audience, line))
             self._lines_bytes += _OVERHEAD_BYTES + 8 * len(line) + len(key[1] or "")
-        audience.replays[line] = _Replay(answering, status, request.path, request.query_string)
+        audience.replays[line] = _CachedResponse(answering, status, request.path, request.query_string)
         audience.until = until
         if block not in self._blocks:
             self._keep_block(block, audience, fields)

@@ -38,18 +38,18 @@ class Reporter:
             return
         report = self.tally.report()
 
-        def answered(answer: Any) -> None:
+        def on_reply(reply: Any) -> None:
             self._is_reporting = False
-            if isinstance(answer, Counted):
+            if isinstance(reply, Counted):
                 self.answered_at = time.monotonic()
-                self.number = answer.number
+                self.number = reply.number
                 if self.tally.counted(report):
                     self.report()
-            elif isinstance(answer, DwsError) and not isinstance(answer, Unreachable):
-                _log.warning("a report of visits was refused: %s", answer)
+            elif isinstance(reply, DwsError) and not isinstance(reply, Unreachable):
+                _log.warning("the web server rejected a visit report: %s", reply)
 
         try:
-            self._calls.call(self.endpoint, report, _TIMEOUT_S, answered)
+            self._calls.call(self.endpoint, report, _TIMEOUT_S, on_reply)
             self._is_reporting = True
         except Unreachable as error:
             _log.warning("cannot report visits: %s", error)

@@ -16,19 +16,19 @@ class Room:
 class Claim:
     """One request's share of a budget, held until `release` is called or the `with` block ends."""
 
-    def __init__(self, room: Room, amount: int = 0) -> None:
-        self._room = room
+    def __init__(self, budget: Room, amount: int = 0) -> None:
+        self._budget = budget
         self._amount = 0
         self.add(amount)
 
     def add(self, amount: int) -> None:
-        if amount > self._room.free:
-            raise TryAgain(self._room.when_full)
-        self._room.free -= amount
+        if amount > self._budget.free:
+            raise TryAgain(self._budget.when_full)
+        self._budget.free -= amount
         self._amount += amount
 
     def release(self) -> None:
-        self._room.free += self._amount
+        self._budget.free += self._amount
         self._amount = 0
 
     def __enter__(self) -> Self:
