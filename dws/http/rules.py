@@ -1,20 +1,20 @@
-"""What a site says in its files `_redirects` and `_headers`, which lie at its root.
+"""Parsing and evaluation of a site's `_redirects` and `_headers` files.
 
-The form is the one that static hosts share; Netlify and Cloudflare Pages are the reference. Where they
-differ, this holds:
+The format follows Netlify and Cloudflare Pages. Where they differ:
 
-- A redirect without a status is 301 (Netlify; 302 on Cloudflare).
-- A rule holds where there is no page, or with `!` after its status everywhere (Netlify; everywhere on
-  Cloudflare). A slash at the end of a path makes no difference, and `/news/*` holds for `/news` (Netlify).
-- A status like 404 serves the target with it, and a rule may ask for query parameters (Netlify alone).
-- Values of one header in one block are joined. A later block that names the header replaces them (Netlify;
-  Cloudflare joins these too, and `! Name` first takes away what was said before: that works here as well).
+- The default redirect status is 301 (as on Netlify; Cloudflare uses 302).
+- A rule applies only if no page exists, unless its status ends with `!` (as on Netlify; Cloudflare always
+  applies it). A trailing slash is ignored, and `/news/*` matches `/news` (as on Netlify).
+- A status such as 404 serves the target with that status, and rules can match query parameters (Netlify
+  only).
+- Values of one header in one block are joined, and a later block replaces them (as on Netlify; Cloudflare
+  joins those too). Cloudflare's `! Name`, which removes a header, is also supported.
 
-Guarantees: whoever may upload a page may write these files, so no rule makes a server fetch anything from
-elsewhere, leads to or holds below `/_dws/`, or breaks a header line. A page served instead of another is
-not looked up in the rules again, and a redirect that would lead round in circles by itself does not hold.
-A line that means nothing is passed over, with a fault that says why; the others hold. But a password
-that cannot be used closes its pages, or all if it is unclear which were meant; no fault or header quotes it.
+Anyone who can upload a page can write these files. So no rule can make a server fetch a URL, match or target
+a path below `/_dws/`, or inject a header line. Rules are not applied again to a rewritten path, and a rule
+that would redirect to itself is skipped. An invalid line is skipped and reported, and the other lines still
+apply. An invalid password rule blocks its pages, or all pages if its path is unclear. No error or header
+quotes it.
 """
 
 import re
@@ -29,18 +29,18 @@ from dws.limits import KIB, MIB
 from dws.names import RESERVED_PREFIX
 
 FILE_MAX_BYTES: Final = MIB
-#: Of each file: lines of redirects, paths with headers. As many as Cloudflare takes.
+#: The maximum number of redirect rules, and of paths in `_headers`. Cloudflare has the same limit.
 RULES_MAX: Final = 2_000
-#: Besides comments, so that no file takes long to read.
+#: The maximum number of non-comment lines, so that parsing is always fast.
 LINES_MAX: Final = 20_000
-#: In characters, of a line and of the value of a header. Many clients and proxies refuse a longer header.
+#: The maximum characters in a line or header value. Many clients and proxies reject longer headers.
 LINE_MAX: Final = 8 * KIB
-#: More are counted, not listed. Those that concern a whole file come first.
+#: Further errors are counted but not listed. Errors that affect a whole file are listed first.
 FAULTS_MAX: Final = 100
 
 REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 
-#: These say how an answer travels or what it holds: the server's to know. A cookie would be one for all.
+#: Only the server may set these transport and metadata headers. A cookie would be shared by all visitors.
 SERVERS_OWN: Final = frozenset(
     {
         "accept-ranges", "age", "allow", "alt-svc", "connection", "content-length",
@@ -54,39 +54,39 @@ _STATUS: Final = re.compile("([0-9]{3})(!?)")
 _HOST: Final = re.compile(r"([\w.-]+|\[[0-9a-f:.]+\])(:[0-9]+)?", re.ASCII | re.IGNORECASE)
 _HEADER_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CODINGS: Final = ("br", "deflate", "gzip", "zstd")
-#: Also as it is mistyped, or behind a path; but not as part of one: /docs/basic-auth.html.
+#: Matches Basic-Auth even if it is misspelled or follows a path, but not inside one: /docs/basic-auth.html.
 _PASSWORD: Final = re.compile(
     r"""^[\s!"'\ufeff-]*basic[\W_]?auth|(?<![\w/])basic[\W_]?auth\w*\s*:""", re.IGNORECASE
 )
-#: Below `Basic-Auth`, a further user on a line of its own, which would pass for a header.
+#: Matches another `name:password` on its own line below `Basic-Auth`, which would look like a header.
 _FURTHER_USER: Final = re.compile(r"[^\s:/-]+:\S")
-#: A path with a comment, a second path, a query or quotation marks holds for nothing that was meant.
+#: A path followed by a comment, second path, query or quotation marks would not match what was intended.
 _DOUBTFUL_PATH: Final = re.compile(r"""\s[#/]|//|[?"\\\ufeff]|[:,;{']$""")
 _WIDE_TEXT: Final = re.compile(r"\x00.\x00")
 _STRAY_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _SLASHES: Final = re.compile("/{2,}")
 
-# What `quote` leaves as it is besides letters, digits and "_.-~": in a path, and in a URL somebody wrote.
+# Characters that `quote` keeps, besides letters, digits and "_.-~": in a path, and in a user-written URL.
 _IN_PATH: Final = "/:@!$&'()*+,;="
 _IN_URL: Final = _IN_PATH + "%?[]"
 
 
 class Redirect(NamedTuple):
-    """The browser goes elsewhere. `location` is ready for the header: pure ASCII, a path or a whole URL."""
+    """A redirect response. `location` is a path or absolute URL in ASCII, ready for the Location header."""
 
     status: int
     location: str
 
 
 class Rewrite(NamedTuple):
-    """This page of the same site is served instead. `path` is decoded, as names of pages are."""
+    """An instruction to serve another page of the same site. `path` is decoded, like a page name."""
 
     status: int
     path: str
 
 
 class _Target(NamedTuple):
-    """In URL encoding, with its placeholders. `origin` is empty for a page of the same site."""
+    """A rule's URL-encoded target, with placeholders. `origin` is empty for a page of the same site."""
 
     origin: str
     path: str
@@ -96,13 +96,13 @@ class _Target(NamedTuple):
 
 class _Redirection(NamedTuple):
     source: Pattern
-    parameters: dict[str, str]  # of the query: all must be there, and no others
+    parameters: dict[str, str]  # the query must have exactly these parameters
     target: _Target
     status: int
     forced: bool
 
     def captures(self, query: dict[str, str]) -> dict[str, str] | None:
-        """What its placeholders in the query stand for; None if the query is not the one it asks for."""
+        """Return the values of the rule's query placeholders, or None if the query does not match."""
         if query.keys() != self.parameters.keys():
             return None
         found = {}
@@ -116,7 +116,7 @@ class _Redirection(NamedTuple):
     def outcome(
         self, path: str, query: str, captures: dict[str, str], page_exists: bool
     ) -> Redirect | Rewrite | None:
-        """None if it would lead where no rule may lead, or round in circles."""
+        """Return the rule's redirect or rewrite, or None if its target is forbidden or it would loop."""
         there = _fill(self.target.path, captures)
         if not self.target.origin:
             there = _SLASHES.sub("/", there)  # "//host" would be another host
@@ -128,7 +128,7 @@ class _Redirection(NamedTuple):
         if not self.target.origin and self._circles(path, page, captures, page_exists):
             return None
         location = self.target.origin + there
-        # What a rule asks of the query it has used up.
+        # The request's query is passed on only if the rule did not match on query parameters.
         if own := _fill(self.target.query, captures, kept="/") or ("" if self.parameters else _encode(query)):
             location += "?" + own
         if self.target.fragment:
@@ -136,11 +136,11 @@ class _Redirection(NamedTuple):
         return Redirect(self.status, location)
 
     def _circles(self, path: str, page: str, captures: dict[str, str], page_exists: bool) -> bool:
-        """Whether the visitor is where the rule leads to, and it would hold there again: `/* /en/:splat`."""
+        """Return True if the rule would match its own target again, such as `/* /en/:splat` under /en/."""
         if page == path:
-            return not self.parameters  # which are gone the next time
+            return not self.parameters  # the redirect drops the parameters, so the rule would not match again
         if page_exists and page.rstrip("/") == path.rstrip("/"):
-            return True  # the server itself redirects to the name that has the slash, or has not
+            return True  # the server would redirect back to add or remove the slash
         if self.parameters or len(page) < len(path) or self.source.match(page) is None:
             return False
         shape = unquote(_fill(self.target.path, dict.fromkeys(captures, "*"))).split("*")
@@ -148,14 +148,14 @@ class _Redirection(NamedTuple):
 
 
 class _Block(NamedTuple):
-    """The lines below one path of `_headers`."""
+    """The headers that are set and removed for one path in `_headers`."""
 
     values: dict[str, str]
     removed: set[str]
 
 
 class Rules:
-    """Of one site. All paths are decoded, begin with a slash and are relative to the site's root."""
+    """The redirect and header rules of one site. Paths are decoded, start with `/` and are site-relative."""
 
     def __init__(
         self,
@@ -167,23 +167,24 @@ class Rules:
         self.passwords = passwords
         self._redirects = Index((rule.source, rule) for rule in redirects)
         self._headers = Index(headers)
-        #: Whether some rule holds although there is a page of that name.
+        #: True if any rule applies even when the requested page exists.
         self.has_forced = any(rule.forced for rule in redirects)
-        #: What was passed over, each with its file, line and reason.
+        #: One message for each skipped line, with its file, line number and reason.
         self.faults = list(faults[:FAULTS_MAX])
         if len(faults) > FAULTS_MAX:
             self.faults.append(f"{len(faults) - FAULTS_MAX:,} faults more")
 
     @classmethod
     def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
-        """From the files' bytes; never raises."""
+        """Parse the contents of `_redirects` and `_headers`. Errors are collected, never raised."""
         faults: list[str] = []
         redirections = _parse_redirects(redirects, faults)
         file = _HeadersFile(headers, faults)
         return cls(redirections, file.blocks, faults, file.passwords)
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
-        """What the first rule that matches says. `query` is as it came, without "?"."""
+        """Return the redirect or rewrite of the first matching rule. `query` is the raw query, without "?".
+        """
         if (page_exists and not self.has_forced) or _forbidden(path):
             return None
         given = dict(reversed(parse_qsl(query, keep_blank_values=True))) if query else {}
@@ -201,11 +202,11 @@ class Rules:
         return None
 
     def headers(self, path: str) -> list[tuple[str, str]]:
-        """What the site says for this path, names in lower case, each once, in the order of the file."""
+        """Return the custom headers for `path` in file order, with unique lower-case names."""
         return list(self._said(path).values.items())
 
     def removed(self, path: str) -> frozenset[str]:
-        """Headers, in lower case, that the site does not want for this path, whoever else sets them."""
+        """Return the lower-case names of the headers that the site removes for `path`, defaults included."""
         return frozenset(self._said(path).removed)
 
     def _said(self, path: str) -> _Block:
@@ -223,8 +224,10 @@ class Rules:
 
 
 class FolderRules(Rules):
-    """A site's rules, and before them those of a release in one of its folders. Their paths begin at that
-    folder, as those of its passwords do."""
+    """A site's rules combined with those of a release deployed into one of its folders.
+
+    The release's rules take precedence. Their paths, like those of its passwords, are relative to the folder.
+    """
 
     def __init__(self, outer: Rules, folder: str, inner: Rules) -> None:
         self._outer = outer
@@ -234,7 +237,7 @@ class FolderRules(Rules):
         self.has_forced = outer.has_forced or inner.has_forced
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
-        """path: one in the folder."""
+        """Return the redirect or rewrite for `path`, which must be inside the release's folder."""
         target = self._inner.target(path.removeprefix(self._folder), query, page_exists=page_exists)
         if isinstance(target, Rewrite):
             return Rewrite(target.status, self._folder + target.path)
@@ -251,12 +254,12 @@ class FolderRules(Rules):
         return _Block(kept | own.values, (said.removed - own.values.keys()) | own.removed)
 
 
-#: Of a site without these files.
+#: The rules of a site that has neither file.
 NO_RULES: Final = Rules()
 
 
 def too_large(name: str, size_bytes: int) -> str:
-    """The fault of a file that is not read."""
+    """Return the error message for a rules file that is too large to parse."""
     return f"{name}: {size_bytes:,} bytes, over the bound of {FILE_MAX_BYTES:,}: none of it holds"
 
 
@@ -271,12 +274,13 @@ def _parse_redirects(data: bytes, faults: list[str]) -> list[_Redirection]:
 
 
 def _redirection(line: str) -> _Redirection:
-    """From `source [name=value ...] target [status[!]]`, with a comment after it or not."""
+    """Parse a line of the form `source [name=value ...] target [status[!]] [# comment]`."""
     if _PASSWORD.search(line.partition(" #")[0]):
         raise ValueError("Basic-Auth protects nothing here: it belongs into _headers")
     source, *words = takewhile(lambda word: not word.startswith("#"), line.split())
     if source.endswith("*") and words and words[0].startswith("200"):
-        words.insert(0, "/" + source.removeprefix("/")[:-1] + ":splat")  # these pages, and no later rule
+        # serve these pages, and skip later rules
+        words.insert(0, "/" + source.removeprefix("/")[:-1] + ":splat")
     index = next((index for index, word in enumerate(words) if _TARGET.match(word)), None)
     if index is None:
         raise ValueError("there is no target: a path begins with /, a URL with https://")
@@ -320,15 +324,15 @@ def _target(text: str) -> _Target:
 
 
 class _HeadersFile:
-    """`_headers`, read line by line into `blocks` and `passwords`; what is wrong is added to `faults`."""
+    """A parser of `_headers`. It fills `blocks` and `passwords`, and appends errors to the given list."""
 
     def __init__(self, data: bytes, faults: list[str]) -> None:
         self.blocks: list[tuple[Pattern, _Block]] = []
         self._faults = faults
         self._block: _Block | None = None
         self._locks: dict[Pattern, Lock | None] = {}
-        self._path: Pattern | None = None  # for which a password would hold; None: that is in doubt
-        self._closed = ""  # why all pages are
+        self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
+        self._closed = ""  # the reason why all pages are blocked, if they are
         self._is_below_password = False
         unread: list[str] = []
         for where, line in _lines("_headers", data, unread, most=LINES_MAX):
@@ -342,7 +346,7 @@ class _HeadersFile:
         if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, _decode(data).splitlines()))):
             self._closed = unread[0] = f"{unread[0]}; a password may be lost, so all pages are closed"
         elif _WIDE_TEXT.search(_decode(data)):
-            # As of a file to which PowerShell has appended UTF-16.
+            # This happens when PowerShell appends UTF-16 to a file, for example.
             self._closed = "_headers: it is not text in one encoding, so all pages are closed"
             unread.append(self._closed)
         faults[:0] = unread
@@ -360,7 +364,7 @@ class _HeadersFile:
         if self._is_below_password:
             self._take_password(where, text)
         elif _is_path(line):
-            # First, so that the headers below a path that is none go with it.
+            # Start the block before parsing, so that the headers of an invalid path are dropped with it.
             self._block, self._path = _Block({}, set()), None
             pattern = _pattern(text)
             self.blocks.append((pattern, self._block))
@@ -369,7 +373,7 @@ class _HeadersFile:
             raise ValueError("a header stands below the path for which it holds")
         else:
             if "/" in text.partition(":")[0] or not (":" in text or text.startswith("!")):
-                self._path = None  # it may have been meant as the next one
+                self._path = None  # this line may have been intended as the next path
             _add_header(self._block, text)
 
     def _take_password(self, where: str, text: str) -> None:
@@ -399,8 +403,8 @@ def _add_header(block: _Block, text: str) -> None:
     name, colon, value = text.removeprefix("!").partition(":")
     name, value = name.strip().lower(), value.strip().replace("\t", " ")
     if not _HEADER_NAME.fullmatch(name) or removal == bool(colon):
-        raise ValueError("the line is neither 'Name: value' nor '! Name'")  # it may be a password
-    if name in SERVERS_OWN or (removal and name == "vary"):  # without it caches mix up encodings
+        raise ValueError("the line is neither 'Name: value' nor '! Name'")  # do not quote a possible password
+    if name in SERVERS_OWN or (removal and name == "vary"):  # without Vary, caches mix up encodings
         raise ValueError(f"the server itself answers for {name}")
     if removal:
         block.removed.add(name)
@@ -427,7 +431,7 @@ def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
 
 
 def _lines(name: str, data: bytes, faults: list[str], most: int) -> Iterator[tuple[str, str]]:
-    """Each line that says something, after where it stands."""
+    """Yield (location, line) for each line that is neither blank nor a comment."""
     if len(data) > FILE_MAX_BYTES:
         faults.append(too_large(name, len(data)))
         return
@@ -447,10 +451,10 @@ def _lines(name: str, data: bytes, faults: list[str], most: int) -> Iterator[tup
 
 
 def _decode(data: bytes) -> str:
-    """Text as editors save it: UTF-8, UTF-16, or of Windows in Western Europe. Never raises."""
+    """Decode a text file as UTF-8, UTF-16 or Windows-1252. Never raises."""
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
         return data.decode("utf-16", errors="replace")
-    if b"\0" in data[:2]:  # the same without its mark: the first character is ASCII
+    if b"\0" in data[:2]:  # UTF-16 without a byte order mark, starting with an ASCII character
         return data.decode("utf-16-be" if data[0] == 0 else "utf-16-le", errors="replace")
     try:
         return data.decode("utf-8-sig")
@@ -459,7 +463,7 @@ def _decode(data: bytes) -> str:
 
 
 def _forbidden(path: str) -> str:
-    """Why no rule holds for this path or leads there, if so."""
+    """Return the reason why rules may not match or target `path`, or "" if they may."""
     if path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]:
         return f"{RESERVED_PREFIX} is the cluster's own"
     if "/." in path and any(segment in (".", "..") for segment in path.split("/")):
@@ -468,7 +472,7 @@ def _forbidden(path: str) -> str:
 
 
 def _fill(text: str, captures: dict[str, str], kept: str = _IN_PATH) -> str:
-    """Put in what the placeholders stand for, in URL encoding, so that nothing of it has a meaning there."""
+    """Substitute placeholders in `text`. Values are URL-encoded, so they cannot inject URL syntax."""
     if not captures or ":" not in text:
         return text
     return PLACEHOLDER.sub(
@@ -478,7 +482,7 @@ def _fill(text: str, captures: dict[str, str], kept: str = _IN_PATH) -> str:
 
 
 def _encode(text: str) -> str:
-    """As it may stand in a URL; what is encoded already stays."""
+    """Percent-encode text for a URL, keeping existing escapes."""
     return quote(_STRAY_PERCENT.sub("%25", text), _IN_URL, errors="replace")
 
 

@@ -1,11 +1,8 @@
-"""The life of an HTTP server: its listening socket, its certificate, and a clean end at a signal.
+"""The HTTP server's lifecycle: listening, certificate reloads, and graceful shutdown on a signal.
 
-One thread runs the connections, the application and its ZeroMQ sockets. What must not live here: routes,
-and what happens on a connection (connection.py).
-
-An idle connection costs little and keeps nobody waiting: there may be as many
-as there may be open files. What is worked on at once is for the application to bound:
-it knows what a request costs.
+One thread runs the connections, the application and its ZeroMQ sockets. Idle connections are cheap, so only
+the open file limit restricts their number. The application must limit concurrent work, because it knows what
+a request costs.
 """
 
 import asyncio
@@ -29,19 +26,18 @@ from dws.nodes.http_extra import how_to_install, is_installed
 
 _log = logging.getLogger(__name__)
 
-#: Connections that wait to be accepted.
 _BACKLOG: Final = 1024
-#: Open files that are neither a connection nor the file of the page that is sent on it.
+#: File descriptors reserved for uses other than connections and the page files sent on them.
 _OTHER_FILES: Final = 256
 _TRIES: Final = 50
-#: How often time limits and the certificate's files are looked at.
+#: How often timeouts and the certificate files are checked.
 _TICK_S: Final = 1.0
-#: Until it is tried again to accept a connection for which there was no room.
+#: The delay before accepting again after the connection limit was reached or accept failed.
 _FULL_S: Final = 0.1
 _ACCEPTS_AT_ONCE: Final = 64
-#: How long connections go on that were made with the certificate before.
+#: How long connections that use the previous certificate stay open after a reload.
 _KEPT_S: Final = 600.0
-#: What answers get to end after a signal, and how often it is looked whether they have.
+#: The grace period for responses after a signal, and its polling interval. Later responses are aborted.
 _LAST_S: Final = 30.0
 _LAST_TICK_S: Final = 0.02
 
@@ -54,11 +50,12 @@ def run_http(
     certificate: Certificate | None = None,
     on_certificate: Callable[[datetime], None] = lambda ends: None,
 ) -> None:
-    """Serve an application (see service.py) until SIGINT or SIGTERM, and close the listener. on_listening:
-    hears the port. certificate: for HTTPS; it is read again when its files change, and `on_certificate` hears
-    when each one ends.
+    """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listener.
 
-    Raises ConfigError if the certificate cannot be used, and whatever `app.__rsgi_init__` raises.
+    `on_listening` receives the port. With a `certificate`, the server uses HTTPS, reloads the files when they
+    change, and passes each certificate's expiry time to `on_certificate`.
+
+    Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
     """
     import uvloop
 
@@ -67,21 +64,21 @@ def run_http(
 
 
 def listeners_for(workers: int, host: str, port: int, port_before: int = 0) -> list[socket.socket]:
-    """A listening socket for each, all on one port. Otherwise as `listen`."""
+    """Return one listening socket per worker, all on the same port. See `listen` for ports and errors."""
     alone = listen(host, port, port_before)
     if workers == 1:
         return [alone]
-    # That it could listen shows that the port is free: shared ones would join another server's unnoticed.
+    # The exclusive socket proved that the port is free. SO_REUSEPORT could silently share another server's.
     with alone:
         port = alone.getsockname()[1]
     return [_listen(host, port, is_shared=True) for _ in range(workers)]
 
 
 def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
-    """A listening socket that is not shared. port 0: `port_before`, or a free one if that is 0 or taken.
+    """Return an exclusive listening socket. For port 0, try `previous_port` and then a random free port.
 
-    Raises Refused if the port is taken; ConfigError if the address is none of this machine's, or HTTP's
-    packages are missing.
+    Raises Refused if the port is in use, and ConfigError if the address does not belong to this host or the
+    HTTP packages are not installed.
     """
     if not is_installed():
         raise ConfigError(how_to_install())
@@ -94,8 +91,8 @@ def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
             _log.warning("%s; another one is taken, and links to the old one are dead", error)
     for _ in range(_TRIES):
         try:
-            # Below what Linux gives to outgoing connections: one of those could take the port of a
-            # process that is being started again.
+            # Stay below Linux's ephemeral ports: an outgoing connection could otherwise take this port while
+            # the process restarts.
             return _listen(host, random.randrange(20_000, 32_000))
         except Refused:
             pass
@@ -121,7 +118,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
 
 
 def _connections_max() -> int:
-    """Those beyond wait to be accepted. Each may need a second descriptor, for its page."""
+    """Return the connection limit. Each connection may need a second file descriptor for its page."""
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(1, (most - _OTHER_FILES) // 2)
 
@@ -150,7 +147,7 @@ async def _serve(
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), _TICK_S)
         await acceptor.close()
-        # An application with endless answers ends them here.
+        # This lets the application end responses that would otherwise never finish.
         getattr(app, "ending", lambda: None)()
         await _finish(loop, service)
     finally:
@@ -175,7 +172,7 @@ def _end(connections: Iterable[Connection]) -> None:
 
 
 class _Acceptor:
-    """Accepts connections while there is room for them; the loop's own server knows no bound."""
+    """An accept loop that pauses at the connection limit, which asyncio's own server cannot do."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: Service) -> None:
         self._loop = loop
@@ -226,7 +223,7 @@ class _Acceptor:
 
 
 class _Renewal:
-    """Gives the service the newest certificate that can be used. Raises ConfigError if the first cannot."""
+    """A watcher that reloads the certificate when it changes. Raises ConfigError if the first is unusable."""
 
     def __init__(self, certificate: Certificate, service: Service, told: Callable[[datetime], None]) -> None:
         self._certificate = certificate
@@ -242,7 +239,7 @@ class _Renewal:
             try:
                 self._renew()
             except ConfigError as error:
-                # Its two files are seldom replaced at the same moment.
+                # This is expected briefly, because the two files are rarely replaced at the same moment.
                 _log.error("the certificate stays the one from before: %s", error)
         if due := self._reminder.due(self._ends, datetime.now(UTC)):
             level, text = due

@@ -1,12 +1,10 @@
-"""What the connections of a process share: the application, the time, and the rounds in which they work.
+"""The scheduler that runs all connections of a process and passes their requests to the application.
 
-A fault in one request or connection costs no other one its answer. An application has
+An error in one request or connection does not affect the others. An application provides:
 
-    async __rsgi__(scope, proto)     answers before it returns; both are the request's Exchange
-    begin(scope, proto) -> bool      optional, tried first: True if it has answered or will, without a task
-    access_log, replays              optional
-
-What must not live here: the listening socket and the process's life (server.py).
+    async __rsgi__(scope, proto)     responds before it returns; both arguments are the request's exchange
+    begin(scope, proto) -> bool      optional, tried first: True if it handles the request without a task
+    access_log, response_cache       optional
 """
 
 import asyncio
@@ -30,7 +28,7 @@ class Service:
     def __init__(self, app: Any, loop: asyncio.AbstractEventLoop) -> None:
         self.connections: set[Connection] = set()
         self.tls: ssl.SSLContext | None = None
-        """For the connections that come from now on."""
+        """The TLS context for new connections."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
         self.replays: ResponseCache | None = getattr(app, "replays", None)
         self._app = app
@@ -44,14 +42,14 @@ class Service:
 
     @property
     def end_of_head(self) -> bytes:
-        """The Date field and the empty line. A date from the last tick could be before a Last-Modified."""
+        """The Date header and the blank line. A date from the last tick could precede a Last-Modified."""
         if (second := time() // 1) != self._date_s:
             self._date_s = second
             self._end_of_head = f"date: {formatdate(second, usegmt=True)}\r\n\r\n".encode()
         return self._end_of_head
 
     def tick(self, now: float) -> None:
-        """At least once a second."""
+        """Update the clock and check connection timeouts. Must be called at least once a second."""
         self.now = now
         for connection in list(self.connections):
             connection.tick(now)
@@ -62,8 +60,10 @@ class Service:
         self._due.append(connection)
 
     def _round(self) -> None:
-        """Python runs slower for a while after a system call. So the loop's reads come first, then the work
-        on all of them, then all writes."""
+        """Process all scheduled connections, then flush them all.
+
+        Python runs slower for a while after each system call, so reads, processing and writes are batched.
+        """
         due, self._due = self._due, []
         for step in (Connection.advance, Connection.flush):
             for connection in due:
@@ -76,7 +76,7 @@ class Service:
                     connection.abort()
 
     def begin(self, exchange: Exchange) -> None:
-        """Have it answered."""
+        """Pass a request to the application, or send the error response if it could not be parsed."""
         if (refusal := exchange.refusal) is not None:
             exchange.response_str(refusal.status, [*TEXT_HEADERS, ALLOW], f"{refusal.text}\n")
             return
@@ -88,7 +88,7 @@ class Service:
             exchange.fail()
             return
         task = self._loop.create_task(self._answer(exchange))
-        # The loop itself holds its tasks weakly.
+        # The event loop holds only weak references to tasks.
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -1,8 +1,4 @@
-"""What is sent of a page: its representations, their headers, conditions and ranges (RFC 9110).
-
-What lives here: pure functions from a page's record and a request's fields to a status and headers. What must
-not: sockets, stores, clocks, and which representation is chosen for a request.
-"""
+"""Page representations, response headers, conditional requests and ranges (RFC 9110), as pure functions."""
 
 import codecs
 import re
@@ -25,15 +21,15 @@ from dws.nodes.content_types import UNKNOWN_TYPE, content_type, is_text
 
 Headers = list[tuple[str, str]]
 
-#: Header fields whose absence means: the whole page, unconditionally.
+#: A request without any of these headers asks for the whole page, unconditionally.
 CONDITIONS: Final = frozenset(
     {"range", "if-none-match", "if-modified-since", "if-match", "if-unmodified-since"}
 )
 
-#: Fields of a client that has a version of the page already, besides If-None-Match.
+#: Headers, besides If-None-Match, which show that the client already has a version of the page.
 _OF_A_VERSION: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")
 
-# RFC 3986's pchar, and "/": what a path may hold as it is.
+# The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
 _PATH_SAFE: Final = "/-._~!$&'()*+,;=:@"
 _RANGE: Final = re.compile(r"[ \t]*bytes[ \t]*=[ \t]*(?P<first>[0-9]*)-(?P<last>[0-9]*)[ \t]*", re.IGNORECASE)
 _DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
@@ -43,58 +39,57 @@ _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep",
 _TAG_SUFFIX: Final = re.compile(rf"(-({'|'.join(ENCODINGS)})(-[0-9a-f]{{16}})?)?")
 
 _CHARSET: Final = re.compile(r";\s*charset\s*=", re.IGNORECASE)
-#: Where browsers look for what a page says of its charset.
+#: Browsers look for a charset declaration within this many bytes.
 _DECLARED_WITHIN: Final = 1_024
 _COMMENT: Final = re.compile(rb"<!--.*?-->", re.DOTALL)
 _IN_HTML: Final = re.compile(rb"""<meta[\s/][^>]*?charset\s*=\s*["']?\s*([^\s"'/>;]+)""", re.IGNORECASE)
-#: XML and style sheets say it in their first line.
+#: XML and CSS declare their charset at the very start.
 _AT_START: Final = re.compile(rb"""(?:<\?xml\s[^>]*?encoding\s*=\s*|@charset\s)["']([^"']+)""")
 _UTF8_LABELS: Final = (b"utf-8", b"utf8")
 
-#: Ends of header names: also CDN-Cache-Control and its like.
+#: Name suffixes of cache control headers, which also match CDN-Cache-Control and similar headers.
 _ABOUT_CACHES: Final = ("cache-control", "surrogate-control", "expires")
-#: What scripts of other origins need to read a page in parts.
+#: Cross-origin scripts need these headers to read a page in ranges.
 _EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Length, Content-Range, ETag")
-#: A 304 leaves these out: they are about the bytes, and came with them.
+#: A 304 omits these headers, which describe the body that the client already has.
 _NOT_IN_304: Final = frozenset({"content-type", "content-encoding", "content-language", "last-modified"})
 
 
-# -- representations -------------------------------------------------------------------
 
 
 class Shown(Struct, frozen=True):
-    """One representation of a page: what a client may get of it."""
+    """One representation of a page, such as its gzip-encoded form."""
 
     size: int
-    """-1: not known yet, for a page that is compressed once its conditions are judged."""
+    """The body size in bytes, or -1 if the page is compressed only after its conditions are evaluated."""
 
     tag: str
-    """Of the ETag, a strong one, without its quotes."""
+    """The strong ETag, without quotes."""
 
     modified: float | None
-    """None for a file of a release: after a rollback the older file is the newer answer."""
+    """The modification time. None for a file of a release, because a rollback restores older files."""
 
     content_type: str
-    """As it is sent, with its charset."""
+    """The Content-Type header value, including any charset."""
 
     encoding: str = ""
-    """One of ENCODINGS; empty: the page as it is."""
+    """One of ENCODINGS, or "" for the unencoded page."""
 
     varies: bool = False
-    """Whether the page has encoded representations at all: then each answer says so."""
+    """True if the page has any encoded representation, so that every response needs a Vary header."""
 
 
 def page_type(record: Record) -> str:
-    """What the put said, or the name where it said nothing."""
+    """Return a page's content type as uploaded, or else the type implied by its name."""
     kind = record.content_type
-    # A record's own word for it comes from afar: what could break a header out of its line is not told.
+    # The stored type is untrusted. Ignore a value that could inject a header line.
     if not kind or kind == UNKNOWN_TYPE or not is_content_type(kind):
         return content_type(record.name)
     return kind
 
 
 def shown_of(record: Record, is_utf8: bool, encoding: str = "", size: int | None = None) -> Shown:
-    """size: of the encoded bytes, if they are known."""
+    """Return a page's representation in `encoding`. `size` is the encoded size, if it is known."""
     kind, tag = page_type(record), record.digest.hex() + (f"-{encoding}" if encoding else "")
     if size is None:
         size = -1 if encoding else record.size
@@ -112,27 +107,30 @@ def as_precompressed(shown: Shown, sibling: Record) -> Shown:
 
 
 def as_released(shown: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
-    """Without a date, and with a tag that covers what a 304 cannot change in a cache: which headers there
-    are, and those about the bytes. own, removed: as for `answer_headers`."""
+    """Return the representation of a file in a release: it has no date, and an extended ETag.
+
+    The ETag also covers the changes that a 304 cannot make in a cache: which of the site's headers (`own`,
+    `removed`) are present, and the values of those that describe the body.
+    """
     said = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
     mark = crc32("\n".join(sorted([*said, *removed])).encode())
     return replace(shown, modified=None, tag=f"{shown.tag}-{mark:08x}" if mark else shown.tag)
 
 
 def shown_type(content_type: str, is_utf8: bool) -> str:
-    """With the charset, where that is known and was not said."""
+    """Append `charset=utf-8` to a text content type if the page is UTF-8 and the type has no charset."""
     if is_utf8 and is_text(content_type) and not _CHARSET.search(content_type):
         return content_type.rstrip("; ") + "; charset=utf-8"
     return content_type
 
 
 def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
-    """Whether a page that begins with these bytes may be called UTF-8.
+    """Return True if a page that starts with `head` can be labelled UTF-8. Set `whole` if that is all of it.
 
-    whole: whether this is all of it; the more there is, the surer the answer. False for text that says it is
-    in another charset: browsers would believe the header, and read such pages rightly without one.
+    Text that declares another charset returns False: browsers would trust the header, but read such pages
+    correctly without it.
     """
-    # No text holds a NUL, but for UTF-16 and UTF-32.
+    # Text contains NUL bytes only in UTF-16 and UTF-32.
     if not is_text(content_type) or b"\0" in head:
         return False
     try:
@@ -148,11 +146,10 @@ def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
     return declared is None or declared[1].lower() in _UTF8_LABELS
 
 
-# -- conditions and ranges ---------------------------------------------------------------
 
 
 class Asked(NamedTuple):
-    """A request's fields that make its answer depend on more than the page; None where absent."""
+    """The Range and conditional headers of a request. Absent headers are None."""
 
     range: str | None = None
     if_none_match: str | None = None
@@ -163,9 +160,9 @@ class Asked(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """status: 200, 206, 304, 412 or 416. The bytes to send are start … end-1; none unless 200 or 206.
+    """The status (200, 206, 304, 412 or 416) and the byte range [start, end) to send for a request.
 
-    end is -1 where the size is not known yet.
+    The range is empty unless the status is 200 or 206. `end` is -1 if the size is not known yet.
     """
 
     status: int
@@ -174,10 +171,7 @@ class Verdict(NamedTuple):
 
 
 def judge(shown: Shown, asked: Asked, method: str) -> Verdict:
-    """RFC 9110, 13.2.2: the preconditions in their order, and then the range. `method` is GET or HEAD.
-
-    shown: the representation that the request gets if nothing stands against it.
-    """
+    """Evaluate the preconditions and then the range of a GET or HEAD request (RFC 9110, 13.2.2)."""
     failed = _precondition(shown, asked)
     if failed:
         return Verdict(failed, 0, 0)
@@ -190,7 +184,7 @@ def judge(shown: Shown, asked: Asked, method: str) -> Verdict:
 
 
 def _precondition(shown: Shown, asked: Asked) -> int:
-    """412 or 304, or 0 if the request is to be carried out."""
+    """Return 412 or 304 if a precondition stops the request, otherwise 0."""
     modified = _modified(shown)
     if asked.if_match is not None:
         if not _matches(shown.tag, asked.if_match, weakly=False):
@@ -206,16 +200,21 @@ def _precondition(shown: Shown, asked: Asked) -> int:
 
 
 def lists_page(field: str, digest: str, *, weakly: bool) -> bool:
-    """Whether If-Match or If-None-Match lists the page with this digest (in hex), in whatever encoding the
-    client got it: for writes, which change all its representations at once."""
+    """Return True if an If-Match or If-None-Match value matches any encoding of the page with this hex
+    digest.
+
+    Writes use this check, because they change all representations at once.
+    """
     tags = etags_of(field)
     listed = (tag for tag in tags.as_set(include_weak=weakly) if tag.startswith(digest))
     return tags.star_tag or any(_TAG_SUFFIX.fullmatch(tag, len(digest)) for tag in listed)
 
 
 def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
-    """Whether a page as it was a moment ago, with this digest, will do for a request. Not for a reload,
-    and not for a client that has another version, since that may be the newer one."""
+    """Return True if a slightly stale page with this digest may be served for a request.
+
+    That excludes reloads, and clients that have a different version, which may be the newer one.
+    """
     if "cache-control" in fields:
         return False
     if (listed := fields.get("if-none-match")) is not None:
@@ -235,7 +234,7 @@ def _matches(tag: str, field: str, weakly: bool) -> bool:
 
 
 def _range_applies(shown: Shown, field: str) -> bool:
-    """If-Range: whether the client's part is of this very page (strong comparison, or the exact date)."""
+    """Return True if If-Range matches the representation, by strong ETag comparison or exact date."""
     text = field.strip()
     if text.startswith(('"', "W/")):
         return text == f'"{shown.tag}"'
@@ -243,7 +242,7 @@ def _range_applies(shown: Shown, field: str) -> bool:
 
 
 def _ranged(field: str, size: int) -> Verdict | None:
-    """None: the field is to be ignored: another unit, malformed, or several ranges at once."""
+    """Evaluate a Range header. Return None to ignore it: another unit, bad syntax or multiple ranges."""
     match = _RANGE.fullmatch(field)
     if match is None:
         return None
@@ -253,12 +252,12 @@ def _ranged(field: str, size: int) -> Verdict | None:
             return None
         if last == 0:
             return Verdict(416, 0, 0)
-        # A page of no bytes has no part that a 206 could name.
+        # An empty page has no range that a 206 could describe.
         return Verdict(206, max(0, size - last), size) if size else None
     if last is not None and last < first:
         return None
     if first == size == 0:
-        # "All from the start" of an empty page is all there is, and no overshoot.
+        # "bytes=0-" of an empty page asks for the whole page, so it is not out of range.
         return None
     if first >= size:
         return Verdict(416, 0, 0)
@@ -266,17 +265,16 @@ def _ranged(field: str, size: int) -> Verdict | None:
 
 
 def _number(digits: str) -> int | None:
-    """Any number past the largest page stands for all of them: a field may be thousands of digits long."""
+    """Parse a byte position, capped above the largest page size, since it may have thousands of digits."""
     digits = digits.lstrip("0") or digits[:1]
     return int(digits) if 0 < len(digits) < 20 else (10**20 if digits else None)
 
 
 def _modified(shown: Shown) -> datetime | None:
-    """As Last-Modified tells it: whole seconds."""
+    """Return the modification time in whole seconds, as Last-Modified reports it."""
     return None if shown.modified is None else datetime.fromtimestamp(shown.modified // 1, UTC)
 
 
-# -- headers ---------------------------------------------------------------------------
 
 
 def answer_headers(
@@ -287,10 +285,12 @@ def answer_headers(
     *,
     immutable: bool = False,
 ) -> Headers:
-    """All headers of an answer with this verdict.
+    """Return all headers for a page response.
 
-    own: what the site says for this path, with names in lower case; it goes before what is said by default.
-    removed: names of defaults that it takes away. immutable: another page will never be at this address.
+    Args:
+        own: The site's custom headers for this path, with lower-case names. They override the defaults.
+        removed: The names of default headers to omit.
+        immutable: True if the content at this URL will never change.
     """
     status, start, end = verdict
     vary = [("vary", "accept-encoding")] if shown.varies else []
@@ -318,7 +318,7 @@ def answer_headers(
     if shown.encoding:
         headers.append(("content-encoding", shown.encoding))
     else:
-        # Parts are of the page as it is: of one that came encoded there is no rest to ask for.
+        # Ranges refer to the unencoded page, so an encoded response cannot be resumed.
         headers.append(("accept-ranges", "bytes"))
     if status == 206:
         headers.append(("content-range", f"bytes {start}-{end - 1}/{shown.size}"))
@@ -328,8 +328,10 @@ def answer_headers(
 
 
 def stand_in_headers(of_path: Headers, of_page: Headers, is_html: bool) -> Headers:
-    """What a site says of a page that is sent instead of another: what it says for the path that was asked
-    for, but for leave to keep it, and for what describes bytes that are not there."""
+    """Return the custom headers for a page that is served in place of the requested one.
+
+    These are the headers for the requested path, except those that allow caching or describe another body.
+    """
     of_bytes = ("content-encoding", *(("content-type", "content-disposition") if is_html else ()))
     said = {name: value for name, value in of_page if name in ("content-encoding", "content-type")}
     for name, value in of_path:
@@ -342,21 +344,23 @@ def stand_in_headers(of_path: Headers, of_page: Headers, is_html: bool) -> Heade
 
 
 def private_headers(headers: Headers) -> Headers:
-    """Of a page that not everybody may read: only the browser that got it may keep it, and asks each time.
-    Whatever the site says of caches; those on the way have headers of their own for it."""
+    """Return headers for a protected page: only the browser may cache it, and must revalidate each time.
+
+    The site's cache headers are dropped, including those for CDNs. Only `no-store` is honoured.
+    """
     kept = [(name, value) for name, value in headers if not name.endswith(_ABOUT_CACHES)]
     is_kept = not any(name == "cache-control" and "no-store" in value.lower() for name, value in headers)
     return [*kept, ("cache-control", "private, no-cache" if is_kept else "no-store")]
 
 
 def varying_by(field: str, headers: Headers) -> Headers:
-    """In one Vary, since some caches read only one."""
+    """Add `field` to Vary. All values are merged into one header, because some caches read only one."""
     fields = [value for name, value in headers if name == "vary"]
     return [*(each for each in headers if each[0] != "vary"), ("vary", ", ".join([*fields, field]))]
 
 
 def plain_headers(*more: tuple[str, str]) -> Headers:
-    """Of an answer that is no page: a redirect, an error, a figure."""
+    """Return the headers for an uncacheable plain-text response, such as an error."""
     return [
         ("content-type", "text/plain; charset=utf-8"),
         ("cache-control", "no-store"),
@@ -368,7 +372,7 @@ def plain_headers(*more: tuple[str, str]) -> Headers:
 
 @lru_cache(4_096)
 def http_date(seconds: float) -> str:
-    """An IMF-fixdate, such as `Sun, 06 Nov 1994 08:49:37 GMT`."""
+    """Format a Unix time as an HTTP date, such as `Sun, 06 Nov 1994 08:49:37 GMT`."""
     at = time.gmtime(int(seconds // 1))
     return (
         f"{_DAYS[at.tm_wday]}, {at.tm_mday:02} {_MONTHS[at.tm_mon - 1]} {at.tm_year:04}"
@@ -377,12 +381,12 @@ def http_date(seconds: float) -> str:
 
 
 def parse_http_date(field: str | None) -> datetime | None:
-    """The date, in UTC, that a header field tells; None if it is absent or no date, and so to be ignored."""
+    """Parse an HTTP date as UTC. Return None if the header is absent or invalid."""
     if field is None:
         return None
     try:
         at = parse_date(field)
         return at.astimezone(UTC) if at is not None else None
     except OverflowError:
-        # A day, year or zone of many digits.
+        # The day, year or time zone has too many digits.
         return None

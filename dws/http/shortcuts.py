@@ -1,7 +1,6 @@
-"""Where requests into sites with releases have led, so that the next such request takes one lookup at most.
+"""A cache that maps requests to the files of site releases, so a repeated request needs at most one lookup.
 
-Guarantees: a shortcut holds only while all pages that had a say in it, states and rules, have the versions
-that they had. What must not live here: which answers are the same for all such visitors (site.py).
+An entry is valid only while the release states and rules files that it depends on keep their versions.
 """
 
 from collections import OrderedDict
@@ -18,7 +17,7 @@ from dws.http.rules import Rules
 from dws.http.visitors import Visitor, visitor_of
 from dws.limits import KIB, MIB
 
-#: The oldest goes first.
+#: The size limit of the route cache. The oldest entries are evicted first.
 SHORTCUTS_MAX_BYTES: Final = 64 * MIB
 
 _Key = tuple[str, str, Visitor]

@@ -1,13 +1,10 @@
-"""The one server of pages: GET and HEAD of a site's URLs, in gateways and beside web servers alike.
+"""The handler of GET and HEAD requests for a site's pages, used by both gateways and web servers.
 
-A URL belongs to the site: no value of a query means anything here. Each request gets the version of
-the page that is visible now, or none: the lease knows which (nodes/holding.py), or the balancer is asked.
-Unless pages may be old here, and the request leaves it at that (serving.py::may_be_old).
+It resolves a path by the conventions of static sites: index.html, 404.html, _redirects and passwords. The
+query string belongs to the site, and has no special meaning to dws.
 
-What lives here: what a path leads to, by the conventions that sites bring along (index.html,
-404.html, _redirects, passwords). What must not: where a page's bytes come from and how they are sent
-(delivery.py), which release a name is of (site_releases.py), writes (uploads.py), the routes below /_dws/
-(application.py), what is answered without a task (fast_path.py).
+Each request gets the currently visible version of a page or an error, based on a lease or a lookup at the
+balancer. The exception is a gateway that allows stale pages, if the request permits that (see `may_be_old`).
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""The passwords that sites bring along, as they are now.
+"""A cache of the sites' current Basic-Auth rules.
 
-Guarantees: the files above a page are looked up in the same Locate as the page, so no page is newer than the
-passwords that it is judged by. While one of them is unknown or cannot be read, the page is not open. What
-they mean is left to passwords.py.
+The `_headers` files above a page are looked up in the same Locate request as the page, so a page is never
+newer than the passwords that protect it. While one of those files is unknown or unreadable, the page is not
+public.
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from dws.http.urls import HEADERS
 from dws.nodes.fetching import PageFetcher
 from dws.nodes.lookups import LookupBatcher
 
-#: Names that are remembered, most of them of files that there are not; and files that were read.
+#: Limits for cached file names (most of which do not exist) and for parsed files.
 _SEEN_MAX: Final = 32_768
 _READ_MAX: Final = 1_024
 #: How long passwords are trusted for requests that look up no page: version URLs, and stale reads.
@@ -27,7 +27,7 @@ _UNREAD: Final = Passwords.closed(f"{HEADERS} cannot be read now")
 
 
 class SitePasswords:
-    """Belongs to the loop's thread."""
+    """The password rules of all sites, by `_headers` file. Use it only on the event loop's thread."""
 
     def __init__(self, lookups: LookupBatcher, fetching: PageFetcher) -> None:
         self._lookups = lookups
@@ -38,7 +38,7 @@ class SitePasswords:
         self._asked_at: dict[str, float] = {}
 
     def learn(self, files: Sequence[str], found: Sequence[Any]) -> None:
-        """What a lookup has said of these files."""
+        """Record the versions that a lookup found for these `_headers` and release state files."""
         if len(self._seen) > _SEEN_MAX:
             self._seen.clear()
             self._versions.clear()
@@ -54,7 +54,7 @@ class SitePasswords:
             self._seen[file] = NO_PASSWORDS if each is None else self._known(file, version)
 
     def is_open(self, name: str, files: Sequence[str]) -> bool:
-        """Whether surely no password or release has a say, as of the last lookup. files: `names_above`."""
+        """Return True if no password or release applies to a page. `files` is the result of `names_above`."""
         seen = self._seen
         for file in files:
             if seen.get(file) is not NO_PASSWORDS:
@@ -72,18 +72,18 @@ class SitePasswords:
         return self.are_recent(files) and self.is_open(name, files)
 
     def is_locked(self, name: str) -> bool:
-        """By the files that have been looked up."""
+        """Return True if a password protects the page, according to the files looked up so far."""
         return lock_of(name, self._seen) is not None
 
     def has_releases(self, name: str) -> bool:
-        """Whether a site above it has, by the states that have been looked up."""
+        """Return True if the page is in a site with releases, according to the states looked up so far."""
         return any(map(self._versions.get, states_above(name)))
 
     def last_guard(self, name: str) -> Guard:
         return {file: self._seen.get(file, _UNREAD) for file in files_above(name)}
 
     async def locate(self, names: list[str]) -> Lookup:
-        """These pages as they are stored, their passwords and the states above them. Raises DwsError."""
+        """Look up stored pages together with their passwords and release states. Raises DwsError."""
         above = list(dict.fromkeys(each for name in names for each in names_above(name)))
         asked = names + [each for each in above if each not in names]
         located = await self._lookups.locate_together(asked)
@@ -94,7 +94,8 @@ class SitePasswords:
         return lookup
 
     async def guard(self, name: str) -> Guard:
-        """For requests that look up no page. While the balancer is away what it said before holds."""
+        """Look up only the password rules for a page. If the balancer is unreachable, use the cached rules.
+        """
         files = files_above(name)
         try:
             guard = (await self.locate(list(files))).guard
@@ -110,7 +111,7 @@ class SitePasswords:
         return read[1] if read is not None and read[0] == version else _UNREAD
 
     async def read(self, page: Page | None) -> Passwords:
-        """Of a `_headers`. Raises DwsError."""
+        """Return the password rules of a `_headers` page, fetching it if necessary. Raises DwsError."""
         if page is None:
             return NO_PASSWORDS
         file = page.name
@@ -125,7 +126,7 @@ class SitePasswords:
         if len(self._read) >= _READ_MAX:
             del self._read[next(iter(self._read))]
         self._read[file] = page.version, passwords
-        # A later lookup may have told of a newer one meanwhile.
+        # Another lookup may have found a newer version in the meantime.
         if self._versions.get(file) == page.version:
             self._seen[file] = passwords
         return passwords

@@ -1,10 +1,9 @@
-"""The pages of a cluster as one request sees them: below a site with releases, the files of one release.
+"""The cluster's pages as one request sees them: inside a site with releases, the files of one release.
 
-Guarantees: states are looked up in the same Locate as the page and its passwords. A request keeps the release
-that it got first, for rules, rewrites, `404.html` and listings. A file of an earlier release takes today's
-password, or else the one that it had. Without a state above a name, nothing further is asked or read.
-
-What must not live here: which releases a visitor may get (visitors.py), and what a path leads to (site.py).
+Release states are looked up in the same Locate request as the page and its passwords. A request uses one
+release throughout, for rules, rewrites, `404.html` and listings. A file of an earlier release requires the
+current password, or its original password if there is none now. Sites without releases cost no extra
+requests.
 """
 
 import time
@@ -27,7 +26,7 @@ from dws.releases import PREVIEW, Release, state_name
 
 
 class _Choice(NamedTuple):
-    """today: the shown release, or the visitor's preview."""
+    """The release selected for a request. `current` is the active release, or the visitor's preview."""
 
     site: str
     release: Release
@@ -35,7 +34,7 @@ class _Choice(NamedTuple):
 
 
 class View:
-    """Of one request. name: the page that it asks for, below `root`. Methods raise DwsError."""
+    """The view of one request for the page `name` in the site `root`. Methods raise DwsError."""
 
     def __init__(
         self, passwords: SitePasswords, reader: ReleaseReader, fields: Mapping[str, str], root: str, name: str
@@ -46,23 +45,24 @@ class View:
         self._root = root
         self._name = name
         self._choices: dict[str, _Choice | None] = {}
-        """By the name of each state."""
+        """The selected release for each site, keyed by the name of the site's state page."""
         self.basis: dict[str, int] = {}
-        """The versions of all pages that have a say about the name, 0 for none. Empty without releases."""
+        """The versions of the state and rules pages that affect the result (0: absent). Empty without
+        releases."""
 
     @property
     def is_private(self) -> bool:
-        """Whether it has a preview or an earlier release, which others must not get from a cache."""
+        """True if the request gets a preview or an earlier release, which shared caches must not store."""
         choices = filter(None, self._choices.values())
         return any(each.release is not each.today or not each.release.shown_at for each in choices)
 
     @property
     def is_deployed(self) -> bool:
-        """Whether a deployed release answers for the name, in place of the ordinary pages."""
+        """True if a deployed release, rather than ordinary pages, serves the requested name."""
         return self._choice(self._name) is not None
 
     async def locate(self, names: list[str]) -> Lookup:
-        """These pages, the best first, with their passwords; and the files of the root's rules."""
+        """Look up candidate pages (best first) together with their passwords and the site's rules files."""
         of_rules = SiteRules.names(self._root)
         stored = await self._passwords.locate(names + of_rules)
         for name in stored.pages:
@@ -85,7 +85,7 @@ class View:
         return lookup
 
     async def rules(self, lookup: Lookup) -> Rules:
-        """Those of the root, and of a release that is shown in a folder of it."""
+        """Return the site's rules, combined with those of a release deployed into the requested folder."""
 
         async def of(folder: str) -> Rules:
             return await self._reader.rules(folder, [lookup.pages.get(it) for it in SiteRules.names(folder)])
@@ -96,7 +96,7 @@ class View:
         return rules
 
     async def folder(self, prefix: str) -> Folder | None:
-        """What the release has directly below the prefix. None: there the ordinary pages are shown."""
+        """Return the release's listing of the folder `prefix`, or None if ordinary pages are served there."""
         choice = self._choice(prefix)
         if choice is None:
             return None
@@ -104,10 +104,10 @@ class View:
         return folder_among(files, prefix, choice.release.made_at)
 
     async def preview(self) -> Headers | None:
-        """If the name is the address of a preview, or the way out of one: the headers that lead on."""
+        """Return redirect headers if the request enters or leaves a preview, otherwise None."""
         root = self._root
         asked, is_address, secret = self._name.partition(PREVIEW)
-        # The address names the whole prefix, and a host name has put its own before that.
+        # A preview URL contains the site's full prefix, and host mapping has prepended the root again.
         named = asked[len(root) :]
         is_served_here = f"{named}/".startswith(f"{root}/") or root.startswith(f"{named}/")
         for site in dict.fromkeys([asked, named if is_served_here else asked]):
@@ -127,33 +127,33 @@ class View:
         if not releases:
             return None
         today = state.current if state.current and releases[0].shown_at else releases[0]
-        # States come the nearest first, and only the site that has the name looks for it in other releases.
+        # States are processed nearest first. Only the site that owns the name falls back to other releases.
         if len(releases) > 1 and name in states_above(self._name) and self._choice(self._name) is None:
             page = stored.pages.get(self._name)
             for release in releases:
                 if release.manifest:
                     has_it = await self._reader.blob_of(site, release, self._name) is not None
                 elif any(each in stored.pages for each in states_above(site) if each != name):
-                    # It stands for whatever the site above shows here.
+                    # A release without a manifest stands for the content of the enclosing site.
                     has_it = release is releases[0]
                 else:
                     has_it = page is not None and (release is today or page.version <= state.replaced_version)
                 if has_it:
                     return _Choice(site, release, today)
             if page is not None and not releases[0].manifest:
-                # It was put after the ordinary pages were replaced.
+                # The page was uploaded after a release replaced the ordinary pages.
                 return _Choice(site, today, today)
         return _Choice(site, releases[0], today)
 
     def _choice(self, name: str) -> _Choice | None:
-        """The nearest with a deployed release. None: the name is that of an ordinary page."""
+        """Return the nearest deployed release that covers `name`, or None for an ordinary page."""
         return next((each for each in self._above(name) if each.release.manifest), None)
 
     def _above(self, name: str) -> Iterator[_Choice]:
         return filter(None, map(self._choices.get, states_above(name)))
 
     def _released_folder(self) -> str:
-        """The site of the name, if it was deployed into a folder below the root."""
+        """Return the requested page's site if it was deployed into a folder below the root, otherwise ""."""
         choice = self._choice(self._name)
         return choice.site if choice and len(choice.site) > len(self._root) else ""
 
@@ -177,7 +177,7 @@ class View:
     async def _file(self, name: str, page: Page) -> ReleasedFile:
         key, siblings = name, None
         visitor, above = visitor_of(self._fields), list(self._above(name))
-        # A page may load parts of the sites above its own.
+        # A page may load assets from the sites that enclose its own.
         due = (cookie_for(visitor, self._name, each.site, self._root, each.release) for each in above)
         cookies = tuple(filter(None, due))
         if choice := self._choice(name):

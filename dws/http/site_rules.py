@@ -1,11 +1,8 @@
-"""The rules that sites bring along, as they are now.
+"""A cache of each site's parsed `_redirects` and `_headers`, reloaded when their versions change.
 
-What lives here: reading `_redirects` and `_headers` when their versions change. What must not:
-what they mean (rules.py).
-
-A request whose page is not simply there looks at them in the same moment as at the page. For the
-others they are looked at again once a second, beside the requests: so a change of `_headers`
-takes a second, or two. Not so its passwords: site_passwords.py.
+Requests that miss the fast path look up these files together with the page. For other requests they are
+refreshed once a second in the background, so a change to `_headers` takes one or two seconds to apply.
+Passwords have their own cache, without this delay.
 """
 
 import logging
@@ -37,7 +34,7 @@ class _Known(Struct):
 
 
 class SiteRules:
-    """By the prefix of each site. changed: called when answers that were made by the old rules are void."""
+    """The rules of each site, by prefix. It calls `changed` when cached responses must be invalidated."""
 
     def __init__(
         self,
@@ -54,11 +51,11 @@ class SiteRules:
 
     @staticmethod
     def names(root: str) -> list[str]:
-        """The pages that hold a site's rules."""
+        """Return the page names of a site's rules files."""
         return [f"{root}/_redirects", f"{root}/_headers"]
 
     def fresh(self, root: str) -> Rules | None:
-        """Without waiting; None: they have to be looked at first."""
+        """Return a site's cached rules without waiting, or None if they are missing or too old."""
         known = self._known.get(root)
         if known is None:
             return None
@@ -76,11 +73,11 @@ class SiteRules:
         try:
             await self.located(root, await self._passwords.locate(self.names(root)))
         except DwsError:
-            # The next request will look for itself, and tell why they cannot be had.
+            # The next request repeats the lookup and reports the error.
             self._known.pop(root, None)
 
     async def located(self, root: str, lookup: Lookup) -> Rules:
-        """As of a lookup of `names`."""
+        """Return a site's rules according to `lookup`, which must include the names of its rules files."""
         pages = [lookup.pages.get(name) for name in self.names(root)]
         versions = tuple(page.version if page else 0 for page in pages)
         known = self._known.get(root)
@@ -92,7 +89,7 @@ class SiteRules:
 
 
 async def read_rules(fetching: PageFetcher, root: str, pages: list[Page | None]) -> Rules:
-    """pages: those of `SiteRules.names`; None for one that the site has not. Faults go to the log."""
+    """Fetch and parse a site's `_redirects` and `_headers` pages (None if absent), and log their errors."""
     files = zip(SiteRules.names(root), pages, strict=True)
     rules = Rules.parse(*[await _text(fetching, name, page) for name, page in files])
     for fault in rules.faults[:_FAULTS_TOLD]:

@@ -1,8 +1,4 @@
-"""What an endpoint served since its last report, with reports not yet counted; what redirects took a gateway.
-
-What lives here: counting, and cutting what was counted into messages that fit.
-What must not: sending them (endpoint.py), and clocks.
-"""
+"""Counters for HTTP processes: visits to report to a web server, and a gateway's response times."""
 
 from bisect import bisect_left
 from collections import deque
@@ -12,12 +8,12 @@ from typing import Final
 from dws.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
 from dws.messages import Visits
 
-#: Pages counted one by one between two reports; visits to further pages count in the totals only.
+#: The pages counted individually between two reports. Visits to further pages count only in the totals.
 _PAGES_MAX: Final = 50_000
-#: Reports that wait to be counted while the web server does not answer; then counts gather instead.
+#: The maximum number of unacknowledged reports. While any is queued, new visits accumulate in the counters.
 _WAITING_MAX: Final = _PAGES_MAX // VISITS_MAX_PAGES
 
-#: Columns of a worker's row of doubles, behind the histogram's buckets.
+#: The columns that follow the histogram buckets in each worker's row of doubles.
 _SECONDS: Final = len(RESPONSE_BOUNDS_S) + 1
 _FAILURES: Final = _SECONDS + 1
 _COLUMNS: Final = _FAILURES + 1
@@ -26,7 +22,7 @@ ROW_BYTES: Final = 8 * _COLUMNS
 
 class Tally:
     def __init__(self, endpoint: bytes) -> None:
-        """endpoint: 16 bytes that stand for this life of the process."""
+        """Create empty counters. `endpoint` is a 16-byte ID that is unique to this run of the process."""
         self.served = 0
         self.failed = 0
         self.bytes_sent = 0
@@ -34,18 +30,18 @@ class Tally:
         self.response = [0] * (len(RESPONSE_BOUNDS_S) + 1)
         self.response_s = 0.0
         self.damaged: dict[tuple[str, int], None] = {}
-        """Pages whose bytes were wrong; more than one report holds are met again by the next reader."""
+        """Corrupt pages to report. If more are found than fit in a report, later reads find them again."""
         self._endpoint = endpoint
         self._number = 0
         self._waiting: deque[Visits] = deque()
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to tell."""
+        """True if there is nothing to report."""
         return not (self.served or self.failed or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
-        """A page was answered so many times, with so many bytes in all. demand: true visits among them."""
+        """Count visits to a page and their total bytes. `demand` of them count for hot-page detection."""
         self.served += visits
         self.bytes_sent += size_bytes
         counted = self.pages.get(name)
@@ -65,19 +61,19 @@ class Tally:
             self.damaged[name, version] = None
 
     def report(self) -> Visits:
-        """What is to be told now: the oldest report that was not counted, or all that came since."""
+        """Return the report to send: the oldest unacknowledged one, or else a new one from the counters."""
         if not self._waiting:
             self._cut()
         return self._waiting[0]
 
     def counted(self, report: Visits) -> bool:
-        """The report was counted: whether more of them wait."""
+        """Mark a report as acknowledged. Return True if more reports are queued."""
         if self._waiting and self._waiting[0] is report:
             self._waiting.popleft()
         return bool(self._waiting)
 
     def _cut(self) -> None:
-        """Totals go with the first part, the pages over as many as it takes."""
+        """Move the counters into reports. The first has the totals, and pages are split over all of them."""
         pages = iter(self.pages.items())
         for _ in range(_WAITING_MAX):
             part = list(islice(pages, VISITS_MAX_PAGES))
@@ -100,10 +96,10 @@ class Tally:
 
 
 class Redirects:
-    """How long this gateway's redirects took, of all its workers. Called for each one: cheap.
+    """A cheap histogram of a gateway's response times, across all its workers.
 
-    table: memory that the workers share, ROW_BYTES for each. Each writes its own row alone, so there is no
-    lock, and a successor counts on where its worker ended, so no sum ever falls.
+    `table` is shared memory with ROW_BYTES per worker. Each worker writes only its own row, so no lock is
+    needed. A restarted worker continues in the same row, so totals never decrease.
     """
 
     __slots__ = ("_own", "_table")
@@ -117,7 +113,7 @@ class Redirects:
         self._own[_SECONDS] += seconds
 
     def failed(self) -> None:
-        """No redirect could be given, for a reason that is not the client's."""
+        """Count a request that failed for a reason other than a client error."""
         self._own[_FAILURES] += 1.0
 
     @property

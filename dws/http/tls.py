@@ -1,7 +1,7 @@
-"""TLS of one connection as bytes in and bytes out, by OpenSSL.
+"""TLS for one connection, using OpenSSL with in-memory buffers.
 
-The loop's own TLS would hide the first bytes, by which plain HTTP is recognised, and cuts off a slow reader
-of the last answer. What must not live here: sockets, and which certificate is shown (certificates.py).
+The event loop's own TLS is not used because it hides the first bytes, which are needed to detect plain HTTP,
+and it cuts off a client that reads the last response slowly.
 """
 
 import ssl
@@ -17,12 +17,12 @@ class Tls:
     def __init__(self, context: ssl.SSLContext) -> None:
         self.is_begun = False
         self.has_ended = False
-        """Whether the client has said that nothing follows."""
+        """True once the client has sent close_notify."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
     def decrypt(self, data: bytes) -> bytes:
-        """Also does the handshake: `pending` is to be sent afterwards. Raises ssl.SSLError."""
+        """Decrypt input and advance the handshake. Send `pending()` afterwards. Raises ssl.SSLError."""
         self.is_begun = True
         self._incoming.write(data)
         parts = []
@@ -42,7 +42,7 @@ class Tls:
         return self._outgoing.read()
 
     def close_notify(self) -> bytes:
-        """Empty before the handshake's end. The client's own is not waited for."""
+        """Return the close_notify alert (empty during the handshake), without waiting for the client's."""
         with suppress(ssl.SSLError):
             self._session.unwrap()
         return self.pending()

@@ -1,17 +1,13 @@
-"""Uploads over HTTP: PUT and DELETE, taken by whichever process they arrive at.
+"""PUT and DELETE over HTTP, handled by whichever process receives them.
 
-What lives here: what such a request must look like, its conditions, and the answer
-that each outcome gets. What must not: which server stores a page. For uploads every
-process is an ordinary client of the cluster, so 201 and 204 mean what the return of
-a put means, and small pages that come at one time share a batch.
+Each process acts as an ordinary cluster client, so 201 and 204 give the same guarantees as a successful put,
+and concurrent small uploads share a batch.
 
-A body of at most a chunk is collected first, so that it can be sent again if a server
-dies. A longer one is streamed, as fast as the cluster takes it. Nothing of a body is
-asked for before the head was found right and its conditions hold, so a client that
-waits for 100 Continue sends none in vain.
+A body of up to one chunk is buffered, so it can be sent again if a server dies. A larger body is streamed
+with backpressure. The body is read only after the headers and preconditions have passed, so a client that
+waits for 100 Continue sends nothing unnecessarily.
 
-If a client leaves before the answer, what it sent never undoes what
-others stored or removed since (dws/balancer/batches.py).
+If a client disconnects before the response, its write never undoes later writes by other clients.
 """
 
 import asyncio
@@ -56,7 +52,7 @@ from dws.nodes.sources import SizedStream
 _log = logging.getLogger(__name__)
 
 _PUT_S: Final = 45.0
-#: For so long after a put has told whether its page was new, the next ones are expected to.
+#: After a put result has reported whether its page was new, skip the separate existence check this long.
 _TOLD_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
 
@@ -68,25 +64,25 @@ _STATUS: Final[dict[type[DwsError], int]] = {
 
 
 class UploadBounds(Struct, frozen=True, kw_only=True):
-    """A request that is over one of them is told to come again."""
+    """Limits on concurrent uploads. A request that exceeds one gets 503 with Retry-After."""
 
     calls: int = 1000
-    """Requests that wait for the cluster. One whose sender has left counts until its call has ended."""
+    """The maximum number of requests waiting for the cluster, including those of disconnected clients."""
 
     streams: int = 16
-    """Bodies of more than a chunk that are put at once."""
+    """The maximum number of concurrent streamed uploads, which are those larger than one chunk."""
 
     wait_s: float = 5.0
-    """How long another one waits for its turn, with its first chunk collected."""
+    """How long a streamed upload waits for a free slot, with its first chunk buffered."""
 
     collected_bytes: int = 64 * MIB
-    """Bytes of bodies that are collected in memory, over all requests."""
+    """The maximum body bytes buffered in memory, across all requests."""
 
     body: BodyBounds = BodyBounds()
 
 
 class _Head(Struct):
-    """What a request says before its body."""
+    """The validated path and headers of a PUT or DELETE request."""
 
     name: str
     url: str
@@ -102,7 +98,7 @@ class _Head(Struct):
 
 
 class Uploads:
-    """name: of this process, for texts. permission: checks each request. Belongs to the loop's thread."""
+    """The handler of PUT and DELETE. `name` identifies this process in errors. Event loop thread only."""
 
     def __init__(
         self,
@@ -124,13 +120,13 @@ class Uploads:
         self._told_until = 0.0
 
     def ending(self) -> None:
-        """Take no more, and wait for no body any longer: their senders are told to come again."""
+        """Begin shutdown: respond with 503 to new requests and to those that are still sending their body."""
         self._is_ending = True
         for body in self._bodies:
             body.interrupt(BodyFailed(503, self._ending_text))
 
     async def handle(self, scope: Any, proto: Any, name: str = "") -> None:
-        """Answer one PUT or DELETE. name: the page's, where it is not the request's path."""
+        """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path."""
         reader = BodyReader(proto, -1, self._bounds.body)
         challenges: tuple[tuple[str, str], ...] = ()
         self._bodies.add(reader)
@@ -188,7 +184,7 @@ class Uploads:
     async def _put(self, head: _Head, reader: BodyReader, proto: Any) -> None:
         condition = await self._condition(head)
         hasher = blake3()
-        # As much as has come: requests that promise much and send little take nothing from others.
+        # Claim memory as bytes arrive, so that a large Content-Length alone cannot starve other requests.
         with Claim(self._collected_bytes) as collected:
             first = b"".join(await reader.up_to(CHUNK_BYTES, collected.add))
             hasher.update(first)
@@ -210,11 +206,11 @@ class Uploads:
     async def _store(
         self, head: _Head, body: bytes | SizedStream, condition: int, proto: Any
     ) -> tuple[int, bool]:
-        """Returns when the copies are durable: how many, and whether the page is new."""
+        """Store a page durably. Return the number of copies, and True if the page is new."""
         is_new = condition == ABSENT
         if condition == ANY and time.monotonic() >= self._told_until:
-            # The balancer may be of an earlier release, which does not tell with the put. Or it is away,
-            # and a question gives up sooner than a put.
+            # An older balancer does not report whether the page is new. Also, if the balancer is down, this
+            # lookup fails sooner than a put would.
             is_new = await self._visible(head.name) is None
         with Claim(self._calls, 1):
             result = await self._client.put(
@@ -242,14 +238,13 @@ class Uploads:
 
 
 async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIterator[bytes]:
-    """All of a body. hasher: has `first`, and is given the rest."""
+    """Yield `first` and then the rest of the body, adding the rest to `hasher`."""
     yield first
     while chunk := await reader.next():
         hasher.update(chunk)
         yield chunk
 
 
-# -- requests and answers --------------------------------------------------------------------
 
 _TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("x-content-type-options", "nosniff")]
 
@@ -266,7 +261,7 @@ def _changed(name: str) -> HttpError:
 
 
 def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
-    """Raises HttpError if anything in it rules the request out."""
+    """Validate the page name and headers of a write. Raises HttpError if they are invalid."""
     headers = scope.headers
     if len(name.encode()) > NAME_MAX_BYTES:
         raise HttpError(414, f"a page's name has at most {NAME_MAX_BYTES:,} bytes")
@@ -274,7 +269,7 @@ def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
         raise HttpError(400, f"{name!r} ends with a slash: name a page below it, such as {name}index.html")
     fault = site_name_error(name)
     if fault is None and "\ufffd" in name:
-        # What is no UTF-8 comes here as this character.
+        # Invalid UTF-8 has been replaced with this character.
         fault = "is not valid UTF-8"
     if fault is not None:
         raise HttpError(400, f"page name {name[:80]!r}: {fault}")
@@ -286,7 +281,7 @@ def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
         if_unmodified_since=headers.get("if-unmodified-since", ""),
     )
     if head.if_none_match is not None and not etags_of(head.if_none_match):
-        # It would allow every write, which its sender cannot have meant.
+        # Such a header would allow every write, which the client cannot have intended.
         raise HttpError(400, "If-None-Match is empty or malformed; send * or a quoted ETag")
     if scope.method != "DELETE":
         _read_put_head(head, headers, bounds)
@@ -315,22 +310,22 @@ def _read_put_head(head: _Head, headers: Any, bounds: BodyBounds) -> None:
 
 
 def _page_type(field: str) -> str:
-    """What a request says of its page's type; empty if that is nothing."""
+    """Return the page type from a Content-Type header, or "" if the header does not specify one."""
     kind = field.partition(";")[0].strip().lower()
     if kind == "multipart/form-data":
         text = "a form is no page: send the file itself as the body, as `curl -T FILE URL` does"
         raise HttpError(415, f"{kind}: {text}")
-    # What curl says of any data that it is given, unasked.
+    # curl sends this type by default for any data.
     return "" if kind == "application/x-www-form-urlencoded" else field
 
 
 def _condition(head: _Head, record: Record | None) -> int:
-    """The condition that the cluster is to check when it decides: that what was seen here still holds.
+    """Return the version condition with which the cluster verifies at commit that `record` is still current.
 
-    Raises HttpError if the request's conditions do not hold now. The order is RFC 9110's (13.2.2).
+    Raises HttpError if the request's preconditions already fail. They are evaluated as in RFC 9110, 13.2.2.
     """
     if head.if_match is not None:
-        # Of strong tags alone: to compare weakly would let a write pass over another.
+        # Compare strong ETags only. A weak match could overwrite another client's write.
         if record is None or not lists_page(head.if_match, record.digest.hex(), weakly=False):
             raise _changed(head.name)
     elif head.if_unmodified_since:

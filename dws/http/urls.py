@@ -1,9 +1,4 @@
-"""Paths of URLs and the pages that they name.
-
-What lives here: what browsers do to a path before they send it, done once more for
-clients that do not; which page a path names; and a path as it stands in a URL. What must
-not: whether there is such a page (site.py).
-"""
+"""Normalizing URL paths and mapping them to page names, without checking that the pages exist."""
 
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -16,32 +11,32 @@ from dws.releases import state_name
 INDEX: Final = "index.html"
 INDEXES: Final = (INDEX, "index.htm")
 HEADERS: Final = "_headers"
-#: What the name of the page ends in that says which release a site shows.
+#: The name suffix of the page that records a site's active release.
 STATE: Final = state_name("")
 _NOT_FOUND: Final = "404.html"
-#: Directories above a missing page that are looked through for a 404.html.
+#: The maximum number of directories above a missing page that are searched for a 404.html.
 _NOT_FOUND_DEPTH: Final = 32
-#: Encoding → what the name of a page that is compressed so ends in.
+#: The file name suffix of a precompressed page, by encoding.
 SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
 HEALTH: Final = "/health"
 VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"
-#: Whether a process is up is told to everybody.
+#: Health checks never require a token.
 HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
 EXACT_MAX_CHARS: Final = NAME_MAX_BYTES + 100
-#: Paths looked at that are remembered: at most 16 MiB of the longest.
+#: The size of each path cache. With the longest paths, it uses 16 MiB.
 _REMEMBERED: Final = 8192
 
 
 class Plain(NamedTuple):
-    """A path that names a page of the site as it stands. name: with the index of a directory."""
+    """A normalized URL path: its page name (with index.html for a directory) and its percent-encoded form."""
 
     name: str
     quoted: str
 
 
 class Exact(NamedTuple):
-    """What is below /_dws/version/: one version of a page, for ever."""
+    """A parsed /_dws/version/ URL, which permanently identifies one version of a page."""
 
     cluster: str
     version: int
@@ -49,7 +44,7 @@ class Exact(NamedTuple):
 
 
 def resolved(path: str) -> str:
-    """Without `.` and `..` segments (RFC 3986, 5.2.4), and with single slashes, as most servers read it."""
+    """Return `path` without `.` and `..` segments (RFC 3986, 5.2.4) and without repeated slashes."""
     segments: list[str] = []
     parts = path.split("/")
     for part in parts:
@@ -63,8 +58,10 @@ def resolved(path: str) -> str:
 
 @lru_cache(maxsize=_REMEMBERED)
 def exact(path: str) -> Exact | None:
-    """`/_dws/version/CLUSTER/EPOCH.COUNTER/name`; None if it is none. Not to be asked for a longer one than
-    EXACT_MAX_CHARS."""
+    """Parse `/_dws/version/CLUSTER/EPOCH.COUNTER/name`, or return None if the path is invalid.
+
+    Results are cached, so the caller must not pass a path longer than EXACT_MAX_CHARS.
+    """
     cluster, _, rest = path.removeprefix(VERSIONS).partition("/")
     text, _, name = rest.partition("/")
     name = f"/{name}"
@@ -75,23 +72,23 @@ def exact(path: str) -> Exact | None:
 
 
 def read_by(path: str) -> tuple[str, ...]:
-    """What a reserved path tells of: itself, and the page that it names."""
+    """Return the names that a reserved path needs read access to: the path and any page that it refers to."""
     if path.startswith(WHY):
         return path, path[len(WHY) - 1 :]
     if path.startswith(VERSIONS):
-        # Also where it is none: what is behind the version.
+        # Even if the URL is invalid, treat the part after the version as a page name.
         return path, "/" + "/".join(path.removeprefix(VERSIONS).split("/")[2:])
     return (path,)
 
 
 def candidates(name: str) -> list[str]:
-    """The pages that may answer for a name or a directory, the best first."""
+    """Return the names of the pages that could be served for a name or directory, best first."""
     names = [name + index for index in INDEXES] if name.endswith("/") else [name, f"{name}.html"]
     return [each for each in names if not fault_of(each) and not is_rules_file(each)]
 
 
 def not_found_pages(root: str, path: str) -> list[str]:
-    """Names of the 404.html that a site may have for this path, the nearest first; its own is the last."""
+    """Return the possible 404.html pages for a path, from the nearest directory up to the site's root."""
     names: list[str] = []
     directory = path.rpartition("/")[0]
     while directory and len(names) < _NOT_FOUND_DEPTH:
@@ -102,42 +99,44 @@ def not_found_pages(root: str, path: str) -> list[str]:
 
 
 def uncompressed(name: str) -> str:
-    """`/app.js` of `/app.js.br`."""
+    """Strip a compression suffix from a name: `/app.js.br` becomes `/app.js`."""
     return name.rpartition(".")[0] if name.endswith(tuple(SUFFIXES.values())) else name
 
 
 def is_rules_file(name: str) -> bool:
-    """Whether it is for servers alone. In any folder: each may be a site's root at some gateway."""
+    """Return True for `_headers` and `_redirects`, which are never served. Any folder may be a site root."""
     return "/_" in name and uncompressed(name).endswith((f"/{HEADERS}", "/_redirects"))
 
 
 def is_reserved(path: str) -> bool:
-    """Whether it is one of ours, and no page of a site."""
+    """Return True if the path belongs to dws itself rather than to a site."""
     return path == HEALTH or path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]
 
 
 def fault_of(name: str) -> str | None:
-    """Why there can be no such page."""
+    """Return the reason why `name` is not a valid page name, or None if it is valid."""
     if "\N{REPLACEMENT CHARACTER}" in name:
-        # What the server makes of percent-encoded bytes that are no UTF-8.
+        # The server decodes percent-encoded invalid UTF-8 to this character.
         return "is not valid UTF-8"
     return site_name_error(name)
 
 
 def status_of(name: str) -> int:
-    """For a name with a fault: 414 if it is its length."""
+    """Return the HTTP status for an invalid page name: 414 if it is too long, otherwise 400."""
     return 414 if len(name.encode("utf-8", "replace")) > NAME_MAX_BYTES else 400
 
 
 def is_in_order(path: str) -> bool:
-    """Whether `resolved` surely has nothing to do."""
+    """Return True if the path certainly has no dot segments or repeated slashes."""
     return "//" not in path and "/." not in path
 
 
 @lru_cache(maxsize=_REMEMBERED)
 def plain(path: str) -> Plain | None:
-    """None: it has to be looked at more closely. Not to be asked for one of more than NAME_MAX_BYTES
-    characters: what is remembered would have no bound."""
+    """Parse a normalized path to an ordinary page, or return None if the path needs the full handler.
+
+    Results are cached, so the caller must not pass a path longer than NAME_MAX_BYTES characters.
+    """
     if is_reserved(path) or is_rules_file(path) or path != resolved(path):
         return None
     name = path + INDEX if path.endswith("/") else path

@@ -1,8 +1,8 @@
-"""Which release of a site a request gets: pure functions of its fields, the site's state and the time.
+"""Choosing the release for a request, as pure functions of its headers, the site's state and the time.
 
-Guarantees: a navigation gets the shown release, and a cookie that names it. What the page then loads follows
-that cookie while the release's grace lasts. A preview is opened by its secret alone, and the cookie of no
-release can be guessed.
+A navigation gets the active release and a cookie that identifies it. The page's assets then follow that
+cookie during the release's grace period. A preview requires its secret, and no release's cookie can be
+guessed.
 """
 
 import re
@@ -14,23 +14,22 @@ from blake3 import blake3
 
 from dws.releases import Release, SiteState
 
-#: The fields of a new visitor.
+#: The request headers of a new visitor's navigation.
 NAVIGATION: Final = {"sec-fetch-dest": "document"}
 
 _COOKIE: Final = "dws-release-"
 _COOKIES: Final = re.compile(rf"(?:^|;)\s*({_COOKIE}\w{{8}})=([\w-]{{1,64}})", re.ASCII)
 _COOKIES_MAX: Final = 16
-#: Browsers differ in how they encode other characters, and compare a cookie's path as they encoded it.
+#: Browsers encode other characters differently, and match a cookie's path against their own encoding.
 _COOKIE_PATH: Final = re.compile(r"[\w/.~-]+", re.ASCII)
 _FRAMES: Final = ("iframe", "frame", "embed", "object")
 _HTML: Final = (".html", ".htm")
-#: A page that came just before a site's first deploy brought no cookie. So long it may still be loading.
+#: A page served just before a site's first deploy set no cookie. It may keep loading assets for this long.
 _LOADING_S: Final = 5.0
 
 
 class Visitor(NamedTuple):
-    """All of a request's fields that the choice depends on. navigates: None for a program that does not
-    say."""
+    """The request properties that select a release. `navigates` is None if the headers do not reveal it."""
 
     navigates: bool | None
     cookies: tuple[tuple[str, str], ...]
@@ -43,13 +42,13 @@ def visitor_of(fields: Mapping[str, str]) -> Visitor:
 
 
 def _navigates(fields: Mapping[str, str]) -> bool | None:
-    # Browsers name the destination by HTTPS and to localhost alone.
+    # Browsers send Sec-Fetch-Dest only over HTTPS and to localhost.
     destination = fields.get("sec-fetch-dest")
-    # A service worker may answer all navigations itself: by its own script it learns of a new release.
+    # A service worker may handle all navigations itself, so it discovers a new release through its script.
     if destination in ("document", "serviceworker"):
         return True
     if fields.get("accept", "").startswith("text/html"):
-        # Chromium asks so for every <link rel=prefetch>, also of a script.
+        # Chromium sends this Accept header for every <link rel=prefetch>, even for a script.
         is_prefetch = "prefetch" in (fields.get("sec-purpose"), fields.get("purpose"))
         return destination not in _FRAMES and not is_prefetch
     return False if destination or "referer" in fields else None
@@ -62,7 +61,7 @@ def is_navigation(visitor: Visitor, path: str) -> bool:
 
 
 def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: float) -> list[Release]:
-    """The visitor's release, then those that stand in if it lacks the file. Empty: the site shows none."""
+    """Return the visitor's release followed by fallbacks for missing files, or [] if no release is active."""
     cookie = _cookie_of(visitor, site)
     opened = state.with_secret(cookie) if cookie else None
     if opened is not None and not opened.shown_at:
@@ -78,19 +77,19 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
         own = [each for each in earlier[:1] if not each.manifest]
     else:
         own = []
-    # Another tab may have moved the cookie on. But a page that was taken away is gone at once.
+    # Another tab may have updated the cookie, so assets fall back to earlier releases. HTML pages do not.
     return [*own, shown, *(() if path.endswith(_HTML) else earlier)]
 
 
 def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:
-    """The Set-Cookie of an answer from this release; empty if it needs none."""
+    """Return the Set-Cookie value for a response from `release`, or "" if none is needed."""
     mark = _mark(release.secret)
     is_due = release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != mark
     return set_cookie(site, root, mark) if is_due else ""
 
 
 def set_cookie(site: str, root: str, value: str) -> str:
-    """root: the prefix that URLs leave out. An empty value takes the cookie away."""
+    """Build a site's release cookie; an empty `value` deletes it. `root` is the prefix that URLs omit."""
     folder = site[len(root) :]
     path = folder if _COOKIE_PATH.fullmatch(folder) else "/"
     return (

@@ -1,11 +1,7 @@
-"""What the dashboard shows, computed from one answer of the cluster after the other.
+"""The dashboard's data model: rates, percentiles and five minutes of history, computed from cluster polls.
 
-What lives here: rates, shares and percentiles from the differences of counts, five
-minutes of history, and the cut to a bounded size. What must not: asking, waiting,
-clocks (times are arguments), HTTP. Pure, and tested as such.
-
-Counts rise for ever within one life of a node. One that fell belongs to a new life
-and counts from zero; the first sight of a node is no difference at all.
+It does no I/O and takes times as arguments. Counters only increase while a node runs, so a decrease means
+that the node restarted and counts from zero. The first sample from a node contributes nothing.
 """
 
 import re
@@ -20,11 +16,11 @@ from dws.names import format_version
 from dws.response_times import BUCKETS, quantile, sum_histograms
 
 HISTORY: Final = 300
-"""Points that are kept: at one a second, five minutes."""
-#: Rates and the chart's percentiles are taken over this many polls: servers report once a second, so
-#: that a single second may hold the news of none or of two.
+"""The number of history points kept: five minutes at one point per second."""
+#: The polls over which rates and charted percentiles are averaged. Servers report once a second, so a single
+#: poll may contain no report or two.
 _WINDOW: Final = 3
-#: The percentiles shown as numbers: over this many.
+#: The polls over which the percentiles shown as numbers are computed.
 _LONG_WINDOW: Final = 10
 _HOT_MAX: Final = 10
 _CHOICES_MAX: Final = 8
@@ -35,21 +31,21 @@ _TEXT_MAX: Final = 160
 
 Counts = list[int]
 
-#: What one point of the history holds, in this order; None where nothing is known.
+#: The values of one history point, in order. Unknown values are None.
 FIELDS: Final = (
     "t", "served", "lookups", "redirects", "failed", "p50", "p95", "p99", "redirect_p50", "redirect_p99",
 )  # fmt: skip
 
 
 def rise(before: int | None, now: int) -> int:
-    """By how much a count rose since it was last seen."""
+    """Return the increase of a counter since its previous sample, allowing for a reset."""
     if before is None:
         return 0
     return now - before if now >= before else now
 
 
 def rises(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
-    """The same for a histogram. It fell if any bucket did."""
+    """Return the increase of each histogram bucket. A decrease in any bucket means a reset."""
     if before is None or len(before) != len(now):
         return [0] * len(now)
     if any(new < old for old, new in zip(before, now, strict=True)):
@@ -58,7 +54,7 @@ def rises(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
 
 
 class _Answers:
-    """Of one app, between two polls."""
+    """One app's response counts between two polls."""
 
     def __init__(self) -> None:
         self.served = 0
@@ -67,7 +63,7 @@ class _Answers:
 
 
 class _Step:
-    """What happened between two polls."""
+    """The counter increases between two polls."""
 
     def __init__(self, span_s: float) -> None:
         self.span_s = span_s
@@ -78,14 +74,14 @@ class _Step:
         self.response: Counts = [0] * BUCKETS
         self.redirect_times: Counts = [0] * BUCKETS
         self.apps: dict[tuple[str, str], _Answers] = {}
-        """By prefix and name."""
+        """Response counts by app prefix and name."""
 
 
 class Watch:
     def __init__(self, gateway: str) -> None:
         self.gateway = gateway
         self.points: deque[list[Any]] = deque(maxlen=HISTORY)
-        """The history, oldest first: lists in the order of FIELDS."""
+        """The history, oldest first. Each point lists its values in the order of FIELDS."""
         self.status: ClusterStatus | None = None
         self.taken_at = 0.0
         self.error = ""
@@ -97,8 +93,6 @@ class Watch:
         self._response: dict[str, Counts] = {}
         self._hot: dict[str, NodeStatsAre] = {}
 
-    # -- what comes in ------------------------------------------------------------------------
-
     def take(
         self,
         status: ClusterStatus,
@@ -107,7 +101,7 @@ class Watch:
         failed_redirects: int,
         now: float,
     ) -> None:
-        """One poll's answers. `stats` may be of some servers only: the others are asked another time."""
+        """Add the results of one poll. `stats` may cover only some of the servers."""
         step = _Step(max(1e-3, now - self.taken_at) if self.status else 0.0)
         self._count_servers(status, step)
         self._count_apps(status, step)
@@ -131,7 +125,7 @@ class Watch:
             self.points.append(self._point(now))
 
     def lost(self, error: str, now: float) -> None:
-        """A poll failed: the history shows a gap."""
+        """Record a failed poll as a gap in the history."""
         self.error = error[:_TEXT_MAX]
         self._steps.clear()
         self.points.append([round(now, 1), *[None] * (len(FIELDS) - 1)])
@@ -165,8 +159,6 @@ class Watch:
         step.redirect_times = rises(before[2], redirects)
         self._redirects = (total, failed, list(redirects))
 
-    # -- what is made of it ----------------------------------------------------------------------
-
     def _point(self, now: float) -> list[Any]:
         steps = list(self._steps)[-_WINDOW:]
         rates = self._rates(steps)
@@ -178,7 +170,7 @@ class Watch:
 
     @staticmethod
     def _rates(steps: Sequence[_Step]) -> list[float]:
-        """Pages served, names looked up, redirects, failures: a second."""
+        """Return the per-second rates of pages served, names looked up, redirects and failures."""
         span_s = sum(step.span_s for step in steps) or 1.0
         totals = (
             sum(sum(step.served.values()) for step in steps),
@@ -189,7 +181,7 @@ class Watch:
         return [round(total / span_s, 2) for total in totals]
 
     def feed(self, now: float, servers_max: int = _SERVERS_MAX, rows_max: int = _HOT_MAX) -> dict[str, Any]:
-        """One event of the dashboard. Texts are cut: it is a view, not an account."""
+        """Return the data for one dashboard event. Long texts are truncated."""
         status = self.status
         base = {
             "gateway": _cut(self.gateway),
@@ -253,7 +245,7 @@ class Watch:
         }  # fmt: skip
 
     def _servers(self, status: ClusterStatus, servers_max: int) -> list[dict[str, Any]]:
-        """All, or those that need a look first: not alive, then most asked for."""
+        """Return the server rows. If there are too many, prefer unhealthy servers, then the busiest."""
         steps = list(self._steps)
         short = steps[-_WINDOW:]
         span_s = sum(step.span_s for step in short) or 1.0
@@ -285,7 +277,8 @@ class Watch:
         ]
 
     def _shown_apps(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
-        """All, or those that need a look first: with processes that are not alive, then the busiest."""
+        """Return the app rows. If there are too many, prefer apps with unhealthy processes, then the busiest.
+        """
         apps = summarize_apps(status.apps)
         shown = apps
         if len(apps) > apps_max:
@@ -313,8 +306,10 @@ class Watch:
         }
 
     def hot(self) -> list[dict[str, Any]]:
-        """The most visited pages of this period and the last, over all servers that were asked. Those that
-        the balancer gives more copies come first, with how many they have and are to have."""
+        """Return the most visited pages in the current and previous statistics period, across all servers.
+
+        Pages that get extra copies come first, with their current and target number of copies.
+        """
         copies = {page.name: (page.copies, page.wanted) for page in self.status.hot} if self.status else {}
         merged = {name: [0, 0, 0] for name in copies}
         for each in self._hot.values():
@@ -353,7 +348,7 @@ def _states(servers: Iterable[ServerStatus]) -> dict[str, int]:
 
 
 def _by_name(name: str) -> list[tuple[str, int]]:
-    """web-2 before web-10."""
+    """Return a natural sort key, so that web-2 sorts before web-10."""
     parts = re.findall(r"([^0-9]*)([0-9]{0,18})", name[:_TEXT_MAX])
     return [(text, int(digits or 0)) for text, digits in parts]
 
@@ -363,7 +358,7 @@ def _cut(text: str) -> str:
 
 
 def _short(seconds: float | None) -> float | None:
-    """Four significant digits: what a person reads, in few bytes."""
+    """Round to four significant digits, which keeps events small."""
     if seconds is None or not isfinite(seconds):
         return None
     return float(f"{seconds:.4g}")

@@ -1,9 +1,8 @@
-"""Several processes that serve HTTP on one port, and the parent that keeps them.
+"""Running several HTTP worker processes on one port under a supervising parent.
 
-Each worker has a listening socket of its own, and the kernel spreads connections over these. The parent holds
-them open: a connection that comes for a dead worker waits for its successor. Workers get the parent's
-settings as they are, so one that starts later reads no file that has changed since.
-What must not live here: what a worker serves (gateway.py, endpoint.py).
+Each worker has its own listening socket, and the kernel distributes connections among them. The parent keeps
+the sockets open, so connections for a dead worker wait for its replacement. Workers receive the parent's
+settings, so a restarted worker is not affected by later changes to the configuration file.
 """
 
 import logging
@@ -20,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 
 class Worker(Struct, frozen=True):
-    """number: from 0, and its successor's, too. listener, shared: descriptors that it has inherited."""
+    """A worker's zero-based slot number, which its replacement reuses, and its inherited file descriptors."""
 
     number: int
     listener: int
@@ -39,8 +38,11 @@ def run_workers(
     on_listening: Callable[[int], None],
     shared: tuple[int, ...] = (),
 ) -> int:
-    """Keep a worker on each listener until SIGINT or SIGTERM, and close them. shared: descriptors that all
-    workers get. Returns the exit code: not 0 if the first workers refuse the settings."""
+    """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
+
+    All workers inherit the file descriptors in `shared`. Return the exit code, which is non-zero if the first
+    workers reject the settings.
+    """
     slots = []
     for number, listener in enumerate(listeners):
         worker = Worker(number, listener.fileno(), shared)
@@ -54,6 +56,6 @@ def run_workers(
                 code = look()
             return code
         finally:
-            # Before the last answers are waited for: nobody would accept a new connection.
+            # Close before waiting for the last responses, because no worker would accept a new connection.
             for listener in listeners:
                 listener.close()
