@@ -36,12 +36,12 @@ LINES_MAX: Final = 20_000
 #: The maximum characters in a line or header value. Many clients and proxies reject longer headers.
 LINE_MAX: Final = 8 * KIB
 #: Further errors are counted but not listed. Errors that affect a whole file are listed first.
-FAULTS_MAX: Final = 100
+ERRORS_MAX: Final = 100
 
 REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 
 #: Only the server may set these transport and metadata headers. A cookie would be shared by all visitors.
-SERVERS_OWN: Final = frozenset(
+SERVER_HEADERS: Final = frozenset(
     {
         "accept-ranges", "age", "allow", "alt-svc", "connection", "content-length",
         "content-range", "date", "etag", "keep-alive", "last-modified", "location", "proxy-connection",
@@ -61,7 +61,7 @@ _PASSWORD: Final = re.compile(
 #: Matches another `name:password` on its own line below `Basic-Auth`, which would look like a header.
 _FURTHER_USER: Final = re.compile(r"[^\s:/-]+:\S")
 #: A path followed by a comment, second path, query or quotation marks would not match what was intended.
-_DOUBTFUL_PATH: Final = re.compile(r"""\s[#/]|//|[?"\\\ufeff]|[:,;{']$""")
+_AMBIGUOUS_PATH: Final = re.compile(r"""\s[#/]|//|[?"\\\ufeff]|[:,;{']$""")
 _WIDE_TEXT: Final = re.compile(r"\x00.\x00")
 _STRAY_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _SLASHES: Final = re.compile("/{2,}")
@@ -94,7 +94,7 @@ class _Target(NamedTuple):
     fragment: str
 
 
-class _Redirection(NamedTuple):
+class _RedirectRule(NamedTuple):
     source: Pattern
     parameters: dict[str, str]  # the query must have exactly these parameters
     target: _Target
@@ -117,17 +117,17 @@ class _Redirection(NamedTuple):
         self, path: str, query: str, captures: dict[str, str], page_exists: bool
     ) -> Redirect | Rewrite | None:
         """Return the rule's redirect or rewrite, or None if its target is forbidden or it would loop."""
-        there = _fill(self.target.path, captures)
+        location_path = _fill(self.target.path, captures)
         if not self.target.origin:
-            there = _SLASHES.sub("/", there)  # "//host" would be another host
-        page = unquote(there)
+            location_path = _SLASHES.sub("/", location_path)  # "//host" would be another host
+        page = unquote(location_path)
         if _forbidden(page):
             return None
         if self.status not in REDIRECTS:
             return Rewrite(self.status, page)
-        if not self.target.origin and self._circles(path, page, captures, page_exists):
+        if not self.target.origin and self._would_loop(path, page, captures, page_exists):
             return None
-        location = self.target.origin + there
+        location = self.target.origin + location_path
         # The request's query is passed on only if the rule did not match on query parameters.
         if own := _fill(self.target.query, captures, kept="/") or ("" if self.parameters else _encode(query)):
             location += "?" + own
@@ -135,7 +135,7 @@ class _Redirection(NamedTuple):
             location += "#" + _fill(self.target.fragment, captures)
         return Redirect(self.status, location)
 
-    def _circles(self, path: str, page: str, captures: dict[str, str], page_exists: bool) -> bool:
+    def _would_loop(self, path: str, page: str, captures: dict[str, str], page_exists: bool) -> bool:
         """Return True if the rule would match its own target again, such as `/* /en/:splat` under /en/."""
         if page == path:
             return not self.parameters  # the redirect drops the parameters, so the rule would not match again
@@ -159,7 +159,7 @@ class Rules:
 
     def __init__(
         self,
-        redirects: Sequence[_Redirection] = (),
+        redirects: Sequence[_RedirectRule] = (),
         headers: Sequence[tuple[Pattern, _Block]] = (),
         faults: Sequence[str] = (),
         passwords: Passwords = NO_PASSWORDS,
@@ -170,9 +170,9 @@ class Rules:
         #: True if any rule applies even when the requested page exists.
         self.has_forced = any(rule.forced for rule in redirects)
         #: One message for each skipped line, with its file, line number and reason.
-        self.faults = list(faults[:FAULTS_MAX])
-        if len(faults) > FAULTS_MAX:
-            self.faults.append(f"{len(faults) - FAULTS_MAX:,} faults more")
+        self.faults = list(faults[:ERRORS_MAX])
+        if len(faults) > ERRORS_MAX:
+            self.faults.append(f"and {len(faults) - ERRORS_MAX:,} more errors")
 
     @classmethod
     def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
@@ -203,24 +203,24 @@ class Rules:
 
     def headers(self, path: str) -> list[tuple[str, str]]:
         """Return the custom headers for `path` in file order, with unique lower-case names."""
-        return list(self._said(path).values.items())
+        return list(self._block_for(path).values.items())
 
     def removed(self, path: str) -> frozenset[str]:
         """Return the lower-case names of the headers that the site removes for `path`, defaults included."""
-        return frozenset(self._said(path).removed)
+        return frozenset(self._block_for(path).removed)
 
-    def _said(self, path: str) -> _Block:
-        said = _Block({}, set())
+    def _block_for(self, path: str) -> _Block:
+        merged = _Block({}, set())
         if _forbidden(path):
-            return said
+            return merged
         for block, captures in self._headers.matching(path):
             for name in block.removed:
-                said.values.pop(name, None)
-            said.removed.update(block.removed)
+                merged.values.pop(name, None)
+            merged.removed.update(block.removed)
             for name, value in block.values.items():
-                said.values[name] = _fill(value, captures)
-                said.removed.discard(name)
-        return said
+                merged.values[name] = _fill(value, captures)
+                merged.removed.discard(name)
+        return merged
 
 
 class FolderRules(Rules):
@@ -245,13 +245,13 @@ class FolderRules(Rules):
             return Redirect(target.status, quote(self._folder, _IN_PATH) + target.location)
         return target or self._outer.target(path, query, page_exists=page_exists)
 
-    def _said(self, path: str) -> _Block:
-        said = self._outer._said(path)
+    def _block_for(self, path: str) -> _Block:
+        merged = self._outer._block_for(path)
         if not path.startswith(f"{self._folder}/"):
-            return said
-        own = self._inner._said(path.removeprefix(self._folder))
-        kept = {name: value for name, value in said.values.items() if name not in own.removed}
-        return _Block(kept | own.values, (said.removed - own.values.keys()) | own.removed)
+            return merged
+        own = self._inner._block_for(path.removeprefix(self._folder))
+        kept = {name: value for name, value in merged.values.items() if name not in own.removed}
+        return _Block(kept | own.values, (merged.removed - own.values.keys()) | own.removed)
 
 
 #: The rules of a site that has neither file.
@@ -260,65 +260,63 @@ NO_RULES: Final = Rules()
 
 def too_large(name: str, size_bytes: int) -> str:
     """Return the error message for a rules file that is too large to parse."""
-    return f"{name}: {size_bytes:,} bytes, over the bound of {FILE_MAX_BYTES:,}: none of it holds"
+    return f"{name}: file too large ({size_bytes:,} bytes, limit: {FILE_MAX_BYTES:,}), so it is ignored"
 
 
-def _parse_redirects(data: bytes, faults: list[str]) -> list[_Redirection]:
-    rules: list[_Redirection] = []
-    for where, line in _lines("_redirects", data, faults, most=RULES_MAX):
+def _parse_redirects(data: bytes, faults: list[str]) -> list[_RedirectRule]:
+    rules: list[_RedirectRule] = []
+    for where, line in _lines("_redirects", data, faults, lines_left=RULES_MAX):
         try:
-            rules.append(_redirection(line))
+            rules.append(_parse_redirect(line))
         except ValueError as error:
             faults.append(f"{where}: {error}")
     return rules
 
 
-def _redirection(line: str) -> _Redirection:
+def _parse_redirect(line: str) -> _RedirectRule:
     """Parse a line of the form `source [name=value ...] target [status[!]] [# comment]`."""
     if _PASSWORD.search(line.partition(" #")[0]):
-        raise ValueError("Basic-Auth protects nothing here: it belongs into _headers")
+        raise ValueError("Basic-Auth has no effect in _redirects; move it to _headers")
     source, *words = takewhile(lambda word: not word.startswith("#"), line.split())
     if source.endswith("*") and words and words[0].startswith("200"):
         # serve these pages, and skip later rules
         words.insert(0, "/" + source.removeprefix("/")[:-1] + ":splat")
     index = next((index for index, word in enumerate(words) if _TARGET.match(word)), None)
     if index is None:
-        raise ValueError("there is no target: a path begins with /, a URL with https://")
+        raise ValueError("missing target: expected a path starting with / or a URL starting with https://")
     target, *rest = words[index:]
     for word in rest:
         if "=" in word:
-            raise ValueError(f"{_shown(word)}: a rule is for all visitors or for none")
+            raise ValueError(f"{_quoted(word)}: conditions on the visitor are not supported")
     status = _STATUS.fullmatch(rest[0] if rest else "301")
     if status is None or len(rest) > 1:
-        raise ValueError(f"{_shown(' '.join(rest))} is not a status; a space in a path is written %20")
+        raise ValueError(f"{_quoted(' '.join(rest))} is not a status; write a space in a path as %20")
     code = int(status[1])
     if code not in REDIRECTS and code != 200 and not 400 <= code <= 599:
-        raise ValueError(f"no page is sent with status {code}")
+        raise ValueError(f"status {code} is not supported")
 
     source, _, query = source.partition("#")[0].partition("?")
-    asked = words[:index] + [word for word in query.split("&") if word]
-    for word in asked:
+    query_words = words[:index] + [word for word in query.split("&") if word]
+    for word in query_words:
         if "=" not in word:
-            raise ValueError(f"{_shown(word)} is no parameter (name=value); a space in a path is written %20")
-    parameters = dict(parse_qsl("&".join(asked), keep_blank_values=True))
+            raise ValueError(f"{_quoted(word)} is not a name=value parameter; write a space in a path as %20")
+    parameters = dict(parse_qsl("&".join(query_words), keep_blank_values=True))
     pattern = _pattern(source, used=PLACEHOLDER.findall(target))
-    aim = _target(target)
-    if aim.origin and code not in REDIRECTS:
-        raise ValueError(
-            f"with status {code} a page of this site is served; 301 or 302 sends the browser elsewhere"
-        )
-    return _Redirection(pattern, parameters, aim, code, forced=bool(status[2]))
+    parsed_target = _target(target)
+    if parsed_target.origin and code not in REDIRECTS:
+        raise ValueError(f"status {code} requires a target on this site; use 301 or 302 for an external URL")
+    return _RedirectRule(pattern, parameters, parsed_target, code, forced=bool(status[2]))
 
 
 def _target(text: str) -> _Target:
     if text.startswith("//"):
-        raise ValueError(f"{_shown(text)}: a URL begins with https://")
+        raise ValueError(f"{_quoted(text)}: a URL must start with https://")
     url = urlsplit(text)
     if url.scheme and not _HOST.fullmatch(url.netloc):
-        raise ValueError(f"{_shown(url.netloc)} is no host; letters beyond a-z are written xn--...")
+        raise ValueError(f"{_quoted(url.netloc)} is not a valid host; write non-ASCII names as xn--...")
     path = _encode(url.path) or "/"
-    if fault := _forbidden(unquote(path, errors="strict")):
-        raise ValueError(fault)
+    if reason := _forbidden(unquote(path, errors="strict")):
+        raise ValueError(reason)
     origin = f"{url.scheme}://{url.netloc}" if url.scheme else ""
     return _Target(origin, path, _encode(url.query), _encode(url.fragment))
 
@@ -330,68 +328,68 @@ class _HeadersFile:
         self.blocks: list[tuple[Pattern, _Block]] = []
         self._faults = faults
         self._block: _Block | None = None
-        self._locks: dict[Pattern, Lock | None] = {}
+        self._auth_rules: dict[Pattern, Lock | None] = {}
         self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
-        self._closed = ""  # the reason why all pages are blocked, if they are
+        self._blocked = ""  # the reason why all pages are blocked, if they are
         self._is_below_password = False
         unread: list[str] = []
-        for where, line in _lines("_headers", data, unread, most=LINES_MAX):
+        for where, line in _lines("_headers", data, unread, lines_left=LINES_MAX):
             if len(self.blocks) == RULES_MAX and _is_path(line):
-                unread.insert(0, f"{where}: too many paths; the rest is passed over")
+                unread.insert(0, f"{where}: too many paths; the rest is ignored")
                 break
             try:
-                self._take(where, line)
+                self._parse_line(where, line)
             except ValueError as error:
                 faults.append(f"{where}: {error}")
         if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, _decode(data).splitlines()))):
-            self._closed = unread[0] = f"{unread[0]}; a password may be lost, so all pages are closed"
+            self._blocked = unread[0] = f"{unread[0]}; a password could be missed, so all pages are blocked"
         elif _WIDE_TEXT.search(_decode(data)):
             # This happens when PowerShell appends UTF-16 to a file, for example.
-            self._closed = "_headers: it is not text in one encoding, so all pages are closed"
-            unread.append(self._closed)
+            self._blocked = "_headers: the file mixes text encodings, so all pages are blocked"
+            unread.append(self._blocked)
         faults[:0] = unread
 
     @property
     def passwords(self) -> Passwords:
-        if self._closed:
-            return Passwords.closed(self._closed)
-        return Passwords(list(self._locks.items())) if self._locks else NO_PASSWORDS
+        if self._blocked:
+            return Passwords.closed(self._blocked)
+        return Passwords(list(self._auth_rules.items())) if self._auth_rules else NO_PASSWORDS
 
-    def _take(self, where: str, line: str) -> None:
+    def _parse_line(self, where: str, line: str) -> None:
         text = line.strip()
         is_further = self._is_below_password and _FURTHER_USER.match(text) and not _is_path(line)
         self._is_below_password = bool(is_further or _PASSWORD.search(text))
         if self._is_below_password:
-            self._take_password(where, text)
+            self._parse_password(where, text)
         elif _is_path(line):
             # Start the block before parsing, so that the headers of an invalid path are dropped with it.
             self._block, self._path = _Block({}, set()), None
             pattern = _pattern(text)
             self.blocks.append((pattern, self._block))
-            self._path = None if _DOUBTFUL_PATH.search(text) else pattern
+            self._path = None if _AMBIGUOUS_PATH.search(text) else pattern
         elif self._block is None:
-            raise ValueError("a header stands below the path for which it holds")
+            raise ValueError("a header must come after the path that it applies to")
         else:
             if "/" in text.partition(":")[0] or not (":" in text or text.startswith("!")):
                 self._path = None  # this line may have been intended as the next path
             _add_header(self._block, text)
 
-    def _take_password(self, where: str, text: str) -> None:
+    def _parse_password(self, where: str, text: str) -> None:
         name, _, value = text.partition(":")
         name = "".join(name.lower().split())
         if self._path is None or "/" in name:
-            self._closed = f"{where}: Basic-Auth stands below no path that is clear, so all pages are closed"
-            self._faults.append(self._closed)
+            self._blocked = f"{where}: Basic-Auth does not follow a valid path, so all pages are blocked"
+            self._faults.append(self._blocked)
         elif name == "!basic-auth" and not value:
-            self._locks.setdefault(self._path, None)
+            self._auth_rules.setdefault(self._path, None)
         else:
-            lock = self._locks.get(self._path) or Lock()
+            rule = self._auth_rules.get(self._path) or Lock()
             try:
-                lock = lock._replace(digests=lock.digests | digests_of(value if name == "basic-auth" else ""))
+                rule = rule._replace(digests=rule.digests | digests_of(value if name == "basic-auth" else ""))
             except ValueError as error:
-                lock = Lock(fault=f"{where}: {error}; the pages of this path are closed")
-                self._faults.append(lock.fault)
-            self._locks[self._path] = lock
+                rule = Lock(fault=f"{where}: {error}; the pages of this path are blocked")
+                self._faults.append(rule.fault)
+            self._auth_rules[self._path] = rule
 
 
 def _is_path(line: str) -> bool:
@@ -404,33 +402,33 @@ def _add_header(block: _Block, text: str) -> None:
     name, value = name.strip().lower(), value.strip().replace("\t", " ")
     if not _HEADER_NAME.fullmatch(name) or removal == bool(colon):
         raise ValueError("the line is neither 'Name: value' nor '! Name'")  # do not quote a possible password
-    if name in SERVERS_OWN or (removal and name == "vary"):  # without Vary, caches mix up encodings
-        raise ValueError(f"the server itself answers for {name}")
+    if name in SERVER_HEADERS or (removal and name == "vary"):  # without Vary, caches mix up encodings
+        raise ValueError(f"the {name} header is controlled by the server")
     if removal:
         block.removed.add(name)
     elif not (value and value.isascii() and value.isprintable()):
-        raise ValueError(f"the value of {name} must be of ASCII characters, and not empty")
+        raise ValueError(f"the value of {name} must be non-empty, printable ASCII")
     elif name == "content-encoding":
         if value.lower() not in _CODINGS:
-            raise ValueError(f"content-encoding is one of {', '.join(_CODINGS)}")
+            raise ValueError(f"content-encoding must be one of {', '.join(_CODINGS)}")
         block.values[name] = value.lower()
     else:
         whole = f"{block.values[name]}, {value}" if name in block.values else value
         if len(whole) > LINE_MAX:
-            raise ValueError(f"the values of {name} are together over the bound of {LINE_MAX:,} characters")
+            raise ValueError(f"the combined values of {name} are too long (limit: {LINE_MAX:,} characters)")
         block.values[name] = whole
 
 
 def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
     if _TARGET.match(text) and not text.startswith("/"):
-        raise ValueError(f"{_shown(text)}: a rule holds on every host, so it begins with a path")
+        raise ValueError(f"{_quoted(text)}: rules apply to every host, so use a path instead of a URL")
     pattern = Pattern(text, used)
-    if fault := _forbidden(pattern.folder):
-        raise ValueError(fault)
+    if reason := _forbidden(pattern.folder):
+        raise ValueError(reason)
     return pattern
 
 
-def _lines(name: str, data: bytes, faults: list[str], most: int) -> Iterator[tuple[str, str]]:
+def _lines(name: str, data: bytes, faults: list[str], lines_left: int) -> Iterator[tuple[str, str]]:
     """Yield (location, line) for each line that is neither blank nor a comment."""
     if len(data) > FILE_MAX_BYTES:
         faults.append(too_large(name, len(data)))
@@ -440,12 +438,12 @@ def _lines(name: str, data: bytes, faults: list[str], most: int) -> Iterator[tup
         if not line.strip() or line.lstrip().startswith("#"):
             continue
         where = f"{name}, line {number}"
-        if most == 0:
-            faults.insert(0, f"{where}: too many lines; the rest is passed over")
+        if lines_left == 0:
+            faults.insert(0, f"{where}: too many lines; the rest is ignored")
             return
-        most -= 1
+        lines_left -= 1
         if len(line) > LINE_MAX:
-            faults.append(f"{where}: {len(line):,} characters, over the bound of {LINE_MAX:,}")
+            faults.append(f"{where}: line too long ({len(line):,} characters, limit: {LINE_MAX:,})")
         else:
             yield where, line
 
@@ -465,9 +463,9 @@ def _decode(data: bytes) -> str:
 def _forbidden(path: str) -> str:
     """Return the reason why rules may not match or target `path`, or "" if they may."""
     if path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]:
-        return f"{RESERVED_PREFIX} is the cluster's own"
+        return f"{RESERVED_PREFIX} is reserved for dws"
     if "/." in path and any(segment in (".", "..") for segment in path.split("/")):
-        return "a path has no '.' or '..' segments"
+        return "a path must not contain '.' or '..' segments"
     return ""
 
 
@@ -486,5 +484,5 @@ def _encode(text: str) -> str:
     return quote(_STRAY_PERCENT.sub("%25", text), _IN_URL, errors="replace")
 
 
-def _shown(text: str) -> str:
+def _quoted(text: str) -> str:
     return repr(text if len(text) <= 80 else text[:80] + "…")

@@ -28,18 +28,18 @@ _log = logging.getLogger(__name__)
 
 _BACKLOG: Final = 1024
 #: File descriptors reserved for uses other than connections and the page files sent on them.
-_OTHER_FILES: Final = 256
+_RESERVED_FILES: Final = 256
 _TRIES: Final = 50
 #: How often timeouts and the certificate files are checked.
 _TICK_S: Final = 1.0
 #: The delay before accepting again after the connection limit was reached or accept failed.
-_FULL_S: Final = 0.1
+_ACCEPT_RETRY_S: Final = 0.1
 _ACCEPTS_AT_ONCE: Final = 64
 #: How long connections that use the previous certificate stay open after a reload.
-_KEPT_S: Final = 600.0
+_OLD_CERTIFICATE_S: Final = 600.0
 #: The grace period for responses after a signal, and its polling interval. Later responses are aborted.
-_LAST_S: Final = 30.0
-_LAST_TICK_S: Final = 0.02
+_GRACE_S: Final = 30.0
+_GRACE_TICK_S: Final = 0.02
 
 
 def run_http(
@@ -48,7 +48,7 @@ def run_http(
     on_listening: Callable[[int], None] = lambda port: None,
     *,
     certificate: Certificate | None = None,
-    on_certificate: Callable[[datetime], None] = lambda ends: None,
+    on_certificate: Callable[[datetime], None] = lambda expiry: None,
 ) -> None:
     """Serve an application (see service.py) until SIGINT or SIGTERM, then close the listener.
 
@@ -63,18 +63,18 @@ def run_http(
         runner.run(_serve(app, listener, on_listening, certificate, on_certificate))
 
 
-def listeners_for(workers: int, host: str, port: int, port_before: int = 0) -> list[socket.socket]:
+def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) -> list[socket.socket]:
     """Return one listening socket per worker, all on the same port. See `listen` for ports and errors."""
-    alone = listen(host, port, port_before)
+    exclusive = listen(host, port, previous_port)
     if workers == 1:
-        return [alone]
+        return [exclusive]
     # The exclusive socket proved that the port is free. SO_REUSEPORT could silently share another server's.
-    with alone:
-        port = alone.getsockname()[1]
+    with exclusive:
+        port = exclusive.getsockname()[1]
     return [_listen(host, port, is_shared=True) for _ in range(workers)]
 
 
-def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
+def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
     """Return an exclusive listening socket. For port 0, try `previous_port` and then a random free port.
 
     Raises Refused if the port is in use, and ConfigError if the address does not belong to this host or the
@@ -84,11 +84,11 @@ def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
         raise ConfigError(how_to_install())
     if port:
         return _listen(host, port)
-    if port_before:
+    if previous_port:
         try:
-            return _listen(host, port_before)
+            return _listen(host, previous_port)
         except Refused as error:
-            _log.warning("%s; another one is taken, and links to the old one are dead", error)
+            _log.warning("%s; using another port, so links to the old port no longer work", error)
     for _ in range(_TRIES):
         try:
             # Stay below Linux's ephemeral ports: an outgoing connection could otherwise take this port while
@@ -96,7 +96,7 @@ def listen(host: str, port: int, port_before: int = 0) -> socket.socket:
             return _listen(host, random.randrange(20_000, 32_000))
         except Refused:
             pass
-    raise Refused(f"found no free port on {host} in {_TRIES} tries: give one")
+    raise Refused(f"found no free port on {host} in {_TRIES} attempts; specify a port")
 
 
 def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
@@ -111,7 +111,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
     except OSError as error:
         listener.close()
         if error.errno == errno.EADDRINUSE:
-            text = f"port {port} on {host} is taken: stop what listens there, or choose another"
+            text = f"port {port} on {host} is already in use; stop the other process or choose another port"
             raise Refused(text) from None
         raise ConfigError(f"cannot listen on {host}:{port}: {error}") from None
     return listener
@@ -119,8 +119,8 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
 
 def _connections_max() -> int:
     """Return the connection limit. Each connection may need a second file descriptor for its page."""
-    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return max(1, (most - _OTHER_FILES) // 2)
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return max(1, (limit - _RESERVED_FILES) // 2)
 
 
 async def _serve(
@@ -132,7 +132,7 @@ async def _serve(
 ) -> None:
     loop = asyncio.get_running_loop()
     service = Service(app, loop)
-    renewal = _Renewal(certificate, service, on_certificate) if certificate is not None else None
+    reloader = _CertificateReloader(certificate, service, on_certificate) if certificate is not None else None
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, ended.set)
@@ -142,8 +142,8 @@ async def _serve(
         acceptor = _Acceptor(loop, listener, service)
         while not ended.is_set():
             service.tick(loop.time())
-            if renewal is not None:
-                renewal.tick()
+            if reloader is not None:
+                reloader.tick()
             with suppress(TimeoutError):
                 await asyncio.wait_for(ended.wait(), _TICK_S)
         await acceptor.close()
@@ -156,12 +156,12 @@ async def _serve(
 
 async def _finish(loop: asyncio.AbstractEventLoop, service: Service) -> None:
     _end(service.connections)
-    deadline = loop.time() + _LAST_S
+    deadline = loop.time() + _GRACE_S
     while service.connections and loop.time() < deadline:
         service.tick(loop.time())
-        await asyncio.sleep(_LAST_TICK_S)
+        await asyncio.sleep(_GRACE_TICK_S)
     if service.connections:
-        _log.warning("answers that are cut off after %g s: %d", _LAST_S, len(service.connections))
+        _log.warning("shutdown timed out after %g s; aborting %d responses", _GRACE_S, len(service.connections))
     for connection in list(service.connections):
         connection.abort()
 
@@ -178,7 +178,7 @@ class _Acceptor:
         self._loop = loop
         self._listener = listener
         self._service = service
-        self._most = _connections_max()
+        self._limit = _connections_max()
         self._opening: set[asyncio.Task[None]] = set()
         self._resuming = loop.call_soon(self._resume)
 
@@ -193,11 +193,11 @@ class _Acceptor:
 
     def _pause(self) -> None:
         self._loop.remove_reader(self._listener.fileno())
-        self._resuming = self._loop.call_later(_FULL_S, self._resume)
+        self._resuming = self._loop.call_later(_ACCEPT_RETRY_S, self._resume)
 
     def _accept(self) -> None:
         for _ in range(_ACCEPTS_AT_ONCE):
-            if len(self._service.connections) + len(self._opening) >= self._most:
+            if len(self._service.connections) + len(self._opening) >= self._limit:
                 self._pause()
                 return
             try:
@@ -218,20 +218,20 @@ class _Acceptor:
             connection = Connection(self._service, client.fileno(), host, port)
             await self._loop.connect_accepted_socket(lambda: connection, client)
         except OSError as error:
-            _log.debug("the connection of %s ended at once: %s", host, error)
+            _log.debug("the connection from %s closed during setup: %s", host, error)
             client.close()
 
 
-class _Renewal:
+class _CertificateReloader:
     """A watcher that reloads the certificate when it changes. Raises ConfigError if the first is unusable."""
 
-    def __init__(self, certificate: Certificate, service: Service, told: Callable[[datetime], None]) -> None:
+    def __init__(self, certificate: Certificate, service: Service, on_expiry: Callable[[datetime], None]) -> None:
         self._certificate = certificate
         self._service = service
-        self._told = told
+        self._on_expiry = on_expiry
         self._reminder = Reminder()
         self._stamp = certificate.stamp()
-        service.tls, self._ends = certificate.load()
+        service.tls, self._expiry = certificate.load()
 
     def tick(self) -> None:
         if (stamp := self._certificate.stamp()) != self._stamp:
@@ -240,16 +240,16 @@ class _Renewal:
                 self._renew()
             except ConfigError as error:
                 # This is expected briefly, because the two files are rarely replaced at the same moment.
-                _log.error("the certificate stays the one from before: %s", error)
-        if due := self._reminder.due(self._ends, datetime.now(UTC)):
+                _log.error("keeping the previous certificate: %s", error)
+        if due := self._reminder.due(self._expiry, datetime.now(UTC)):
             level, text = due
             _log.log(level, "the certificate in %s %s", self._certificate.cert, text)
-            self._told(self._ends)
+            self._on_expiry(self._expiry)
 
     def _renew(self) -> None:
-        context, ends = self._certificate.load()
-        if ends <= datetime.now(UTC):
-            raise ConfigError(f"that in {self._certificate.cert} has expired")
-        _log.info("there is a new certificate")
-        self._service.tls, self._ends = context, ends
-        asyncio.get_running_loop().call_later(_KEPT_S, _end, WeakSet(self._service.connections))
+        context, expiry = self._certificate.load()
+        if expiry <= datetime.now(UTC):
+            raise ConfigError(f"the new certificate in {self._certificate.cert} has expired")
+        _log.info("loaded a new certificate")
+        self._service.tls, self._expiry = context, expiry
+        asyncio.get_running_loop().call_later(_OLD_CERTIFICATE_S, _end, WeakSet(self._service.connections))

@@ -16,7 +16,7 @@ from time import time
 from typing import Any
 
 from dws.http.access_log import AccessLog
-from dws.http.connection import Connection, ResponseCache
+from dws.http.connection import Connection, ResponseSource
 from dws.http.exchange import Exchange
 from dws.http.heads import ALLOW, TEXT_HEADERS
 from dws.http.outlet import ClientGone
@@ -30,7 +30,7 @@ class Service:
         self.tls: ssl.SSLContext | None = None
         """The TLS context for new connections."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
-        self.replays: ResponseCache | None = getattr(app, "replays", None)
+        self.response_cache: ResponseSource | None = getattr(app, "response_cache", None)
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
         self._loop = loop
@@ -72,7 +72,7 @@ class Service:
                 except ConnectionError:
                     connection.abort()
                 except Exception:
-                    _log.exception("the connection of %s failed", connection.host)
+                    _log.exception("internal error on the connection from %s", connection.host)
                     connection.abort()
 
     def begin(self, exchange: Exchange) -> None:
@@ -87,18 +87,18 @@ class Service:
             _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
             exchange.fail()
             return
-        task = self._loop.create_task(self._answer(exchange))
+        task = self._loop.create_task(self._respond(exchange))
         # The event loop holds only weak references to tasks.
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _answer(self, exchange: Exchange) -> None:
+    async def _respond(self, exchange: Exchange) -> None:
         try:
             await self._app.__rsgi__(exchange, exchange)
             if exchange.stream is not None:
                 exchange.stream.end()
         except ClientGone:
-            _log.debug("%s left before its answer's end", exchange.client)
+            _log.debug("%s disconnected before the response was complete", exchange.client)
         except Exception:
             _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
         finally:

@@ -27,7 +27,7 @@ CONDITIONS: Final = frozenset(
 )
 
 #: Headers, besides If-None-Match, which show that the client already has a version of the page.
-_OF_A_VERSION: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")
+_VERSION_HEADERS: Final = ("if-modified-since", "if-match", "if-unmodified-since", "if-range")
 
 # The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
 _PATH_SAFE: Final = "/-._~!$&'()*+,;=:@"
@@ -48,7 +48,7 @@ _AT_START: Final = re.compile(rb"""(?:<\?xml\s[^>]*?encoding\s*=\s*|@charset\s)[
 _UTF8_LABELS: Final = (b"utf-8", b"utf8")
 
 #: Name suffixes of cache control headers, which also match CDN-Cache-Control and similar headers.
-_ABOUT_CACHES: Final = ("cache-control", "surrogate-control", "expires")
+_CACHE_HEADERS: Final = ("cache-control", "surrogate-control", "expires")
 #: Cross-origin scripts need these headers to read a page in ranges.
 _EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Length, Content-Range, ETag")
 #: A 304 omits these headers, which describe the body that the client already has.
@@ -97,24 +97,24 @@ def shown_of(record: Record, is_utf8: bool, encoding: str = "", size: int | None
     return Shown(size, tag, record.modified, shown_type(kind, is_utf8), encoding, varies)
 
 
-def as_precompressed(shown: Shown, sibling: Record) -> Shown:
+def as_precompressed(variant: Shown, sibling: Record) -> Shown:
     """Return the representation that a file such as `app.js.gz` provides.
 
     Its validators also depend on that file. Otherwise caches would keep its old bytes after it is replaced.
     """
-    tag = f"{shown.tag}-{sibling.digest[:8].hex()}"
-    return replace(shown, size=sibling.size, tag=tag, modified=max(shown.modified or 0, sibling.modified))
+    tag = f"{variant.tag}-{sibling.digest[:8].hex()}"
+    return replace(variant, size=sibling.size, tag=tag, modified=max(variant.modified or 0, sibling.modified))
 
 
-def as_released(shown: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
+def as_released(variant: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
     """Return the representation of a file in a release: it has no date, and an extended ETag.
 
     The ETag also covers the changes that a 304 cannot make in a cache: which of the site's headers (`own`,
     `removed`) are present, and the values of those that describe the body.
     """
-    said = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
-    mark = crc32("\n".join(sorted([*said, *removed])).encode())
-    return replace(shown, modified=None, tag=f"{shown.tag}-{mark:08x}" if mark else shown.tag)
+    values = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
+    checksum = crc32("\n".join(sorted([*values, *removed])).encode())
+    return replace(variant, modified=None, tag=f"{variant.tag}-{checksum:08x}" if checksum else variant.tag)
 
 
 def shown_type(content_type: str, is_utf8: bool) -> str:
@@ -170,31 +170,31 @@ class Verdict(NamedTuple):
     end: int
 
 
-def judge(shown: Shown, asked: Asked, method: str) -> Verdict:
+def judge(variant: Shown, conditions: Asked, method: str) -> Verdict:
     """Evaluate the preconditions and then the range of a GET or HEAD request (RFC 9110, 13.2.2)."""
-    failed = _precondition(shown, asked)
+    failed = _precondition(variant, conditions)
     if failed:
         return Verdict(failed, 0, 0)
-    whole = Verdict(200, 0, shown.size)
-    if asked.range is None or method != "GET" or shown.size < 0:
+    whole = Verdict(200, 0, variant.size)
+    if conditions.range is None or method != "GET" or variant.size < 0:
         return whole
-    if asked.if_range is not None and not _range_applies(shown, asked.if_range):
+    if conditions.if_range is not None and not _range_applies(variant, conditions.if_range):
         return whole
-    return _ranged(asked.range, shown.size) or whole
+    return _ranged(conditions.range, variant.size) or whole
 
 
-def _precondition(shown: Shown, asked: Asked) -> int:
+def _precondition(variant: Shown, conditions: Asked) -> int:
     """Return 412 or 304 if a precondition stops the request, otherwise 0."""
-    modified = _modified(shown)
-    if asked.if_match is not None:
-        if not _matches(shown.tag, asked.if_match, weakly=False):
+    modified = _modified(variant)
+    if conditions.if_match is not None:
+        if not _matches(variant.tag, conditions.if_match, weakly=False):
             return 412
-    elif modified and (since := parse_http_date(asked.if_unmodified_since)) and modified > since:
+    elif modified and (since := parse_http_date(conditions.if_unmodified_since)) and modified > since:
         return 412
-    if asked.if_none_match is not None:
-        if _matches(shown.tag, asked.if_none_match, weakly=True):
+    if conditions.if_none_match is not None:
+        if _matches(variant.tag, conditions.if_none_match, weakly=True):
             return 304
-    elif modified and (since := parse_http_date(asked.if_modified_since)) and modified <= since:
+    elif modified and (since := parse_http_date(conditions.if_modified_since)) and modified <= since:
         return 304
     return 0
 
@@ -219,7 +219,7 @@ def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
         return False
     if (listed := fields.get("if-none-match")) is not None:
         return lists_page(listed, digest.hex(), weakly=True)
-    return not any(field in fields for field in _OF_A_VERSION)
+    return not any(field in fields for field in _VERSION_HEADERS)
 
 
 def etags_of(field: str) -> ETags:
@@ -233,12 +233,12 @@ def _matches(tag: str, field: str, weakly: bool) -> bool:
     return tags.contains_weak(tag) if weakly else tag in tags
 
 
-def _range_applies(shown: Shown, field: str) -> bool:
+def _range_applies(variant: Shown, field: str) -> bool:
     """Return True if If-Range matches the representation, by strong ETag comparison or exact date."""
     text = field.strip()
     if text.startswith(('"', "W/")):
-        return text == f'"{shown.tag}"'
-    return shown.modified is not None and parse_http_date(text) == _modified(shown)
+        return text == f'"{variant.tag}"'
+    return variant.modified is not None and parse_http_date(text) == _modified(variant)
 
 
 def _ranged(field: str, size: int) -> Verdict | None:
@@ -270,16 +270,16 @@ def _number(digits: str) -> int | None:
     return int(digits) if 0 < len(digits) < 20 else (10**20 if digits else None)
 
 
-def _modified(shown: Shown) -> datetime | None:
+def _modified(variant: Shown) -> datetime | None:
     """Return the modification time in whole seconds, as Last-Modified reports it."""
-    return None if shown.modified is None else datetime.fromtimestamp(shown.modified // 1, UTC)
+    return None if variant.modified is None else datetime.fromtimestamp(variant.modified // 1, UTC)
 
 
 
 
 def answer_headers(
-    shown: Shown,
-    verdict: Verdict,
+    variant: Shown,
+    result: Verdict,
     own: Sequence[tuple[str, str]] = (),
     removed: Collection[str] = frozenset(),
     *,
@@ -292,18 +292,18 @@ def answer_headers(
         removed: The names of default headers to omit.
         immutable: True if the content at this URL will never change.
     """
-    status, start, end = verdict
-    vary = [("vary", "accept-encoding")] if shown.varies else []
+    status, start, end = result
+    vary = [("vary", "accept-encoding")] if variant.varies else []
     if status == 412:
         return plain_headers(*vary)
     if status == 416:
-        size = ("content-range", f"bytes */{shown.size}")
+        size = ("content-range", f"bytes */{variant.size}")
         return plain_headers(size, ("accept-ranges", "bytes"), _EXPOSED, *vary)
     headers = [
-        ("content-type", shown.content_type),
+        ("content-type", variant.content_type),
         ("cache-control", "max-age=31536000, immutable" if immutable else "no-cache"),
-        ("etag", f'"{shown.tag}"'),
-        *([] if shown.modified is None else [("last-modified", http_date(shown.modified))]),
+        ("etag", f'"{variant.tag}"'),
+        *([] if variant.modified is None else [("last-modified", http_date(variant.modified))]),
         ("access-control-allow-origin", "*"),
         _EXPOSED,
         ("x-content-type-options", "nosniff"),
@@ -315,32 +315,32 @@ def answer_headers(
     headers += vary
     if status == 304:
         return [each for each in headers if each[0] not in _NOT_IN_304]
-    if shown.encoding:
-        headers.append(("content-encoding", shown.encoding))
+    if variant.encoding:
+        headers.append(("content-encoding", variant.encoding))
     else:
         # Ranges refer to the unencoded page, so an encoded response cannot be resumed.
         headers.append(("accept-ranges", "bytes"))
     if status == 206:
-        headers.append(("content-range", f"bytes {start}-{end - 1}/{shown.size}"))
+        headers.append(("content-range", f"bytes {start}-{end - 1}/{variant.size}"))
     if end >= 0:
         headers.append(("content-length", str(end - start)))
     return headers
 
 
-def stand_in_headers(of_path: Headers, of_page: Headers, is_html: bool) -> Headers:
+def stand_in_headers(path_headers: Headers, page_headers: Headers, is_html: bool) -> Headers:
     """Return the custom headers for a page that is served in place of the requested one.
 
     These are the headers for the requested path, except those that allow caching or describe another body.
     """
-    of_bytes = ("content-encoding", *(("content-type", "content-disposition") if is_html else ()))
-    said = {name: value for name, value in of_page if name in ("content-encoding", "content-type")}
-    for name, value in of_path:
-        if not name.endswith(_ABOUT_CACHES):
-            if name not in of_bytes:
-                said[name] = value
+    body_headers = ("content-encoding", *(("content-type", "content-disposition") if is_html else ()))
+    values = {name: value for name, value in page_headers if name in ("content-encoding", "content-type")}
+    for name, value in path_headers:
+        if not name.endswith(_CACHE_HEADERS):
+            if name not in body_headers:
+                values[name] = value
         elif "no-store" in value.lower():
-            said[name] = value
-    return list(said.items())
+            values[name] = value
+    return list(values.items())
 
 
 def private_headers(headers: Headers) -> Headers:
@@ -348,9 +348,9 @@ def private_headers(headers: Headers) -> Headers:
 
     The site's cache headers are dropped, including those for CDNs. Only `no-store` is honoured.
     """
-    kept = [(name, value) for name, value in headers if not name.endswith(_ABOUT_CACHES)]
-    is_kept = not any(name == "cache-control" and "no-store" in value.lower() for name, value in headers)
-    return [*kept, ("cache-control", "private, no-cache" if is_kept else "no-store")]
+    kept = [(name, value) for name, value in headers if not name.endswith(_CACHE_HEADERS)]
+    may_store = not any(name == "cache-control" and "no-store" in value.lower() for name, value in headers)
+    return [*kept, ("cache-control", "private, no-cache" if may_store else "no-store")]
 
 
 def varying_by(field: str, headers: Headers) -> Headers:

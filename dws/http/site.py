@@ -132,7 +132,7 @@ class Site(FastPath):
         except Exception:
             _log.exception("%s %s", scope.method, ascii(scope.path[:200]))
             self._books.failed()
-            proto.response_str(500, TEXT_HEADERS, "this is a fault of the server; its log says more\n")
+            proto.response_str(500, TEXT_HEADERS, "internal server error; see the server log\n")
 
     async def _answer(self, scope: Any, proto: Any, began: float) -> None:
         path, root = resolved(scope.path), self.root_of(scope)
@@ -182,7 +182,7 @@ class Site(FastPath):
         if not page.holders:
             lookup.check_in_sync(page)
             later = lookup.later.get(page.name)
-            last = (later.last if later is not None else "") or "a server that is gone"
+            last = (later.last if later is not None else "") or "a server that has left the cluster"
             self._unavailable(request.proto, f"No live server holds this page; it was last on {last}.")
             return
         is_closed = self._admit(request.scope, name, request.guard) or request.is_private
@@ -388,10 +388,10 @@ class Site(FastPath):
         now = monotonic()
         if now - self._warned_at >= _WARN_EVERY_S:
             self._warned_at = now
-            step = ". To serve that cluster, start this node again" if isinstance(error, WrongCluster) else ""
-            _log.warning("answered 503: %s%s", error, step)
+            step = ". To serve that cluster, restart this node" if isinstance(error, WrongCluster) else ""
+            _log.warning("responded with 503: %s%s", error, step)
         if isinstance(error, Unreachable):
-            self._unavailable(proto, "The cluster's balancer gives no answer: it may be starting.")
+            self._unavailable(proto, "The cluster's balancer is not responding. It may be starting.")
         else:
             self._unavailable(proto, f"{str(error)[:1].upper()}{str(error)[1:]}.")
 

@@ -23,7 +23,7 @@ _SEEN_MAX: Final = 32_768
 _READ_MAX: Final = 1_024
 #: How long passwords are trusted for requests that look up no page: version URLs, and stale reads.
 _RECENT_S: Final = 1.5
-_UNREAD: Final = Passwords.closed(f"{HEADERS} cannot be read now")
+_UNREADABLE: Final = Passwords.closed(f"{HEADERS} cannot be read now")
 
 
 class SitePasswords:
@@ -35,14 +35,14 @@ class SitePasswords:
         self._seen: dict[str, Passwords] = {}
         self._versions: dict[str, int] = {}
         self._read: dict[str, tuple[int, Passwords]] = {}
-        self._asked_at: dict[str, float] = {}
+        self._checked_at: dict[str, float] = {}
 
     def learn(self, files: Sequence[str], found: Sequence[Any]) -> None:
         """Record the versions that a lookup found for these `_headers` and release state files."""
         if len(self._seen) > _SEEN_MAX:
             self._seen.clear()
             self._versions.clear()
-            self._asked_at.clear()
+            self._checked_at.clear()
             self._lookups.forget_remembered()
         now = monotonic()
         for file, each in zip(files, found, strict=True):
@@ -50,7 +50,7 @@ class SitePasswords:
             if self._versions.get(file, 0) not in (0, version):
                 # A stale page may have been removed with its password, and must not outlive it here.
                 self._lookups.forget_remembered()
-            self._versions[file], self._asked_at[file] = version, now
+            self._versions[file], self._checked_at[file] = version, now
             self._seen[file] = NO_PASSWORDS if each is None else self._known(file, version)
 
     def is_open(self, name: str, files: Sequence[str]) -> bool:
@@ -65,7 +65,7 @@ class SitePasswords:
     def are_recent(self, files: Sequence[str]) -> bool:
         """Return True if `files`, a result of `names_above`, were looked up a moment ago."""
         # The nearest file is never looked up without the ones above it.
-        return monotonic() - self._asked_at.get(files[0], 0.0) < _RECENT_S
+        return monotonic() - self._checked_at.get(files[0], 0.0) < _RECENT_S
 
     def is_recently_open(self, name: str) -> bool:
         files = names_above(name)
@@ -80,15 +80,15 @@ class SitePasswords:
         return any(map(self._versions.get, states_above(name)))
 
     def last_guard(self, name: str) -> Guard:
-        return {file: self._seen.get(file, _UNREAD) for file in files_above(name)}
+        return {file: self._seen.get(file, _UNREADABLE) for file in files_above(name)}
 
     async def locate(self, names: list[str]) -> Lookup:
         """Look up stored pages together with their passwords and release states. Raises DwsError."""
         above = list(dict.fromkeys(each for name in names for each in names_above(name)))
-        asked = names + [each for each in above if each not in names]
-        located = await self._lookups.locate_together(asked)
-        self.learn(above, [located.pages[asked.index(each)] for each in above])
-        lookup = Lookup.of(asked, located)
+        requested = names + [each for each in above if each not in names]
+        located = await self._lookups.locate_together(requested)
+        self.learn(above, [located.pages[requested.index(each)] for each in above])
+        lookup = Lookup.of(requested, located)
         files = (each for each in above if each.endswith(HEADERS))
         lookup.guard = {file: await self.read(lookup.pages.get(file)) for file in files}
         return lookup
@@ -101,21 +101,21 @@ class SitePasswords:
             guard = (await self.locate(list(files))).guard
         except Unreachable:
             guard = self.last_guard(name)
-            if _UNREAD in guard.values():
+            if _UNREADABLE in guard.values():
                 raise
-            self._asked_at[files[0]] = monotonic()
+            self._checked_at[files[0]] = monotonic()
         return guard
 
     def _known(self, file: str, version: int) -> Passwords:
         read = self._read.get(file)
-        return read[1] if read is not None and read[0] == version else _UNREAD
+        return read[1] if read is not None and read[0] == version else _UNREADABLE
 
     async def read(self, page: Page | None) -> Passwords:
         """Return the password rules of a `_headers` page, fetching it if necessary. Raises DwsError."""
         if page is None:
             return NO_PASSWORDS
         file = page.name
-        if (passwords := self._known(file, page.version)) is not _UNREAD:
+        if (passwords := self._known(file, page.version)) is not _UNREADABLE:
             return passwords
         if page.size > FILE_MAX_BYTES:
             passwords = Passwords.closed(too_large(HEADERS, page.size))

@@ -30,7 +30,7 @@ class _Choice(NamedTuple):
 
     site: str
     release: Release
-    today: Release
+    current: Release
 
 
 class View:
@@ -54,7 +54,7 @@ class View:
     def is_private(self) -> bool:
         """True if the request gets a preview or an earlier release, which shared caches must not store."""
         choices = filter(None, self._choices.values())
-        return any(each.release is not each.today or not each.release.shown_at for each in choices)
+        return any(each.release is not each.current or not each.release.shown_at for each in choices)
 
     @property
     def is_deployed(self) -> bool:
@@ -63,35 +63,35 @@ class View:
 
     async def locate(self, names: list[str]) -> Lookup:
         """Look up candidate pages (best first) together with their passwords and the site's rules files."""
-        of_rules = SiteRules.names(self._root)
-        stored = await self._passwords.locate(names + of_rules)
+        rules_files = SiteRules.names(self._root)
+        stored = await self._passwords.locate(names + rules_files)
         for name in stored.pages:
             if name.endswith(STATE) and name not in self._choices:
                 self._choices[name] = await self._choose(stored, name)
         if not self._choices:
             return stored
         if not self.basis:
-            for name in (*names_above(self._name), *of_rules):
+            for name in (*names_above(self._name), *rules_files):
                 self.basis[name] = stored.pages[name].version if name in stored.pages else 0
         if folder := self._released_folder():
-            of_rules += SiteRules.names(folder)
-        lookup = await self._mapped(stored, names + of_rules)
+            rules_files += SiteRules.names(folder)
+        lookup = await self._mapped(stored, names + rules_files)
         lookup.files = {
             name: await self._file(name, lookup.pages[name]) for name in lookup.pages.keys() & names
         }
-        lookup.guard = await self._guard(stored, is_today=True)
+        lookup.guard = await self._auth_files(stored, use_current=True)
         if self.is_private and lock_of(lookup.first(names) or self._name, lookup.guard) is None:
-            lookup.guard = await self._guard(stored, is_today=False)
+            lookup.guard = await self._auth_files(stored, use_current=False)
         return lookup
 
     async def rules(self, lookup: Lookup) -> Rules:
         """Return the site's rules, combined with those of a release deployed into the requested folder."""
 
-        async def of(folder: str) -> Rules:
+        async def rules_in(folder: str) -> Rules:
             return await self._reader.rules(folder, [lookup.pages.get(it) for it in SiteRules.names(folder)])
 
-        rules, folder = await of(self._root), self._released_folder()
-        if folder and (own := await of(folder)) is not NO_RULES:
+        rules, folder = await rules_in(self._root), self._released_folder()
+        if folder and (own := await rules_in(folder)) is not NO_RULES:
             return FolderRules(rules, folder[len(self._root) :], own)
         return rules
 
@@ -106,11 +106,11 @@ class View:
     async def preview(self) -> Headers | None:
         """Return redirect headers if the request enters or leaves a preview, otherwise None."""
         root = self._root
-        asked, is_address, secret = self._name.partition(PREVIEW)
+        requested, is_address, secret = self._name.partition(PREVIEW)
         # A preview URL contains the site's full prefix, and host mapping has prepended the root again.
-        named = asked[len(root) :]
+        named = requested[len(root) :]
         is_served_here = f"{named}/".startswith(f"{root}/") or root.startswith(f"{named}/")
-        for site in dict.fromkeys([asked, named if is_served_here else asked]):
+        for site in dict.fromkeys([requested, named if is_served_here else requested]):
             if not is_address or name_error(name := state_name(site)):
                 continue
             lookup = await self._passwords.locate([name])
@@ -126,7 +126,7 @@ class View:
         releases = releases_for(visitor_of(self._fields), self._name, site, state, time.time())
         if not releases:
             return None
-        today = state.current if state.current and releases[0].shown_at else releases[0]
+        current = state.current if state.current and releases[0].shown_at else releases[0]
         # States are processed nearest first. Only the site that owns the name falls back to other releases.
         if len(releases) > 1 and name in states_above(self._name) and self._choice(self._name) is None:
             page = stored.pages.get(self._name)
@@ -137,13 +137,13 @@ class View:
                     # A release without a manifest stands for the content of the enclosing site.
                     has_it = release is releases[0]
                 else:
-                    has_it = page is not None and (release is today or page.version <= state.replaced_version)
+                    has_it = page is not None and (release is current or page.version <= state.replaced_version)
                 if has_it:
-                    return _Choice(site, release, today)
+                    return _Choice(site, release, current)
             if page is not None and not releases[0].manifest:
                 # The page was uploaded after a release replaced the ordinary pages.
-                return _Choice(site, today, today)
-        return _Choice(site, releases[0], today)
+                return _Choice(site, current, current)
+        return _Choice(site, releases[0], current)
 
     def _choice(self, name: str) -> _Choice | None:
         """Return the nearest deployed release that covers `name`, or None for an ordinary page."""
@@ -157,10 +157,10 @@ class View:
         choice = self._choice(self._name)
         return choice.site if choice and len(choice.site) > len(self._root) else ""
 
-    async def _mapped(self, stored: Lookup, names: list[str], *, is_today: bool = False) -> Lookup:
+    async def _mapped(self, stored: Lookup, names: list[str], *, use_current: bool = False) -> Lookup:
         pages, blobs = {}, {}
         for name in names:
-            above = ((each.site, each.today if is_today else each.release) for each in self._above(name))
+            above = ((each.site, each.current if use_current else each.release) for each in self._above(name))
             if deployed := next(((site, release) for site, release in above if release.manifest), None):
                 if blob := await self._reader.blob_of(*deployed, name):
                     blobs[name] = blob
@@ -170,8 +170,8 @@ class View:
         pages |= {name: located.pages[blob] for name, blob in blobs.items()}
         return Lookup(pages, stored.later | located.later)
 
-    async def _guard(self, stored: Lookup, *, is_today: bool) -> Guard:
-        files = await self._mapped(stored, list(stored.guard), is_today=is_today)
+    async def _auth_files(self, stored: Lookup, *, use_current: bool) -> Guard:
+        files = await self._mapped(stored, list(stored.guard), use_current=use_current)
         return {file: await self._passwords.read(page) for file, page in files.pages.items()}
 
     async def _file(self, name: str, page: Page) -> ReleasedFile:

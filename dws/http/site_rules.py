@@ -21,16 +21,16 @@ from dws.nodes.fetching import PageFetcher
 
 _log = logging.getLogger("dws.http.site")
 
-_AGE_S: Final = 1.0
+_REFRESH_S: Final = 1.0
 _AGE_MAX_S: Final = 2.0
-_FAULTS_TOLD: Final = 20
+_LOGGED_ERRORS_MAX: Final = 20
 
 
-class _Known(Struct):
+class _CachedRules(Struct):
     rules: Rules
     versions: tuple[int, ...]
-    looked_at: float
-    is_looked_at: bool = False
+    checked_at: float
+    is_refreshing: bool = False
 
 
 class SiteRules:
@@ -47,7 +47,7 @@ class SiteRules:
         self._fetching = fetching
         self._begin_task = begin_task
         self._changed = changed
-        self._known: dict[str, _Known] = {}
+        self._cache: dict[str, _CachedRules] = {}
 
     @staticmethod
     def names(root: str) -> list[str]:
@@ -56,44 +56,44 @@ class SiteRules:
 
     def fresh(self, root: str) -> Rules | None:
         """Return a site's cached rules without waiting, or None if they are missing or too old."""
-        known = self._known.get(root)
-        if known is None:
+        cached = self._cache.get(root)
+        if cached is None:
             return None
-        age_s = monotonic() - known.looked_at
-        if age_s > _AGE_S and not known.is_looked_at:
-            known.is_looked_at = True
-            self._begin_task(self._look(root))
-        return known.rules if age_s <= _AGE_MAX_S else None
+        age_s = monotonic() - cached.checked_at
+        if age_s > _REFRESH_S and not cached.is_refreshing:
+            cached.is_refreshing = True
+            self._begin_task(self._refresh(root))
+        return cached.rules if age_s <= _AGE_MAX_S else None
 
     def are_current(self, root: str, rules: Rules) -> bool:
-        known = self._known.get(root)
-        return known is not None and known.rules is rules
+        cached = self._cache.get(root)
+        return cached is not None and cached.rules is rules
 
-    async def _look(self, root: str) -> None:
+    async def _refresh(self, root: str) -> None:
         try:
             await self.located(root, await self._passwords.locate(self.names(root)))
         except DwsError:
             # The next request repeats the lookup and reports the error.
-            self._known.pop(root, None)
+            self._cache.pop(root, None)
 
     async def located(self, root: str, lookup: Lookup) -> Rules:
         """Return a site's rules according to `lookup`, which must include the names of its rules files."""
         pages = [lookup.pages.get(name) for name in self.names(root)]
         versions = tuple(page.version if page else 0 for page in pages)
-        known = self._known.get(root)
-        if known is None or known.versions != versions:
-            known = self._known[root] = _Known(await read_rules(self._fetching, root, pages), versions, 0.0)
+        cached = self._cache.get(root)
+        if cached is None or cached.versions != versions:
+            cached = self._cache[root] = _CachedRules(await read_rules(self._fetching, root, pages), versions, 0.0)
             self._changed()
-        known.looked_at, known.is_looked_at = monotonic(), False
-        return known.rules
+        cached.checked_at, cached.is_refreshing = monotonic(), False
+        return cached.rules
 
 
 async def read_rules(fetching: PageFetcher, root: str, pages: list[Page | None]) -> Rules:
     """Fetch and parse a site's `_redirects` and `_headers` pages (None if absent), and log their errors."""
     files = zip(SiteRules.names(root), pages, strict=True)
     rules = Rules.parse(*[await _text(fetching, name, page) for name, page in files])
-    for fault in rules.faults[:_FAULTS_TOLD]:
-        _log.warning("%s%s", root, fault)
+    for error in rules.faults[:_LOGGED_ERRORS_MAX]:
+        _log.warning("%s%s", root, error)
     return rules
 
 

@@ -63,7 +63,7 @@ class Tally:
     def report(self) -> Visits:
         """Return the report to send: the oldest unacknowledged one, or else a new one from the counters."""
         if not self._waiting:
-            self._cut()
+            self._build_reports()
         return self._waiting[0]
 
     def counted(self, report: Visits) -> bool:
@@ -72,7 +72,7 @@ class Tally:
             self._waiting.popleft()
         return bool(self._waiting)
 
-    def _cut(self) -> None:
+    def _build_reports(self) -> None:
         """Move the counters into reports. The first has the totals, and pages are split over all of them."""
         pages = iter(self.pages.items())
         for _ in range(_WAITING_MAX):

@@ -51,9 +51,9 @@ from dws.nodes.sources import SizedStream
 
 _log = logging.getLogger(__name__)
 
-_PUT_S: Final = 45.0
+_PUT_TIMEOUT_S: Final = 45.0
 #: After a put result has reported whether its page was new, skip the separate existence check this long.
-_TOLD_S: Final = 1.0
+_SKIP_STAT_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
 
 _STATUS: Final[dict[type[DwsError], int]] = {
@@ -81,7 +81,7 @@ class UploadBounds(Struct, frozen=True, kw_only=True):
     body: BodyBounds = BodyBounds()
 
 
-class _Head(Struct):
+class _UploadRequest(Struct):
     """The validated path and headers of a PUT or DELETE request."""
 
     name: str
@@ -110,14 +110,14 @@ class Uploads:
         self._client = client
         self._permission = permission or Permission()
         self._bounds = bounds or UploadBounds()
-        self._busy_text = f"{name} has as many uploads under way as it takes: try again"
+        self._busy_text = f"{name} has too many uploads in progress; try again later"
         self._ending_text = f"{name} is shutting down"
         self._calls = Room(self._bounds.calls, self._busy_text)
         self._collected_bytes = Room(self._bounds.collected_bytes, self._busy_text)
         self._streams = asyncio.Semaphore(self._bounds.streams)
         self._bodies: set[BodyReader] = set()
         self._is_ending = False
-        self._told_until = 0.0
+        self._skip_stat_until = 0.0
 
     def ending(self) -> None:
         """Begin shutdown: respond with 503 to new requests and to those that are still sending their body."""
@@ -142,7 +142,7 @@ class Uploads:
                 else:
                     await self._put(head, reader, proto)
             except Conflict:
-                raise _changed(head.name) from None
+                raise _precondition_failed(head.name) from None
             return
         except BodyFailed as error:
             status, text = error.status, error.text
@@ -151,23 +151,23 @@ class Uploads:
         except DwsError as error:
             status, text = _STATUS.get(type(error), 500), str(error)
         except Exception:
-            _log.exception("an upload failed in a way that nobody thought of")
-            status, text = 500, "the server failed; its log says how"
+            _log.exception("internal error during an upload")
+            status, text = 500, "internal server error; see the server log"
         finally:
             self._bodies.discard(reader)
         if status != 408 and (reader.is_begun or "expect" not in scope.headers):
             await reader.drain()
-        _say(proto, status, text, challenges)
+        _send_error(proto, status, text, challenges)
 
     async def _visible(self, name: str) -> Record | None:
         with Claim(self._calls, 1):
             [stat] = await self._client.stat([name])
         return stat.record if stat is not None else None
 
-    async def _condition(self, head: _Head) -> int:
+    async def _condition(self, head: _UploadRequest) -> int:
         return _condition(head, await self._visible(head.name)) if head.is_conditional else ANY
 
-    async def _remove(self, head: _Head, proto: Any) -> None:
+    async def _remove(self, head: _UploadRequest, proto: Any) -> None:
         condition = await self._condition(head)
         missing = HttpError(404, f"no such page: {head.name}")
         if condition == ABSENT:
@@ -175,13 +175,13 @@ class Uploads:
             raise missing
         with Claim(self._calls, 1):
             result = await self._client.remove(
-                [head.name], conditions={head.name: condition}, timeout_s=_PUT_S, is_wanted=proto.is_awaited
+                [head.name], conditions={head.name: condition}, timeout_s=_PUT_TIMEOUT_S, is_wanted=proto.is_awaited
             )
         if not result.removed:
             raise missing
         proto.response_empty(204, [("cache-control", "no-store")])
 
-    async def _put(self, head: _Head, reader: BodyReader, proto: Any) -> None:
+    async def _put(self, head: _UploadRequest, reader: BodyReader, proto: Any) -> None:
         condition = await self._condition(head)
         hasher = blake3()
         # Claim memory as bytes arrive, so that a large Content-Length alone cannot starve other requests.
@@ -191,7 +191,7 @@ class Uploads:
             if len(first) <= CHUNK_BYTES:
                 copies, is_new = await self._store(head, first, condition, proto)
             else:
-                async with self._turn_to_stream():
+                async with self._stream_slot():
                     stream = SizedStream(_chunks(first, reader, hasher), head.length)
                     copies, is_new = await self._store(head, stream, condition, proto)
         headers = [("cache-control", "no-store"), ("etag", f'"{hasher.hexdigest()}"')]
@@ -204,11 +204,11 @@ class Uploads:
         proto.response_str(201, headers, text)
 
     async def _store(
-        self, head: _Head, body: bytes | SizedStream, condition: int, proto: Any
+        self, head: _UploadRequest, body: bytes | SizedStream, condition: int, proto: Any
     ) -> tuple[int, bool]:
         """Store a page durably. Return the number of copies, and True if the page is new."""
         is_new = condition == ABSENT
-        if condition == ANY and time.monotonic() >= self._told_until:
+        if condition == ANY and time.monotonic() >= self._skip_stat_until:
             # An older balancer does not report whether the page is new. Also, if the balancer is down, this
             # lookup fails sooner than a put would.
             is_new = await self._visible(head.name) is None
@@ -217,15 +217,15 @@ class Uploads:
                 {head.name: body},
                 conditions=None if condition == ANY else {head.name: condition},
                 content_types={head.name: head.content_type},
-                timeout_s=_PUT_S,
+                timeout_s=_PUT_TIMEOUT_S,
                 is_wanted=proto.is_awaited,
             )
         if condition == ANY and result.new is not None:
-            is_new, self._told_until = bool(result.new), time.monotonic() + _TOLD_S
+            is_new, self._skip_stat_until = bool(result.new), time.monotonic() + _SKIP_STAT_S
         return result.copies, is_new
 
     @asynccontextmanager
-    async def _turn_to_stream(self) -> AsyncIterator[None]:
+    async def _stream_slot(self) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(self._bounds.wait_s):
                 await self._streams.acquire()
@@ -249,31 +249,31 @@ async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIter
 _TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("x-content-type-options", "nosniff")]
 
 
-def _say(proto: Any, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:
+def _send_error(proto: Any, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:
     headers = [("cache-control", "no-store"), *_TEXT_HEADERS, *more]
     if status == 503:
         headers.append(("retry-after", _RETRY_AFTER_S))
     proto.response_str(status, headers, text + "\n")
 
 
-def _changed(name: str) -> HttpError:
-    return HttpError(412, f"{name} is not as the request's conditions want it; nothing was changed")
+def _precondition_failed(name: str) -> HttpError:
+    return HttpError(412, f"precondition failed for {name}; nothing was changed")
 
 
-def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
+def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _UploadRequest:
     """Validate the page name and headers of a write. Raises HttpError if they are invalid."""
     headers = scope.headers
     if len(name.encode()) > NAME_MAX_BYTES:
-        raise HttpError(414, f"a page's name has at most {NAME_MAX_BYTES:,} bytes")
+        raise HttpError(414, f"page name too long (limit: {NAME_MAX_BYTES:,} bytes)")
     if name.endswith("/"):
-        raise HttpError(400, f"{name!r} ends with a slash: name a page below it, such as {name}index.html")
-    fault = site_name_error(name)
-    if fault is None and "\ufffd" in name:
+        raise HttpError(400, f"{name!r} ends with a slash; use a page name such as {name}index.html")
+    problem = site_name_error(name)
+    if problem is None and "\ufffd" in name:
         # Invalid UTF-8 has been replaced with this character.
-        fault = "is not valid UTF-8"
-    if fault is not None:
-        raise HttpError(400, f"page name {name[:80]!r}: {fault}")
-    head = _Head(
+        problem = "is not valid UTF-8"
+    if problem is not None:
+        raise HttpError(400, f"page name {name[:80]!r}: {problem}")
+    head = _UploadRequest(
         name,
         quote(scope.path),
         if_match=headers.get("if-match"),
@@ -288,24 +288,24 @@ def _read_head(scope: Any, name: str, bounds: BodyBounds) -> _Head:
     return head
 
 
-def _read_put_head(head: _Head, headers: Any, bounds: BodyBounds) -> None:
+def _read_put_head(head: _UploadRequest, headers: Any, bounds: BodyBounds) -> None:
     if "content-range" in headers:
-        raise HttpError(400, "a part of a page cannot be put: leave Content-Range away and send all of it")
+        raise HttpError(400, "partial uploads are not supported; omit Content-Range and send the whole page")
     encoding = headers.get("content-encoding", "identity").strip().lower()
     if encoding not in ("", "identity"):
-        raise HttpError(415, f"pages are served as they were put, and not as {encoding}: send it decoded")
+        raise HttpError(415, f"Content-Encoding {encoding} is not supported for uploads; send it decoded")
     length = headers.get("content-length")
     if length is None and "transfer-encoding" not in headers:
-        raise HttpError(411, "say how long the page is, by Content-Length, or send it chunked")
+        raise HttpError(411, "send a Content-Length header or use chunked transfer encoding")
     if length is not None:
         if not (length.isascii() and length.isdigit() and len(length) < 20):
-            raise HttpError(400, "Content-Length is no number of bytes")
+            raise HttpError(400, "Content-Length is not a valid number of bytes")
         head.length = int(length)
         if head.length > bounds.page_max_bytes:
             raise too_large(bounds.page_max_bytes)
     kind = headers.get("content-type", "").strip()
     if len(kind) > CONTENT_TYPE_MAX or not is_content_type(kind):
-        raise HttpError(400, f"Content-Type: at most {CONTENT_TYPE_MAX} characters of printable ASCII")
+        raise HttpError(400, f"Content-Type must be at most {CONTENT_TYPE_MAX} printable ASCII characters")
     head.content_type = _page_type(kind) or content_type(head.name)
 
 
@@ -313,13 +313,13 @@ def _page_type(field: str) -> str:
     """Return the page type from a Content-Type header, or "" if the header does not specify one."""
     kind = field.partition(";")[0].strip().lower()
     if kind == "multipart/form-data":
-        text = "a form is no page: send the file itself as the body, as `curl -T FILE URL` does"
+        text = "form uploads are not supported; send the file itself as the body: `curl -T FILE URL`"
         raise HttpError(415, f"{kind}: {text}")
     # curl sends this type by default for any data.
     return "" if kind == "application/x-www-form-urlencoded" else field
 
 
-def _condition(head: _Head, record: Record | None) -> int:
+def _condition(head: _UploadRequest, record: Record | None) -> int:
     """Return the version condition with which the cluster verifies at commit that `record` is still current.
 
     Raises HttpError if the request's preconditions already fail. They are evaluated as in RFC 9110, 13.2.2.
@@ -327,12 +327,12 @@ def _condition(head: _Head, record: Record | None) -> int:
     if head.if_match is not None:
         # Compare strong ETags only. A weak match could overwrite another client's write.
         if record is None or not lists_page(head.if_match, record.digest.hex(), weakly=False):
-            raise _changed(head.name)
+            raise _precondition_failed(head.name)
     elif head.if_unmodified_since:
         since = parse_http_date(head.if_unmodified_since)
         if since is not None and record is not None and int(record.modified) > since.timestamp():
-            raise _changed(head.name)
+            raise _precondition_failed(head.name)
     if head.if_none_match and record is not None:
         if lists_page(head.if_none_match, record.digest.hex(), weakly=True):
-            raise _changed(head.name)
+            raise _precondition_failed(head.name)
     return record.version if record is not None else ABSENT

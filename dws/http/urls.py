@@ -25,7 +25,7 @@ WHY: Final = "/_dws/why/"
 HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
 EXACT_MAX_CHARS: Final = NAME_MAX_BYTES + 100
 #: The size of each path cache. With the longest paths, it uses 16 MiB.
-_REMEMBERED: Final = 8192
+_CACHE_SIZE: Final = 8192
 
 
 class Plain(NamedTuple):
@@ -56,7 +56,7 @@ def resolved(path: str) -> str:
     return "/" + "/".join(segments) + ("/" if is_directory else "")
 
 
-@lru_cache(maxsize=_REMEMBERED)
+@lru_cache(maxsize=_CACHE_SIZE)
 def exact(path: str) -> Exact | None:
     """Parse `/_dws/version/CLUSTER/EPOCH.COUNTER/name`, or return None if the path is invalid.
 
@@ -131,7 +131,7 @@ def is_in_order(path: str) -> bool:
     return "//" not in path and "/." not in path
 
 
-@lru_cache(maxsize=_REMEMBERED)
+@lru_cache(maxsize=_CACHE_SIZE)
 def plain(path: str) -> Plain | None:
     """Parse a normalized path to an ordinary page, or return None if the path needs the full handler.
 

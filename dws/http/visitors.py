@@ -66,26 +66,26 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
     opened = state.with_secret(cookie) if cookie else None
     if opened is not None and not opened.shown_at:
         return [opened]
-    shown, earlier = state.current, state.in_grace(now)
-    if shown is None or not (shown.manifest or earlier):
+    active, earlier = state.current, state.in_grace(now)
+    if active is None or not (active.manifest or earlier):
         return []
     if is_navigation(visitor, path):
-        return [shown]
+        return [active]
     if cookie:
-        own = [each for each in earlier if each is opened or _mark(each.secret) == cookie]
-    elif visitor.navigates is False and now < shown.shown_at + _LOADING_S:
+        own = [each for each in earlier if each is opened or _short_hash(each.secret) == cookie]
+    elif visitor.navigates is False and now < active.shown_at + _LOADING_S:
         own = [each for each in earlier[:1] if not each.manifest]
     else:
         own = []
     # Another tab may have updated the cookie, so assets fall back to earlier releases. HTML pages do not.
-    return [*own, shown, *(() if path.endswith(_HTML) else earlier)]
+    return [*own, active, *(() if path.endswith(_HTML) else earlier)]
 
 
 def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:
     """Return the Set-Cookie value for a response from `release`, or "" if none is needed."""
-    mark = _mark(release.secret)
-    is_due = release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != mark
-    return set_cookie(site, root, mark) if is_due else ""
+    cookie_value = _short_hash(release.secret)
+    is_needed = release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != cookie_value
+    return set_cookie(site, root, cookie_value) if is_needed else ""
 
 
 def set_cookie(site: str, root: str, value: str) -> str:
@@ -102,9 +102,9 @@ def _cookie_of(visitor: Visitor, site: str) -> str:
 
 
 def _cookie_name(site: str) -> str:
-    return _COOKIE + _mark(site)[:8]
+    return _COOKIE + _short_hash(site)[:8]
 
 
 @lru_cache(2_048)
-def _mark(text: str) -> str:
+def _short_hash(text: str) -> str:
     return blake3(text.encode()).hexdigest(8)

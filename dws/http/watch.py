@@ -53,7 +53,7 @@ def rises(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
     return [new - old for old, new in zip(before, now, strict=True)]
 
 
-class _Answers:
+class _AppCounts:
     """One app's response counts between two polls."""
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ class _Answers:
         self.response: Counts = [0] * BUCKETS
 
 
-class _Step:
+class _Interval:
     """The counter increases between two polls."""
 
     def __init__(self, span_s: float) -> None:
@@ -73,7 +73,7 @@ class _Step:
         self.redirects = 0
         self.response: Counts = [0] * BUCKETS
         self.redirect_times: Counts = [0] * BUCKETS
-        self.apps: dict[tuple[str, str], _Answers] = {}
+        self.apps: dict[tuple[str, str], _AppCounts] = {}
         """Response counts by app prefix and name."""
 
 
@@ -85,7 +85,7 @@ class Watch:
         self.status: ClusterStatus | None = None
         self.taken_at = 0.0
         self.error = ""
-        self._steps: deque[_Step] = deque(maxlen=_LONG_WINDOW)
+        self._steps: deque[_Interval] = deque(maxlen=_LONG_WINDOW)
         self._served: dict[tuple[int, int], tuple[int, int]] = {}  # (number, incarnation) → served, failed
         self._lookups: tuple[int, int] | None = None  # epoch, names looked up
         self._redirects: tuple[int, int, Counts] | None = None
@@ -102,7 +102,7 @@ class Watch:
         now: float,
     ) -> None:
         """Add the results of one poll. `stats` may cover only some of the servers."""
-        step = _Step(max(1e-3, now - self.taken_at) if self.status else 0.0)
+        step = _Interval(max(1e-3, now - self.taken_at) if self.status else 0.0)
         self._count_servers(status, step)
         self._count_apps(status, step)
         looked_up = self._lookups[1] if self._lookups and self._lookups[0] == status.epoch else None
@@ -130,28 +130,28 @@ class Watch:
         self._steps.clear()
         self.points.append([round(now, 1), *[None] * (len(FIELDS) - 1)])
 
-    def _count_servers(self, status: ClusterStatus, step: _Step) -> None:
+    def _count_servers(self, status: ClusterStatus, step: _Interval) -> None:
         counted = {}
         for server in status.servers:
-            life = (server.number, server.incarnation)
-            served, failed = self._served.get(life, (None, None))
+            run_id = (server.number, server.incarnation)
+            served, failed = self._served.get(run_id, (None, None))
             step.served[server.number] = rise(served, server.served)
             step.failed += rise(failed, server.failed)
-            counted[life] = (server.served, server.failed)
+            counted[run_id] = (server.served, server.failed)
         self._served = counted
 
-    def _count_apps(self, status: ClusterStatus, step: _Step) -> None:
+    def _count_apps(self, status: ClusterStatus, step: _Interval) -> None:
         counted = {}
         for each in status.apps:
             served, failed, response = self._apps.get((each.endpoint, each.name), (None, None, None))
-            answers = step.apps.setdefault((each.prefix, each.name), _Answers())
-            answers.served += rise(served, each.served)
-            answers.failed += rise(failed, each.failed)
-            answers.response = sum_histograms([answers.response, rises(response, each.response)])
+            counts = step.apps.setdefault((each.prefix, each.name), _AppCounts())
+            counts.served += rise(served, each.served)
+            counts.failed += rise(failed, each.failed)
+            counts.response = sum_histograms([counts.response, rises(response, each.response)])
             counted[each.endpoint, each.name] = (each.served, each.failed, each.response)
         self._apps = counted
 
-    def _count_redirects(self, redirects: Sequence[int], failed: int, step: _Step) -> None:
+    def _count_redirects(self, redirects: Sequence[int], failed: int, step: _Interval) -> None:
         total = sum(redirects)
         before = self._redirects or (None, None, None)
         step.redirects = rise(before[0], total)
@@ -166,10 +166,10 @@ class Watch:
         redirect = sum_histograms(step.redirect_times for step in steps)
         times = [quantile(response, share) for share in (0.5, 0.95, 0.99)]
         times += [quantile(redirect, share) for share in (0.5, 0.99)]
-        return [round(now, 1), *rates, *map(_short, times)]
+        return [round(now, 1), *rates, *map(_rounded, times)]
 
     @staticmethod
-    def _rates(steps: Sequence[_Step]) -> list[float]:
+    def _rates(steps: Sequence[_Interval]) -> list[float]:
         """Return the per-second rates of pages served, names looked up, redirects and failures."""
         span_s = sum(step.span_s for step in steps) or 1.0
         totals = (
@@ -184,7 +184,7 @@ class Watch:
         """Return the data for one dashboard event. Long texts are truncated."""
         status = self.status
         base = {
-            "gateway": _cut(self.gateway),
+            "gateway": _truncate(self.gateway),
             "error": self.error,
             "point": self.points[-1] if self.points else None,
         }
@@ -196,7 +196,7 @@ class Watch:
             "now": self._now(),
             "servers": self._servers(status, servers_max),
             "servers_total": len(status.servers),
-            **self._shown_apps(status, min(servers_max, _APPS_MAX)),
+            **self._app_rows(status, min(servers_max, _APPS_MAX)),
             "choices": [_choice(each) for each in status.choices[: min(_CHOICES_MAX, rows_max)]],
             "hot": self.hot()[:rows_max],
         }
@@ -206,7 +206,7 @@ class Watch:
         return {
             "id": status.cluster.hex()[:8],
             "epoch": status.epoch,
-            "policy": _cut(status.policy),
+            "policy": _truncate(status.policy),
             "copies": status.copies,
             "pages": status.pages,
             "bytes": status.bytes_visible,
@@ -215,22 +215,22 @@ class Watch:
             "orders": status.counters.get("orders open", 0),
             "garbage": status.garbage,
             "too_near": status.separation.too_near,
-            "too_near_left": _short(status.separation.left_s) if status.separation.left_s >= 0 else None,
-            "too_near_waits": _cut(status.separation.text),
+            "too_near_left": _rounded(status.separation.left_s) if status.separation.left_s >= 0 else None,
+            "too_near_waits": _truncate(status.separation.text),
             "hot_pages": len(status.hot),
             "uptime": round(status.uptime_s),
             "states": _states(status.servers),
             "balancers": [
                 {
-                    "name": _cut(each.name),
-                    "at": _cut(each.endpoint),
-                    "state": _cut(each.state),
+                    "name": _truncate(each.name),
+                    "at": _truncate(each.endpoint),
+                    "state": _truncate(each.state),
                     "behind": each.behind,
-                    "silent": _short(each.heard_age_s),
+                    "silent": _rounded(each.heard_age_s),
                 }
                 for each in status.balancers
             ],
-            "log": _cut(status.log),
+            "log": _truncate(status.log),
         }
 
     def _now(self) -> dict[str, Any]:
@@ -239,9 +239,9 @@ class Watch:
         redirect = sum_histograms(step.redirect_times for step in self._steps)
         return {
             "served": served, "lookups": lookups, "redirects": redirects, "failed": failed,
-            "p50": _short(quantile(response, 0.5)), "p95": _short(quantile(response, 0.95)),
-            "p99": _short(quantile(response, 0.99)),
-            "redirect_p50": _short(quantile(redirect, 0.5)), "redirect_p99": _short(quantile(redirect, 0.99)),
+            "p50": _rounded(quantile(response, 0.5)), "p95": _rounded(quantile(response, 0.95)),
+            "p99": _rounded(quantile(response, 0.99)),
+            "redirect_p50": _rounded(quantile(redirect, 0.5)), "redirect_p99": _rounded(quantile(redirect, 0.99)),
         }  # fmt: skip
 
     def _servers(self, status: ClusterStatus, servers_max: int) -> list[dict[str, Any]]:
@@ -252,17 +252,17 @@ class Watch:
         recent = {s.number: sum(step.served.get(s.number, 0) for step in short) for s in status.servers}
         longer = {s.number: sum(step.served.get(s.number, 0) for step in steps) for s in status.servers}
         total = sum(longer.values())
-        silent = {pair.server: f"no answer from {pair.other}" for pair in status.pairs}
+        silent = {pair.server: f"no reply from {pair.other}" for pair in status.pairs}
         servers = status.servers
         if len(servers) > servers_max:
             servers = sorted(servers, key=lambda s: (s.state == "alive", -longer[s.number]))[:servers_max]
         return [
             {
-                "name": _cut(server.name),
-                "state": _cut(server.state),
-                "place": _cut(server.place),
+                "name": _truncate(server.name),
+                "state": _truncate(server.state),
+                "place": _truncate(server.place),
                 "http": server.http_endpoint if len(server.http_endpoint) <= 2 * _TEXT_MAX else "",
-                "load": _short(server.download_load_s) if 0 <= server.download_load_s < 1e6 else None,
+                "load": _rounded(server.download_load_s) if 0 <= server.download_load_s < 1e6 else None,
                 "rate": round(recent[server.number] / span_s, 2),
                 "share": round(longer[server.number] / total, 4) if total else None,
                 "stored": server.bytes_stored,
@@ -271,12 +271,12 @@ class Watch:
                 "waiting": server.waiting,
                 "cpu": round(server.cpu_share, 3) if isfinite(server.cpu_share) else 0,
                 "silent": round(server.last_beat_age_s, 1) if isfinite(server.last_beat_age_s) else None,
-                "note": _cut("; ".join(filter(None, (silent.get(server.name), server.note)))),
+                "note": _truncate("; ".join(filter(None, (silent.get(server.name), server.note)))),
             }
             for server in sorted(servers, key=lambda s: (_by_name(s.name), s.number))
         ]
 
-    def _shown_apps(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
+    def _app_rows(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
         """Return the app rows. If there are too many, prefer apps with unhealthy processes, then the busiest.
         """
         apps = summarize_apps(status.apps)
@@ -286,23 +286,23 @@ class Watch:
         return {"apps": [self._app(app) for app in shown], "apps_total": len(apps)}
 
     def _app(self, app: AppSummary) -> dict[str, Any]:
-        nothing = _Answers()
+        nothing = _AppCounts()
         steps = [step.apps.get((app.prefix, app.name), nothing) for step in self._steps]
         span_s = sum(step.span_s for step in list(self._steps)[-_WINDOW:]) or 1.0
         response = sum_histograms(each.response for each in steps)
         return {
-            "name": _cut(app.name),
-            "app": _cut(app.app),
-            "prefix": _cut(app.prefix),
-            "states": {_cut(state): count for state, count in app.states.items()},
+            "name": _truncate(app.name),
+            "app": _truncate(app.app),
+            "prefix": _truncate(app.prefix),
+            "states": {_truncate(state): count for state, count in app.states.items()},
             "busy": app.busy,
             "room": app.room,
             "rate": round(sum(each.served for each in steps[-_WINDOW:]) / span_s, 2),
             "failed": round(sum(each.failed for each in steps[-_WINDOW:]) / span_s, 2),
-            "p50": _short(quantile(response, 0.5)),
-            "p99": _short(quantile(response, 0.99)),
+            "p50": _rounded(quantile(response, 0.5)),
+            "p99": _rounded(quantile(response, 0.99)),
             "cpu": round(app.cpu_share, 3) if isfinite(app.cpu_share) else 0,
-            "note": _cut(app.text),
+            "note": _truncate(app.text),
         }
 
     def hot(self) -> list[dict[str, Any]]:
@@ -321,29 +321,29 @@ class Watch:
                 here.add(name)
             for name in here:
                 merged[name][2] += 1
-        most = sorted(merged.items(), key=lambda item: (item[0] not in copies, -item[1][0], item[0]))
+        ranked = sorted(merged.items(), key=lambda item: (item[0] not in copies, -item[1][0], item[0]))
         return [
-            {"name": _cut(name), "visits": visits, "bytes": size_bytes, "servers": servers}
+            {"name": _truncate(name), "visits": visits, "bytes": size_bytes, "servers": servers}
             | ({"copies": copies[name]} if name in copies else {})
-            for name, (visits, size_bytes, servers) in most[:_HOT_MAX]
+            for name, (visits, size_bytes, servers) in ranked[:_HOT_MAX]
         ]
 
 
 def _choice(choice: RecentChoice) -> dict[str, Any]:
     return {
         "age": round(choice.age_s, 1),
-        "name": _cut(choice.name),
+        "name": _truncate(choice.name),
         "version": format_version(choice.version),
-        "chosen": _cut(choice.chosen),
-        "candidates": [(_cut(name), _short(load)) for name, load in choice.candidates[:_CANDIDATES_MAX]],
-        "reason": _cut(choice.reason),
+        "chosen": _truncate(choice.chosen),
+        "candidates": [(_truncate(name), _rounded(load)) for name, load in choice.candidates[:_CANDIDATES_MAX]],
+        "reason": _truncate(choice.reason),
     }
 
 
 def _states(servers: Iterable[ServerStatus]) -> dict[str, int]:
     counted: dict[str, int] = {}
     for server in servers:
-        counted[_cut(server.state)] = counted.get(_cut(server.state), 0) + 1
+        counted[_truncate(server.state)] = counted.get(_truncate(server.state), 0) + 1
     return counted
 
 
@@ -353,11 +353,11 @@ def _by_name(name: str) -> list[tuple[str, int]]:
     return [(text, int(digits or 0)) for text, digits in parts]
 
 
-def _cut(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= _TEXT_MAX else text[: _TEXT_MAX - 1] + "…"
 
 
-def _short(seconds: float | None) -> float | None:
+def _rounded(seconds: float | None) -> float | None:
     """Round to four significant digits, which keeps events small."""
     if seconds is None or not isfinite(seconds):
         return None

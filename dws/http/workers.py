@@ -48,12 +48,12 @@ def run_workers(
         worker = Worker(number, listener.fileno(), shared)
         command = child_command("http-worker", role, worker, settings)
         slots.append(WorkerSlot(command, f"worker {number}", _log, [worker.listener, *shared]))
-    with supervise_slots(slots) as look:
+    with supervise_slots(slots) as poll:
         try:
             on_listening(listeners[0].getsockname()[1])
             code = 0
             while not code and not interrupts.is_noted():
-                code = look()
+                code = poll()
             return code
         finally:
             # Close before waiting for the last responses, because no worker would accept a new connection.
