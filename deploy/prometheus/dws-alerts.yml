@@ -1,5 +1,5 @@
-# Alert rules for a dws cluster whose gateways Prometheus scrapes at /_dws/metrics, as the job "dws".
-# Each gateway tells of the whole cluster: `without (instance)` makes one alert of what they all say.
+# Alert rules for a dws cluster. Prometheus must scrape the gateways at /_dws/metrics, as the job "dws".
+# Every gateway reports on the whole cluster, so `without (instance)` merges their series into one alert.
 groups:
   - name: dws
     rules:
@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "The gateway {{ $labels.instance }} cannot be scraped"
-          description: See whether it runs, and whether the token that Prometheus sends has expired.
+          description: Check that the gateway is running and that the token used by Prometheus has not expired.
 
       - alert: DwsNoLeader
         expr: dws_balancer_up == 0
@@ -18,8 +18,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The gateway {{ $labels.instance }} reaches no balancer that leads"
-          description: Its visitors get 503. Run dws doctor on its host.
+          summary: "The gateway {{ $labels.instance }} cannot reach a leading balancer"
+          description: Requests to this gateway get 503. Run dws doctor on the gateway's host.
 
       - alert: DwsSharedLogTrouble
         expr: max without (instance) (dws_shared_log_trouble) == 1
@@ -27,8 +27,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "etcd takes nothing, so no balancer can lead"
-          description: etcdctl endpoint health --cluster shows which member is at fault.
+          summary: "etcd rejects writes, so no balancer can become the leader"
+          description: Run etcdctl endpoint health --cluster to find the failing member.
 
       - alert: DwsBalancerAway
         expr: max without (instance, state) (dws_balancer_state{state="away"}) == 1
@@ -36,8 +36,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The balancer {{ $labels.balancer }} is away"
-          description: Start it again; if it is gone for good, use dws node forget.
+          summary: "The balancer {{ $labels.balancer }} is unreachable"
+          description: Restart the balancer. If it is permanently gone, remove it with dws node forget.
 
       - alert: DwsServerNotAlive
         expr: max without (instance, state) (dws_server_state{state=~"alive|draining"}) == 0
@@ -45,8 +45,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The web server {{ $labels.server }} is not alive"
-          description: dws doctor says what is known of it.
+          summary: "The web server {{ $labels.server }} is down or not ready"
+          description: Run dws doctor for details on the server's state.
 
       - alert: DwsPagesWithoutCopy
         expr: max without (instance, copies) (dws_pages_by_copies{copies="0"}) > 0
@@ -54,8 +54,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} pages cannot be read"
-          description: Bring back the web servers that dws doctor names.
+          summary: "{{ $value }} pages have no live copy and cannot be read"
+          description: Run dws doctor and restart the web servers that it lists.
 
       - alert: DwsPagesWithOneCopy
         expr: >-
@@ -66,7 +66,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} pages have a single copy"
-          description: Stop no web server now. dws doctor says what repair waits for.
+          description: Do not stop any web server. Run dws doctor to see what is blocking the repair.
 
       - alert: DwsDiskLow
         expr: >-
@@ -76,8 +76,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The web server {{ $labels.server }} has {{ $value | humanizePercentage }} of its room left"
-          description: Free its disk, raise its quota, or add a web server and run dws rebalance.
+          summary: "The web server {{ $labels.server }} has {{ $value | humanizePercentage }} of its storage space left"
+          description: Free up disk space, raise its quota, or add a web server and run dws rebalance.
 
       - alert: DwsCertificateEndsSoon
         expr: min without (instance) (dws_certificate_end_timestamp_seconds) - time() < 21 * 86400 > 0
@@ -85,8 +85,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }}"
-          description: Renew it; new files are taken without a restart.
+          summary: "The certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
+          description: Renew the certificate. New files are loaded without a restart.
 
       - alert: DwsCertificateExpired
         expr: min without (instance) (dws_certificate_end_timestamp_seconds) <= time()
@@ -95,7 +95,7 @@ groups:
           severity: critical
         annotations:
           summary: "The certificate of {{ $labels.node }} has expired"
-          description: Browsers refuse it. Renew it; new files are taken without a restart.
+          description: Browsers reject the certificate. Renew it; new files are loaded without a restart.
 
       - alert: DwsClockOff
         expr: abs(dws_clock_offset_seconds) > 5
@@ -104,7 +104,7 @@ groups:
           severity: warning
         annotations:
           summary: "The clocks of {{ $labels.node }} and {{ $labels.instance }} differ by {{ $value | humanizeDuration }}"
-          description: Set them by NTP. A host with a wrong clock may refuse valid tokens and keys.
+          description: Synchronize the clocks with NTP. A host with a wrong clock may reject valid tokens and keys.
 
       - alert: DwsPairCut
         expr: max without (instance) (dws_pair_silence_seconds) > 0
@@ -112,5 +112,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.server }} gets no answer from {{ $labels.other }}"
-          description: The balancer reaches both. See the firewalls between the two.
+          summary: "{{ $labels.server }} cannot reach {{ $labels.other }}"
+          description: The balancer reaches both servers. Check the firewalls between them.

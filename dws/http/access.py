@@ -113,8 +113,8 @@ def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) 
         f"--{'write' if writes else 'read'} {shlex.quote(_printable(prefix))}" for prefix in prefixes
     )
     text = (
-        f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a browser."
-        f" To create one, run `dws token {flags} --for 30d` on a host that has the cluster's keys"
+        f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a"
+        f" browser. To create one, run `dws token {flags} --for 30d` on a host that has the cluster's keys"
     )
     return Refusal(401, text, _challenges('Bearer realm="dws"', writes))
 
@@ -132,7 +132,9 @@ def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
 def _describe_scope(grant: "Grant", writes: bool) -> str:
     """Describe the scope of a token for an error message."""
     verb, prefixes = ("write", grant.write) if writes else ("read", (*grant.write, *grant.read))
-    return f"it may {verb} " + (f"only below {', '.join(map(_printable, prefixes))}" if prefixes else "nothing")
+    return f"it may {verb} " + (
+        f"only below {', '.join(map(_printable, prefixes))}" if prefixes else "nothing"
+    )
 
 
 def _printable(name: str) -> str:

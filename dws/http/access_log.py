@@ -41,7 +41,7 @@ class AccessLog:
         self._second = 0.0
         self._time = ""
 
-    def note(self, scope: Any, peer: str, status: int, size_bytes: int | None) -> None:
+    def record(self, scope: Any, peer: str, status: int, size_bytes: int | None) -> None:
         """Log a response to the TCP peer `peer`. `size_bytes` is the body size, or None if unknown."""
         if not 0.0 <= (now := time()) - self._second < 1.0:
             self._second, self._time = now // 1, f" - - [{time_field(now)}] "
@@ -74,7 +74,9 @@ def time_field(now: float) -> str:
 
 
 @lru_cache(_CACHE_SIZE)
-def _format_request(method: str, path: str, query: str, version: str, status: int, size_bytes: int | None) -> str:
+def _format_request(
+    method: str, path: str, query: str, version: str, status: int, size_bytes: int | None
+) -> str:
     target = _sanitize(f"{url_path(path)}?{query}" if query else url_path(path))
     request = f"{method[:_METHOD_MAX_CHARS]} {target} HTTP/{version}"
     return f'"{request}" {status} {"-" if size_bytes is None else size_bytes}'

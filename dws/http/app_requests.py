@@ -61,7 +61,7 @@ def app_request(
     if "/../" not in f"{scope.path}/":
         request.raw_path = scope.raw_path
     if connection and connection not in _PLAIN_OPTIONS and not size:
-        request.websocket = asks_for_websocket(scope)
+        request.websocket = is_websocket_upgrade(scope)
     return request
 
 
@@ -74,7 +74,7 @@ def _client_behind(proxies: TrustedProxies, scope: Any) -> str:
     return client if host == peer else f"{host}:0"
 
 
-def asks_for_websocket(scope: Any) -> bool:
+def is_websocket_upgrade(scope: Any) -> bool:
     """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
     options = {
         (name, option.strip().lower())
@@ -85,12 +85,12 @@ def asks_for_websocket(scope: Any) -> bool:
     return options >= _WEBSOCKET and scope.method == "GET" and scope.http_version == "1.1"
 
 
-def is_simple(request: AppRequest) -> bool:
+def is_retryable(request: AppRequest) -> bool:
     """Return True if the request has a safe method and no body, so it can be retried."""
     return not request.size and request.method in _SAFE_METHODS
 
 
-def answer_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:
+def filter_response_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:
     """Filter an app's response headers. Content-Length is dropped unless `keeps_length` is true."""
     connection = ""
     lengths: Headers = []

@@ -16,7 +16,7 @@ from dws.messages import AppTalk, AppTold
 from dws.nodes.loop_calls import LoopCalls
 
 #: Flow control window: the request body bytes that may be sent before the app has consumed them.
-UNTAKEN_BYTES: Final = MIB
+WINDOW_BYTES: Final = MIB
 #: A reply normally takes a fraction of this time, unless the process hangs or a message was lost.
 _REPLY_TIMEOUT_S: Final = 3.0
 #: A batch of this size is sent immediately, which keeps it below the frame size limit, headers included.
@@ -24,7 +24,7 @@ _BATCH_MAX_BYTES: Final = 2 * MIB
 _BATCH_MAX_ITEMS: Final = 64
 
 
-class AppTalker:
+class AppConnection:
     """A batching connection to one app process.
 
     It calls `on_reply` with each reply, and `on_failure` if a reply is missing or invalid. After a failure,
@@ -40,7 +40,7 @@ class AppTalker:
         on_failure: Callable[[str], None],
     ) -> None:
         self.endpoint = endpoint
-        self.awaited = 0
+        self.in_flight = 0
         """The number of requests and WebSockets that the app process is handling."""
         self._loop = loop
         self._calls = calls
@@ -53,7 +53,7 @@ class AppTalker:
         self._outstanding = 0
         self._is_closed = False
 
-    def say(self, item: Any) -> None:
+    def enqueue(self, item: Any) -> None:
         """Queue an item for the batch that is sent in this event loop iteration."""
         self._items.append(item)
         if len(self._items) < _BATCH_MAX_ITEMS:
@@ -61,10 +61,10 @@ class AppTalker:
         else:
             self._send()
 
-    def say_much(self, item: Any) -> None:
+    def enqueue_data(self, item: Any) -> None:
         """Queue an item that carries body bytes, and send the batch immediately if it is full."""
         self._bytes += len(item.data)
-        self.say(item)
+        self.enqueue(item)
         if self._bytes >= _BATCH_MAX_BYTES:
             self._send()
 
@@ -86,7 +86,7 @@ class AppTalker:
 
     def _flush(self) -> None:
         self._is_scheduled = False
-        if self._items or ((self.awaited or self._needs_probe) and not self._outstanding):
+        if self._items or ((self.in_flight or self._needs_probe) and not self._outstanding):
             self._send()
 
     def _send(self) -> None:
@@ -116,5 +116,5 @@ class AppTalker:
             self._on_failure(reply.text)
             return
         self._on_reply(reply)
-        if self.awaited:
+        if self.in_flight:
             self._schedule()

@@ -10,8 +10,8 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from dws.http.app_requests import answer_headers
-from dws.http.app_talk import UNTAKEN_BYTES, AppTalker
+from dws.http.app_requests import filter_response_headers
+from dws.http.app_talk import WINDOW_BYTES, AppConnection
 from dws.http.exchange import Exchange, Stream
 from dws.http.outlet import ClientGone
 from dws.messages import AppBody, AppHead, AppLeave, AppNext, AppPart, AppTaken
@@ -22,9 +22,9 @@ _log = logging.getLogger("dws.http.apps")
 class Tunnel:
     """One open WebSocket. It starts with `head`, the app's 101 response."""
 
-    def __init__(self, visitor: Exchange, process: AppTalker, head: AppHead) -> None:
+    def __init__(self, client: Exchange, process: AppConnection, head: AppHead) -> None:
         self.process: Final = process
-        self._visitor = visitor
+        self._client = client
         self._head = head
         self._next_part: asyncio.Future[AppPart] | None = None
         self._unacked: deque[int] = deque()
@@ -33,15 +33,15 @@ class Tunnel:
 
     async def run(self) -> None:
         """Relay bytes until the app closes or the client is gone. The caller must then call `close`."""
-        headers = answer_headers(self._head.headers, keeps_length=False)
+        headers = filter_response_headers(self._head.headers, keeps_length=False)
         try:
-            stream = self._visitor.switch_protocols("websocket", headers)
+            stream = self._client.switch_protocols("websocket", headers)
             async with asyncio.TaskGroup() as tasks:
                 reading = tasks.create_task(self._to_app())
                 await self._to_visitor(stream)
                 reading.cancel()
         except* ClientGone:
-            _log.debug("%s disconnected from its WebSocket", self._visitor.client)
+            _log.debug("%s disconnected from its WebSocket", self._client.client)
 
     def handle_item(self, item: object) -> None:
         """Handle a flow control acknowledgement or a data part from the app process."""
@@ -52,28 +52,28 @@ class Tunnel:
             self._next_part.set_result(item)
 
     def close(self) -> None:
-        self.process.say(AppLeave(self._head.call))
-        if not self._visitor.is_answered:
-            self._visitor.connection.abort()
+        self.process.enqueue(AppLeave(self._head.call))
+        if not self._client.is_answered:
+            self._client.connection.abort()
 
     async def _to_app(self) -> None:
         # Signal the client's close after its data. AppLeave would drop messages that the app has not read.
         with suppress(ClientGone):
-            async for data in self._visitor:
+            async for data in self._client:
                 self._unacked.append(len(data))
                 self._unacked_bytes += len(data)
-                self.process.say_much(AppBody(self._head.call, data, more=True))
-                while self._unacked_bytes >= UNTAKEN_BYTES:
+                self.process.enqueue_data(AppBody(self._head.call, data, more=True))
+                while self._unacked_bytes >= WINDOW_BYTES:
                     self._window_open.clear()
                     await self._window_open.wait()
-        self.process.say(AppBody(self._head.call, b"", more=False))
+        self.process.enqueue(AppBody(self._head.call, b"", more=False))
 
     async def _to_visitor(self, stream: Stream) -> None:
         part: AppHead | AppPart = self._head
         while part.more:
             # Request the next part while this one is being sent.
             self._next_part = asyncio.get_running_loop().create_future()
-            self.process.say(AppNext(part.call))
+            self.process.enqueue(AppNext(part.call))
             await stream.send_bytes(part.data)
             part = await self._next_part
         await stream.send_bytes(part.data)

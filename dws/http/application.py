@@ -22,19 +22,19 @@ import msgspec
 from dws.errors import DwsError
 from dws.http import pages
 from dws.http.access_log import AccessLog
-from dws.http.app_requests import asks_for_websocket
+from dws.http.app_requests import is_websocket_upgrade
 from dws.http.app_reservations import AppReservations
-from dws.http.apps import AppFront
-from dws.http.deploys import Deploys
+from dws.http.apps import AppRouter
+from dws.http.deploys import DeployHandler
 from dws.http.heads import ALLOW, TEXT_HEADERS
 from dws.http.outlet import ClientGone
 from dws.http.pages import JSON_HEADERS, PREFLIGHT
-from dws.http.permission import HttpError, Permission, send_refusal
+from dws.http.permission import HttpError, Permission, send_error
 from dws.http.proxies import TrustedProxies
-from dws.http.response_cache import Replays
-from dws.http.site import Site, send_page
-from dws.http.uploads import Uploads
-from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_in_order, is_reserved, read_by, resolved
+from dws.http.replays import ResponseCache
+from dws.http.site import SiteHandler, send_page
+from dws.http.uploads import UploadHandler
+from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_normalized, is_reserved, read_by, resolved
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.holding import lease_clock
 from dws.nodes.key_mismatch import KeyMismatchLog
@@ -59,7 +59,7 @@ class Application:
 
     calls: LeaderCalls
     runner: LoopRunner
-    site: Site
+    site: SiteHandler
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Application:
         self.permission = Permission(keyring, own_hosts)
         self.access_log: AccessLog | None = None
         self.proxies = TrustedProxies()
-        self.response_cache = Replays(lease_clock)
+        self.response_cache = ResponseCache(lease_clock)
         self._own_hosts = own_hosts
         self._health = msgspec.json.encode({"status": "healthy", "server": name})
         self._keyring = keyring
@@ -115,12 +115,12 @@ class Application:
         secure = self._keyring.secure if self._keyring else None
         self.calls = LeaderCalls(loop, self.balancer, secure, self._max_stale_s, self.place)
         self.runner = LoopRunner(self.calls, key=self._keyring.key if self._keyring else None)
-        self._uploads = Uploads(AsyncClient(self.runner), self.name, permission=self.permission)
-        self._deploys = Deploys(AsyncClient(self.runner))
+        self._uploads = UploadHandler(AsyncClient(self.runner), self.name, permission=self.permission)
+        self._deploys = DeployHandler(AsyncClient(self.runner))
         self._reservations = AppReservations(loop, AsyncClient(self.runner))
-        self.apps = AppFront(
-            loop, self.calls, self.balancer, self._own_hosts, self.response_cache.clear, self._reservations.reserve,
-            self.proxies,
+        self.apps = AppRouter(
+            loop, self.calls, self.balancer, self._own_hosts, self.response_cache.clear,
+            self._reservations.reserve, self.proxies,
         )  # fmt: skip
         self.start(loop)
         self.site.rest = self._to_root_app
@@ -167,7 +167,7 @@ class Application:
         if self.apps:
             if (route := self.apps.route(self.site.root_of(scope), scope.path)) is not None:
                 # Paths that may be private or are not normalized need the full checks.
-                if self.site.is_open and is_in_order(scope.path):
+                if self.site.is_open and is_normalized(scope.path):
                     self.apps.serve(scope, proto, route)
                     return True
                 return False
@@ -179,7 +179,7 @@ class Application:
         try:
             await self._route(scope.method, scope, proto)
         except HttpError as error:
-            send_refusal(proto, scope.method, error)
+            send_error(proto, scope.method, error)
         except ClientGone:
             raise
         except DwsError as error:
@@ -192,7 +192,7 @@ class Application:
         path = resolved(scope.path)
         if not self.apps.are_known and (not is_reserved(path) or path.startswith(VERSIONS)):
             # Otherwise an app's data could be served, and a PUT to an app would become a page.
-            await self.apps.learn()
+            await self.apps.refresh()
         if not is_reserved(path) and self.apps and await self._to_app(path, scope, proto):
             return
         if method == "OPTIONS":
@@ -205,7 +205,7 @@ class Application:
             await self.site.answer(scope, proto)
         elif method in ("PUT", "DELETE"):
             await self._uploads.handle(scope, proto, self.site.root_of(scope) + path)
-        elif route := self.apps.rest(site := self.site.root_of(scope), path):
+        elif route := self.apps.root_route(site := self.site.root_of(scope), path):
             # A GET reaches this app through `site.answer`, which makes the same checks.
             await self.site.check_token_and_password(scope, site + path)
             await self.apps.answer(scope, proto, route)
@@ -225,7 +225,7 @@ class Application:
     async def _to_root_app(self, scope: Any, proto: Any, path: str) -> bool:
         """Forward a request that matches no page to the site's root app. Return False if there is none."""
         site = self.site.root_of(scope)
-        route = self.apps.rest(site, path)
+        route = self.apps.root_route(site, path)
         if route is not None:
             self._authorize_websocket(scope, site + path)
             await self.apps.answer(scope, proto, route)
@@ -236,7 +236,7 @@ class Application:
 
         Browsers let any site open a WebSocket and read from it, and they send the cached password.
         """
-        if asks_for_websocket(scope) and self.site.is_private(name):
+        if is_websocket_upgrade(scope) and self.site.is_private(name):
             self.permission.check_origin(scope)
 
     async def _authorize(self, path: str, method: str, scope: Any) -> None:

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from dws.errors import BadRequest, DwsError, Unreachable
 from dws.http import pages
-from dws.http.app_requests import answer_headers, app_request, is_simple
-from dws.http.app_talk import UNTAKEN_BYTES, AppTalker
+from dws.http.app_requests import app_request, filter_response_headers, is_retryable
+from dws.http.app_talk import WINDOW_BYTES, AppConnection
 from dws.http.app_tunnel import Tunnel
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
 from dws.http.heads import TEXT_HEADERS
@@ -81,10 +81,10 @@ class _App:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
-        self.pool: Pool[_Proxied, AppTalker] = Pool(
+        self.pool: Pool[_AppCall, AppConnection] = Pool(
             waiting_max=1024, probe_after_s=_PROBE_AFTER_S, lost_after_s=_LOST_AFTER_S
         )
-        self.processes: dict[str, AppTalker] = {}
+        self.processes: dict[str, AppConnection] = {}
         self.gone_at = -inf
         """The time at which a process of this app was last removed."""
 
@@ -93,7 +93,7 @@ class _App:
         return bool(self.processes) or now - self.gone_at < _APP_EXPIRY_S
 
 
-class _Proxied:
+class _AppCall:
     """The state of one request to an app.
 
     Attributes:
@@ -117,7 +117,7 @@ class _Proxied:
         self.request = request
         self.answered = answered
         self.body: BodyReader | None = None
-        self.process: AppTalker | None = None
+        self.process: AppConnection | None = None
         self.began = monotonic()
         self.is_answered = False
         self.waiting: asyncio.Future[AppPart] | None = None
@@ -140,7 +140,7 @@ class _Proxied:
             self.window_open.set()
 
 
-class AppFront:
+class AppRouter:
     """A router that forwards HTTP requests to app processes.
 
     Args:
@@ -171,14 +171,14 @@ class AppFront:
         self._table = 0
         self._is_refreshing = False
         self._routes: dict[tuple[str, str], tuple[_App, str, str] | None] = {}
-        self._visits: dict[int, _Proxied] = {}
+        self._visits: dict[int, _AppCall] = {}
         """The requests that have been sent to a process, by call number."""
         self._tunnels: dict[int, tuple[Tunnel, asyncio.Task[None]]] = {}
         self._number = 0
         self._streams = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._on_item: dict[type[Any], Callable[[_Proxied, Any], None]] = {
+        self._on_item: dict[type[Any], Callable[[_AppCall, Any], None]] = {
             AppHead: self._on_head,
             AppHeld: self._on_held,
             AppRefused: self._on_refused,
@@ -271,8 +271,8 @@ class AppFront:
             self._routes.clear()
         return self._apps[prefix]
 
-    def _connect(self, app: _App, endpoint: str) -> AppTalker:
-        process = app.processes[endpoint] = AppTalker(
+    def _connect(self, app: _App, endpoint: str) -> AppConnection:
+        process = app.processes[endpoint] = AppConnection(
             self._loop, self._calls, endpoint, partial(self._on_reply, app, endpoint),
             partial(self._on_failure, app, endpoint),
         )  # fmt: skip
@@ -320,13 +320,15 @@ class AppFront:
     ) -> None:
         """Start to forward a request. The future `answered` is completed when the response is finished."""
         app, root, path = route
-        visit = _Proxied(app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered)
-        if is_simple(visit.request):
+        visit = _AppCall(
+            app, proto, app_request(scope, root, path, self._own_origins, self._proxies), answered
+        )
+        if is_retryable(visit.request):
             self._submit(visit)
         else:
             self._begin_task(self._with_body(visit))
 
-    async def _with_body(self, visit: _Proxied) -> None:
+    async def _with_body(self, visit: _AppCall) -> None:
         request = visit.request
         visit.body = body = BodyReader(visit.proto, request.size, _BODY_LIMITS)
         try:
@@ -347,7 +349,7 @@ class AppFront:
             return b"".join(await body.up_to(body.length - 1, lambda _: None))
         return await body.next()
 
-    def _submit(self, visit: _Proxied) -> None:
+    def _submit(self, visit: _AppCall) -> None:
         now = monotonic()
         self._apply(visit.app, visit.app.pool.submit(visit, now + _QUEUE_TIMEOUT_S, now))
         if self._timer is None:
@@ -365,7 +367,7 @@ class AppFront:
             wait_s = min(max(_POLL_MIN_S, wake_at - now), _POLL_MAX_S)
             self._timer = self._loop.call_later(wait_s, self._poll_pools)
 
-    def _apply(self, app: _App, effects: "Sequence[Effect[_Visit, AppTalker]]") -> None:
+    def _apply(self, app: _App, effects: "Sequence[Effect[_AppCall, AppConnection]]") -> None:
         for effect in effects:
             if isinstance(effect, Send):
                 self._send(effect.request, effect.worker)
@@ -375,25 +377,25 @@ class AppFront:
                 self._detach(effect.request)
                 self._failed(effect.request, effect.reason)
 
-    def _send(self, visit: _Proxied, process: AppTalker) -> None:
+    def _send(self, visit: _AppCall, process: AppConnection) -> None:
         self._detach(visit)
         # Each attempt gets a new call number, so that late replies from a previous process are ignored.
         self._number += 1
         visit.request.call = self._number
         visit.process = process
         self._visits[self._number] = visit
-        process.awaited += 1
+        process.in_flight += 1
         if visit.request.data:
-            process.say_much(visit.request)
+            process.enqueue_data(visit.request)
         else:
-            process.say(visit.request)
+            process.enqueue(visit.request)
 
-    def _detach(self, visit: _Proxied) -> None:
+    def _detach(self, visit: _AppCall) -> None:
         """Detach the request from its current process."""
         if visit.window_open is not None:
             visit.window_open.set()
         if visit.process is not None:
-            visit.process.awaited -= 1
+            visit.process.in_flight -= 1
             visit.process = None
             del self._visits[visit.request.call]
 
@@ -411,7 +413,7 @@ class AppFront:
                 tunnel, _ = self._tunnels[item.call]
                 tunnel.handle_item(item)
             elif type(item) is AppHead and item.more:
-                process.say(AppLeave(item.call))
+                process.enqueue(AppLeave(item.call))
 
     def _on_failure(self, app: _App, endpoint: str, why: str) -> None:
         """Drop a process after a failed exchange, because messages in either direction may have been lost."""
@@ -430,7 +432,7 @@ class AppFront:
         process.close()
         self._table = 0
 
-    def _on_head(self, visit: _Proxied, head: AppHead) -> None:
+    def _on_head(self, visit: _AppCall, head: AppHead) -> None:
         visit.is_answered = True
         if head.status == 101 and visit.request.websocket:
             self._open_tunnel(visit, head)
@@ -441,40 +443,42 @@ class AppFront:
             return
         self._end(visit)
         if head.data:
-            headers = answer_headers(head.headers, keeps_length=False)
+            headers = filter_response_headers(head.headers, keeps_length=False)
             visit.proto.response_bytes(head.status, headers, head.data)
         else:
             # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
             keeps_length = visit.request.method == "HEAD" or head.status == 304
-            visit.proto.response_empty(head.status, answer_headers(head.headers, keeps_length=keeps_length))
+            visit.proto.response_empty(
+                head.status, filter_response_headers(head.headers, keeps_length=keeps_length)
+            )
         visit.settle()
 
-    def _on_held(self, visit: _Proxied, _: AppHeld) -> None:
+    def _on_held(self, visit: _AppCall, _: AppHeld) -> None:
         visit.app.pool.began(visit)
         assert visit.process is not None
-        visit.process.say(AppGo(visit.request.call))
+        visit.process.enqueue(AppGo(visit.request.call))
         if visit.request.more:
             self._begin_task(self._upload(visit))
 
-    def _on_refused(self, visit: _Proxied, _: AppRefused) -> None:
+    def _on_refused(self, visit: _AppCall, _: AppRefused) -> None:
         self._apply(visit.app, visit.app.pool.refused(visit, monotonic()))
 
-    def _on_taken(self, visit: _Proxied, _: AppTaken) -> None:
+    def _on_taken(self, visit: _AppCall, _: AppTaken) -> None:
         if visit.unacked and visit.window_open is not None:
             visit.unacked.popleft()
             visit.window_open.set()
 
-    def _on_part(self, visit: _Proxied, part: AppPart) -> None:
+    def _on_part(self, visit: _AppCall, part: AppPart) -> None:
         if visit.waiting is not None and not visit.waiting.done():
             visit.waiting.set_result(part)
 
-    def _end(self, visit: _Proxied) -> None:
+    def _end(self, visit: _AppCall) -> None:
         if visit.watch is not None:
             visit.watch.cancel()
         self._detach(visit)
         self._apply(visit.app, visit.app.pool.ended(visit, monotonic()))
 
-    def _failed(self, visit: _Proxied, reason: str) -> None:
+    def _failed(self, visit: _AppCall, reason: str) -> None:
         """Fail a request that no process will handle, with 502 or 503."""
         visit.abort(Unreachable(f"a process of the app at {visit.app.prefix} was lost"))
         if visit.watch is not None:
@@ -491,25 +495,25 @@ class AppFront:
             visit.proto.response_str(502, PAGE_HEADERS, body)
         else:
             why = "has too many requests" if reason == FULL else "is not running"
-            visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], pages.not_now(f"The app {why}."))
+            visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], pages.unavailable(f"The app {why}."))
         visit.settle()
 
     # -- streaming -----------------------------------------------------------------------------------
 
-    async def _upload(self, visit: _Proxied) -> None:
+    async def _upload(self, visit: _AppCall) -> None:
         """Stream the rest of the request body to the app, with flow control."""
         body, visit.window_open = visit.body, asyncio.Event()
         assert body is not None
         try:
             while visit.is_with_app() and not body.is_complete:
                 part = await body.next()
-                while visit.is_with_app() and sum(visit.unacked) >= UNTAKEN_BYTES:
+                while visit.is_with_app() and sum(visit.unacked) >= WINDOW_BYTES:
                     visit.window_open.clear()
                     await visit.window_open.wait()
                 process = visit.process
                 if process is not None:
                     visit.unacked.append(len(part))
-                    process.say_much(AppBody(visit.request.call, part, not body.is_complete))
+                    process.enqueue_data(AppBody(visit.request.call, part, not body.is_complete))
             await body.drain()
         except BodyFailed as error:
             if visit.process is not None:
@@ -519,15 +523,15 @@ class AppFront:
                     visit.proto.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
                     visit.settle()
 
-    def _request_part(self, visit: _Proxied) -> None:
+    def _request_part(self, visit: _AppCall) -> None:
         """Request the next part of the response from the app process."""
         visit.waiting = self._loop.create_future()
         if visit.process is None:
             visit.abort(Unreachable(f"lost the process of the app at {visit.app.prefix} during a response"))
         else:
-            visit.process.say(AppNext(visit.request.call))
+            visit.process.enqueue(AppNext(visit.request.call))
 
-    async def _stream(self, visit: _Proxied, head: AppHead) -> None:
+    async def _stream(self, visit: _AppCall, head: AppHead) -> None:
         more = True
         self._request_part(visit)
 
@@ -546,11 +550,11 @@ class AppFront:
                     return part.data
             return b""
 
-        headers = answer_headers(head.headers, keeps_length=True)
+        headers = filter_response_headers(head.headers, keeps_length=True)
         self._streams += 1
         try:
             if self._streams > _STREAMS_MAX:
-                text = pages.not_now("This server is streaming too many app responses at once.")
+                text = pages.unavailable("This server is streaming too many app responses at once.")
                 visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
             else:
                 await send_stream(visit.proto, head.status, headers, head.data, next_part)
@@ -567,34 +571,36 @@ class AppFront:
                 else:
                     self._end(visit)
 
-    def _open_tunnel(self, visit: _Proxied, head: AppHead) -> None:
+    def _open_tunnel(self, visit: _AppCall, head: AppHead) -> None:
         if len(self._tunnels) >= _TUNNELS_MAX:
             self._leave(visit)
-            text = pages.not_now(f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets.")
+            text = pages.unavailable(
+                f"This server has reached its limit of {_TUNNELS_MAX:,} open WebSockets."
+            )
             visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], text)
             visit.settle()
             return
         assert visit.process is not None
         tunnel = Tunnel(visit.proto, visit.process, head)
         self._end(visit)
-        tunnel.process.awaited += 1
+        tunnel.process.in_flight += 1
         task = self._begin_task(tunnel.run())
         self._tunnels[head.call] = tunnel, task
         # Clean up in a callback, because the task may be cancelled before it starts.
         task.add_done_callback(lambda _: self._close_tunnel(visit))
 
-    def _close_tunnel(self, visit: _Proxied) -> None:
+    def _close_tunnel(self, visit: _AppCall) -> None:
         tunnel, _ = self._tunnels.pop(visit.request.call)
-        tunnel.process.awaited -= 1
+        tunnel.process.in_flight -= 1
         tunnel.close()
         visit.settle()
 
-    def _abort_tunnels(self, process: AppTalker) -> None:
+    def _abort_tunnels(self, process: AppConnection) -> None:
         for tunnel, task in self._tunnels.values():
             if tunnel.process is process:
                 task.cancel()
 
-    async def _watch(self, visit: _Proxied) -> None:
+    async def _watch(self, visit: _AppCall) -> None:
         """Wait for the client to disconnect, then notify the app."""
         await visit.proto.client_disconnect()
         visit.watch = None
@@ -603,12 +609,12 @@ class AppFront:
             self._leave(visit)
         visit.settle()
 
-    def _leave(self, visit: _Proxied) -> None:
+    def _leave(self, visit: _AppCall) -> None:
         process, call = visit.process, visit.request.call
         self._end(visit)
         visit.abort(ClientGone())
         if process is not None:
-            process.say(AppLeave(call))
+            process.enqueue(AppLeave(call))
 
     def _begin_task(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = self._loop.create_task(work)

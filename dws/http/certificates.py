@@ -83,7 +83,7 @@ class Certificate(Struct, frozen=True):
         return server, expiry
 
 
-class Reminder:
+class ExpiryReminder:
     """A schedule for logging a certificate's expiry: once at first, then daily in the last three weeks."""
 
     def __init__(self) -> None:

@@ -15,9 +15,9 @@ from socket import SO_LINGER, SOL_SOCKET
 from typing import Final, Protocol, cast
 
 from dws.http.access_log import AccessLog
-from dws.http.exchange import Exchange, Shared
-from dws.http.heads import BadRequest, Head
-from dws.http.outlet import PIECE_BYTES, Outlet
+from dws.http.exchange import Exchange, ServerContext
+from dws.http.heads import HttpProtocolError, ResponseHead
+from dws.http.outlet import PIECE_BYTES, ResponseWriter
 from dws.http.parsing import RequestParser
 from dws.http.tls import Tls
 from dws.limits import KIB
@@ -41,11 +41,11 @@ _PLAIN_HTTP: Final = "plain HTTP request sent to an HTTPS port; use a URL that s
 
 
 class ResponseSource(Protocol):
-    def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[Head, bytes] | None:
+    def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[ResponseHead, bytes] | None:
         """Return the cached response if `data` is exactly one request that has one."""
 
 
-class Scheduler(Shared, Protocol):
+class Scheduler(ServerContext, Protocol):
     """The interface that a connection needs from the service that schedules it."""
 
     now: float
@@ -64,7 +64,7 @@ class Connection(asyncio.Protocol):
     calls `advance` and `flush` to do the remaining work.
     """
 
-    outlet: Outlet
+    outlet: ResponseWriter
 
     def __init__(self, service: Scheduler, socket: int, host: str, port: int) -> None:
         self.service = service
@@ -92,7 +92,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.outlet = Outlet(self._transport, self._socket, self.tls)
+        self.outlet = ResponseWriter(self._transport, self._socket, self.tls)
         self.service.connections.add(self)
 
     def connection_lost(self, _: Exception | None) -> None:
@@ -135,7 +135,10 @@ class Connection(asyncio.Protocol):
     def _send_cached(self, data: bytes) -> bool:
         service = self.service
         response_cache = service.response_cache
-        if response_cache is None or (cached := response_cache.find(data, self.host, service.access_log)) is None:
+        if (
+            response_cache is None
+            or (cached := response_cache.find(data, self.host, service.access_log)) is None
+        ):
             return False
         head, body = cached
         self._active_at = service.now
@@ -149,7 +152,7 @@ class Connection(asyncio.Protocol):
     def _decrypted(self, tls: Tls, data: bytes) -> bytes:
         if not tls.is_begun and data[:1].isalpha():
             self.tls = self.outlet.tls = None
-            self._parser.refuse(BadRequest(400, _PLAIN_HTTP))
+            self._parser.refuse(HttpProtocolError(400, _PLAIN_HTTP))
             return b""
         try:
             data = tls.decrypt(data)
@@ -199,7 +202,7 @@ class Connection(asyncio.Protocol):
         for _ in _TURN_STEPS:
             current = self._current
             if current is not None and current.is_answered:
-                if not current.is_kept:
+                if not current.keep_alive:
                     self._stop_input()
                 current = self._current = None
             if requests:
@@ -209,7 +212,7 @@ class Connection(asyncio.Protocol):
                     break
                 self._current = current = requests.popleft()
                 if self._is_ending:
-                    current.is_kept = False
+                    current.keep_alive = False
                 self.service.begin(current)
             elif self._unparsed:
                 if current is not None and len(current.unread) >= _UNREAD_MAX_BYTES:
@@ -227,16 +230,16 @@ class Connection(asyncio.Protocol):
     def flush(self) -> None:
         """Send buffered output, then resume reading, wait or close the connection."""
         self._is_due = False
-        outlet = self.outlet
-        if outlet.waiting_bytes:
+        writer = self.outlet
+        if writer.waiting_bytes:
             self._active_at = self.service.now
-            outlet.flush()
+            writer.flush()
         if self._unparsed or self._is_paused:
             self._pause(bool(self._unparsed))
-        if outlet.is_blocked:
+        if writer.is_blocked:
             return
         current = self._current
-        if outlet.waiting_bytes or self._has_more or (current is not None and current.is_answered):
+        if writer.waiting_bytes or self._has_more or (current is not None and current.is_answered):
             self.wake()
         elif self._is_closing:
             self._linger()
@@ -265,7 +268,7 @@ class Connection(asyncio.Protocol):
             # After a protocol switch, the response lasts until the input ends.
             self._parser.end()
         if self._current is not None:
-            self._current.is_kept = False
+            self._current.keep_alive = False
         self.wake()
 
     def abort(self) -> None:

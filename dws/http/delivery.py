@@ -17,11 +17,11 @@ from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
 from dws.http.access import is_private
 from dws.http.body_budget import Allocation, BodyBudget
-from dws.http.encodings import compress, is_compressible, wanted
-from dws.http.heads import Head, Headers
-from dws.http.local import LocalPages
+from dws.http.encodings import accepted_encodings, compress, is_compressible
+from dws.http.heads import Headers, ResponseHead
+from dws.http.local import LocalStore
 from dws.http.lookup import ReleasedFile
-from dws.http.memory import PAGE_MAX, HeldPage, Memory, Sibling, Way, is_small
+from dws.http.memory import PAGE_MAX, CachedPage, CacheKey, PageCache, Precompressed, is_small
 from dws.http.outlet import send_stream
 from dws.http.passwords import Guard, lock_of
 from dws.http.rules import Rules
@@ -30,20 +30,20 @@ from dws.http.serving import (
     Asked,
     Shown,
     Verdict,
-    answer_headers,
+    add_vary,
     as_precompressed,
     as_released,
+    fallback_headers,
     is_utf8,
     judge,
     may_be_old,
+    page_headers,
     page_type,
     private_headers,
-    shown_of,
-    shown_type,
-    stand_in_headers,
-    varying_by,
+    representation_of,
+    with_charset,
 )
-from dws.http.urls import SUFFIXES, candidates, fault_of, uncompressed
+from dws.http.urls import SUFFIXES, candidates, page_name_error, uncompressed
 from dws.limits import CHUNK_BYTES, MIB
 from dws.messages import Record, Stat, Stated
 from dws.nodes.content_types import bare_type, content_type
@@ -64,7 +64,7 @@ _REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "ra
 _VALIDATORS: Final = frozenset({"etag", "last-modified", "accept-ranges"})
 
 
-class Request(Struct, frozen=True):
+class PageRequest(Struct, frozen=True):
     """A GET or HEAD. path: without dot segments. root: the prefix of the site that it is for. rules: that
     site's own. status: of the answer where all is well. is_exact: the URL names this very version.
     is_private: the answer is for nobody else. guard: the passwords above its page. file: what that page is
@@ -75,7 +75,7 @@ class Request(Struct, frozen=True):
     path: str
     root: str
     rules: Rules
-    guard: Guard
+    auth: Guard
     began: float
     status: int = 200
     is_exact: bool = False
@@ -87,7 +87,7 @@ class Request(Struct, frozen=True):
         return self.file.name if self.file else page.name
 
 
-class Sent(Struct, frozen=True):
+class SendResult(Struct, frozen=True):
     """is_fetched: the bytes came from another server for this request, which has counted it. is_first: they
     begin with the page's first byte, so that a download in many ranges is one true visit."""
 
@@ -96,7 +96,7 @@ class Sent(Struct, frozen=True):
     is_first: bool = False
 
 
-def way_of(scope: Any, variant: str = "") -> Way:
+def cache_key(scope: Any, variant: str = "") -> CacheKey:
     return variant + scope.path, scope.headers.get("accept-encoding")
 
 
@@ -108,25 +108,25 @@ class Delivery:
         loop: asyncio.AbstractEventLoop,
         runner: LoopRunner,
         lookups: LookupBatcher,
-        local: LocalPages | None,
+        local: LocalStore | None,
         broken_off: Callable[[], None],
     ) -> None:
         self.fetching = PageFetcher(loop, runner)
-        self.memory = Memory(has_store=local is not None)
+        self.memory = PageCache(has_store=local is not None)
         self._loop = loop
         self._lookups = lookups
         self._local = local
         self._broken_off = broken_off
         self._streams = 0
         self._budget = BodyBudget()
-        self._loading: dict[tuple[str, int], asyncio.Task[tuple[HeldPage, bool]]] = {}
+        self._loading: dict[tuple[str, int], asyncio.Task[tuple[CachedPage, bool]]] = {}
         self._large: dict[tuple[str, int], tuple[Record, bool]] = {}
 
     def at_once(self, scope: Any, proto: Any, name: str, version: int, variant: str = "") -> int:
         """Send a page whole that somebody has asked for in the same way; its bytes, or -1 if it cannot."""
         if scope.method != "GET" or not CONDITIONS.isdisjoint(scope.headers):
             return -1
-        answer = self.prepared(name, version, way_of(scope, variant), scope.headers)
+        answer = self.prepared(name, version, cache_key(scope, variant), scope.headers)
         if answer is None:
             return -1
         head, body = answer
@@ -134,8 +134,8 @@ class Delivery:
         return len(body)
 
     def prepared(
-        self, name: str, version: int, way: Way, fields: Mapping[str, str] | None = None
-    ) -> tuple[Head, bytes] | None:
+        self, name: str, version: int, way: CacheKey, fields: Mapping[str, str] | None = None
+    ) -> tuple[ResponseHead, bytes] | None:
         """Return what `at_once` would send. Without the request's `fields`, nothing stale is returned."""
         if (held := self.memory.get(name, version)) is not None:
             answer = held.answers.get(way)
@@ -148,7 +148,7 @@ class Delivery:
         body = self._local.read_again(stored)
         return None if body is None else (head, body)
 
-    async def send(self, request: Request, page: Page) -> Sent:
+    async def send(self, request: PageRequest, page: Page) -> SendResult:
         """Raises Unavailable, with nothing sent, if it was replaced meanwhile or no holder delivers it."""
         file = request.file
         key = file.key if file else page.name
@@ -179,11 +179,11 @@ class Delivery:
             raise Unavailable(f"{name} was replaced while it was read")
         return stat.record
 
-    async def _siblings(self, request: Request, record: Record) -> dict[str, tuple[Page, Record]]:
+    async def _siblings(self, request: PageRequest, record: Record) -> dict[str, tuple[Page, Record]]:
         """`app.js.br` and its like, by encoding. Not those that are left from an earlier `app.js`, nor those
         that are for fewer readers."""
         own, blobs = request.name_of(record), request.file.siblings if request.file else None
-        beside = {each: own + end for each, end in SUFFIXES.items() if not fault_of(own + end)}
+        beside = {each: own + end for each, end in SUFFIXES.items() if not page_name_error(own + end)}
         names = beside if blobs is None else blobs
         if not names:
             return {}
@@ -194,7 +194,7 @@ class Delivery:
             if found is None or not found[4]:
                 continue
             both = (own, own + SUFFIXES[encoding])
-            readers = {(is_private(it, private), lock_of(it, request.guard)) for it in both}
+            readers = {(is_private(it, private), lock_of(it, request.auth)) for it in both}
             page = Page(name, *found)
             its = await self._record(page, name)
             is_current = bool(blobs) or its.version >= record.version or its.modified >= record.modified
@@ -204,7 +204,7 @@ class Delivery:
 
     # -- small pages, from memory ------------------------------------------------------------------
 
-    async def _send_small(self, request: Request, page: Page, record: Record, key: str) -> Sent:
+    async def _send_small(self, request: PageRequest, page: Page, record: Record, key: str) -> SendResult:
         held, is_fetched = await self._held(page, record, key)
         answer = _PageResponse(request, record, held.is_utf8)
         accept = request.scope.headers.get("accept-encoding")
@@ -216,29 +216,29 @@ class Delivery:
             elif encodings := held.encodings(accept):
                 encoding = await self._encoded(held, encodings[0])
                 body = held.bodies[encoding]
-        shown = shown_of(record, held.is_utf8, encoding, len(body))
+        shown = representation_of(record, held.is_utf8, encoding, len(body))
         verdict, headers = answer.head(as_precompressed(shown, sibling) if sibling else shown)
         if not answer.has_body(verdict):
             answer.send_empty(verdict, headers)
-            return Sent(0, is_fetched)
+            return SendResult(0, is_fetched)
         # A view, because a slice would give every slow reader of a range its own copy.
         part = memoryview(body)[verdict.start : verdict.end]
         request.proto.response_bytes(answer.status_of(verdict), headers, part)
         if answer.is_plain:
-            way = way_of(request.scope, request.file.variant if request.file else "")
+            way = cache_key(request.scope, request.file.variant if request.file else "")
             is_new = way not in held.answers
             held.keep_answer(*way, headers, body)
             if is_new and self.memory.get(key, page.version) is held:
                 self.memory.keep(held)
-        return Sent(len(part), is_fetched, is_first=not verdict.start)
+        return SendResult(len(part), is_fetched, is_first=not verdict.start)
 
-    async def _held(self, page: Page, record: Record, key: str) -> tuple[HeldPage, bool]:
+    async def _held(self, page: Page, record: Record, key: str) -> tuple[CachedPage, bool]:
         """The page in memory; whether it was fetched for this request."""
         if held := self.memory.get(key, page.version):
             return held, False
         if self._local is not None and record.size <= PAGE_MAX and (body := self._local.read(record)):
             # Nothing is waited for, so it takes no task.
-            self.memory.keep(held := HeldPage(record, body, key))
+            self.memory.keep(held := CachedPage(record, body, key))
             return held, False
         loading = self._loading.get(which := (key, page.version))
         is_first = loading is None
@@ -252,16 +252,16 @@ class Delivery:
 
     async def _load(
         self, page: Page, record: Record, key: str, allocation: Allocation
-    ) -> tuple[HeldPage, bool]:
+    ) -> tuple[CachedPage, bool]:
         body = await self._local.body(record) if self._local is not None else None
         is_fetched = body is None
         if body is None:
             body = await self.fetching.whole(page)
-        held = HeldPage(record, allocation.attach(body), key)
+        held = CachedPage(record, allocation.attach(body), key)
         self.memory.keep(held)
         return held, is_fetched
 
-    async def _held_siblings(self, request: Request, held: HeldPage) -> dict[str, Sibling]:
+    async def _held_siblings(self, request: PageRequest, held: CachedPage) -> dict[str, Precompressed]:
         """Return the page's precompressed files by encoding.
 
         A page that has none is not checked again, so it costs no further lookup.
@@ -269,7 +269,7 @@ class Delivery:
         if held.siblings is not None and self._are_siblings_current(held, request.scope.headers):
             return held.siblings
         siblings = {
-            encoding: Sibling(record, (await self._held(page, record, page.name))[0].bodies[""])
+            encoding: Precompressed(record, (await self._held(page, record, page.name))[0].bodies[""])
             for encoding, (page, record) in (await self._siblings(request, held.record)).items()
             if record.size <= max(held.record.size, PAGE_MAX)
         }
@@ -279,7 +279,7 @@ class Delivery:
             self.memory.keep(held)
         return siblings
 
-    def _are_siblings_current(self, held: HeldPage, fields: Mapping[str, str] | None) -> bool:
+    def _are_siblings_current(self, held: CachedPage, fields: Mapping[str, str] | None) -> bool:
         if not held.siblings:
             return True
         may_be_stale = fields is not None and may_be_old(fields, held.record.digest)
@@ -288,7 +288,7 @@ class Delivery:
             for record, _ in held.siblings.values()
         )
 
-    async def _encoded(self, held: HeldPage, encoding: str) -> str:
+    async def _encoded(self, held: CachedPage, encoding: str) -> str:
         """This encoding, once the page is held in it; none if that is no shorter."""
         if encoding not in held.bodies:
             async with held.encoding:
@@ -302,18 +302,21 @@ class Delivery:
 
     # -- large ones, in constant memory ----------------------------------------------------------------
 
-    async def _send_large(self, request: Request, page: Page, record: Record, key: str) -> Sent:
+    async def _send_large(self, request: PageRequest, page: Page, record: Record, key: str) -> SendResult:
         is_text = await self._is_utf8(page, record, key)
-        answer, shown = _PageResponse(request, record, is_text), shown_of(record, is_text)
+        answer, shown = _PageResponse(request, record, is_text), representation_of(record, is_text)
         if answer.encodings and not request.is_exact:
             siblings = await self._siblings(request, record)
             if encoding := next((each for each in answer.encodings if each in siblings), ""):
                 page, sibling = siblings[encoding]
-                shown, record = as_precompressed(shown_of(record, is_text, encoding), sibling), sibling
+                shown, record = (
+                    as_precompressed(representation_of(record, is_text, encoding), sibling),
+                    sibling,
+                )
         verdict, headers = answer.head(shown)
         if not answer.has_body(verdict):
             answer.send_empty(verdict, headers)
-            return Sent(0)
+            return SendResult(0)
         status, (_, start, end) = answer.status_of(verdict), verdict
         has_file = record.size > PAGE_MAX  # a sibling may be small
         if has_file and self._local is not None and (file := await self._local.file(record, start, end)):
@@ -321,7 +324,7 @@ class Delivery:
                 request.proto.response_file_range(status, headers, str(file), start, end)
             except FileNotFoundError:
                 raise Unavailable(f"{page.name} was replaced while it was read") from None
-            return Sent(end - start, is_first=not start)
+            return SendResult(end - start, is_first=not start)
         if self._streams >= _STREAMS_MAX:
             raise Unavailable("this server is streaming too many large pages at once")
         self._streams += 1
@@ -331,8 +334,8 @@ class Delivery:
             self._streams -= 1
 
     async def _stream(
-        self, request: Request, page: Page, status: int, headers: Headers, start: int, end: int
-    ) -> Sent:
+        self, request: PageRequest, page: Page, status: int, headers: Headers, start: int, end: int
+    ) -> SendResult:
         """From another server."""
         reader = self.fetching.open(page, start, end)
         part = await reader.next()
@@ -341,7 +344,7 @@ class Delivery:
             while part := await reader.next():
                 parts.append(part)
             request.proto.response_bytes(status, headers, allocation.attach(b"".join(parts)))
-            return Sent(end - start, is_fetched=True, is_first=not start)
+            return SendResult(end - start, is_fetched=True, is_first=not start)
         try:
             await send_stream(request.proto, status, headers, part, reader.next)
         except DwsError as error:
@@ -350,7 +353,7 @@ class Delivery:
             self._broken_off()
         # It counts as a stream until the client has taken the last chunks, which stay in memory until then.
         await request.proto.connection.outlet.drained()
-        return Sent(end - start, is_fetched=True, is_first=not start)
+        return SendResult(end - start, is_fetched=True, is_first=not start)
 
     async def _is_utf8(self, page: Page, record: Record, key: str) -> bool:
         """By its first chunk, once for each version."""
@@ -358,7 +361,7 @@ class Delivery:
         if which not in self._large:
             kind = page_type(record)
             head: bytes | memoryview = b""
-            if shown_type(kind, True) != shown_type(kind, False):
+            if with_charset(kind, True) != with_charset(kind, False):
                 head = await self._first_chunk(page, record)
             if len(self._large) >= _LARGE_MAX:
                 del self._large[next(iter(self._large))]
@@ -374,7 +377,7 @@ class Delivery:
 class _PageResponse:
     """What a request makes of a page. is_text: its bytes are UTF-8."""
 
-    def __init__(self, request: Request, record: Record, is_text: bool) -> None:
+    def __init__(self, request: PageRequest, record: Record, is_text: bool) -> None:
         get = request.scope.headers.get
         # Conditions are about the page that was asked for, not about one that tells that it is missing.
         self.asked = Asked() if request.status != 200 else Asked(
@@ -392,7 +395,7 @@ class _PageResponse:
         self._removed = request.rules.removed(request.path)
         if not is_named:
             of_page = request.rules.headers(name.removeprefix(request.root))
-            own = stand_in_headers(own, of_page, bare_type(kind) == "text/html")
+            own = fallback_headers(own, of_page, bare_type(kind) == "text/html")
             self._removed -= {"cache-control"}
         self._own = dict(own)
         if is_text:
@@ -402,7 +405,7 @@ class _PageResponse:
         if is_encoded and kind == content_type(name):
             self._own.setdefault("content-type", content_type(uncompressed(name)))
         may_encode = not is_encoded and self.asked.range is None and is_compressible(kind)
-        self.encodings = wanted(get("accept-encoding")) if may_encode else ()
+        self.encodings = accepted_encodings(get("accept-encoding")) if may_encode else ()
         """Those that the page may be sent in, the best first."""
 
     def head(self, shown: Shown) -> tuple[Verdict, Headers]:
@@ -415,12 +418,12 @@ class _PageResponse:
             # Last-Modified must not be later than Date (RFC 9110, 8.8.2.1).
             shown = replace(shown, modified=now)
         if request.is_exact:
-            headers = answer_headers(shown, verdict, immutable=True)
+            headers = page_headers(shown, verdict, immutable=True)
         else:
-            headers = answer_headers(shown, verdict, list(self._own.items()), self._removed)
+            headers = page_headers(shown, verdict, list(self._own.items()), self._removed)
         if is_released and bare_type(shown.content_type) == "text/html":
             # Or a cache hands a new page, without Set-Cookie, to a browser whose cookie names the old parts.
-            headers = varying_by("cookie", headers)
+            headers = add_vary("cookie", headers)
         if request.file:
             headers += [("set-cookie", each) for each in request.file.cookies]
         if request.is_private:

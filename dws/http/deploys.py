@@ -29,7 +29,7 @@ _STATUS: Final = {BadName: 400, BadRequest: 400, IntegrityError: 409, Refused: 4
 _decoder: Final = msgspec.msgpack.Decoder(Step)
 
 
-class Deploys:
+class DeployHandler:
     """The handler of deploy requests. Use it only on the event loop's thread."""
 
     def __init__(self, client: AsyncClient) -> None:

@@ -36,7 +36,7 @@ _COMPRESSIBLE: Final = frozenset(
 )  # fmt: skip
 
 
-def wanted(accept_encoding: str | None) -> tuple[str, ...]:
+def accepted_encodings(accept_encoding: str | None) -> tuple[str, ...]:
     """Return the encodings that the client accepts, best first (RFC 9110, 12.5.3).
 
     The result is empty if the header is absent, because such a client may support none. If no encoding

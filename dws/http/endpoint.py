@@ -16,12 +16,12 @@ from dws.addresses import PORT_MAX
 from dws.http.access_log import access_log_of
 from dws.http.application import Application
 from dws.http.certificates import certificate_of, url_of
-from dws.http.local import LocalPages
+from dws.http.local import LocalStore
 from dws.http.origins import own_hosts
 from dws.http.proxies import TrustedProxies
-from dws.http.reports import Reporter
+from dws.http.reports import VisitReporter
 from dws.http.server import listeners_for, run_http
-from dws.http.site import Site
+from dws.http.site import SiteHandler
 from dws.http.workers import Worker, run_workers
 from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, EndpointProcessSettings
 from dws.nodes.endpoints import advertised, announce, withdraw
@@ -66,9 +66,9 @@ class Endpoint(Application):
         self._listings = settings.listings
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._reporter = Reporter(self.calls, self._server)
-        self._local = LocalPages(loop, self._reader, self._reporter.tally.damage)
-        self.site = Site(
+        self._reporter = VisitReporter(self.calls, self._server)
+        self._local = LocalStore(loop, self._reader, self._reporter.tally.damage)
+        self.site = SiteHandler(
             loop,
             self.calls,
             self.balancer,
@@ -102,7 +102,7 @@ class Endpoint(Application):
     def fetched(self, seconds: float) -> None:
         """Do nothing: the server that supplied the page has counted the visit."""
 
-    def led(self, seconds: float) -> None:
+    def redirected(self, seconds: float) -> None:
         """Do nothing: a web server never redirects to another server."""
 
     def failed(self) -> None:

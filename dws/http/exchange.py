@@ -10,8 +10,16 @@ from typing import Final, Protocol, Self
 from urllib.parse import unquote_to_bytes
 
 from dws.http.access_log import AccessLog
-from dws.http.heads import TEXT_HEADERS, WITHOUT_BODY, BadRequest, Fields, Head, Headers, answer_head
-from dws.http.outlet import PIECE_BYTES, ClientGone, FileRange, Outlet
+from dws.http.heads import (
+    TEXT_HEADERS,
+    WITHOUT_BODY,
+    Fields,
+    Headers,
+    HttpProtocolError,
+    ResponseHead,
+    response_head,
+)
+from dws.http.outlet import PIECE_BYTES, ClientGone, FileRange, ResponseWriter
 from dws.http.tls import Tls
 
 _log = logging.getLogger(__name__)
@@ -19,7 +27,7 @@ _log = logging.getLogger(__name__)
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-class Shared(Protocol):
+class ServerContext(Protocol):
     """The per-process state that all responses use."""
 
     access_log: AccessLog | None
@@ -35,10 +43,10 @@ class Channel(Protocol):
     port: int
     tls: Tls | None
     left: asyncio.Event
-    outlet: Outlet
+    outlet: ResponseWriter
 
     @property
-    def service(self) -> Shared: ...
+    def service(self) -> ServerContext: ...
     def write(self, data: bytes | memoryview) -> None: ...
     def has_client_closed(self) -> bool: ...
     def switch(self, exchange: "Exchange") -> bool: ...
@@ -54,7 +62,7 @@ class Exchange:
     """
 
     # Class-level defaults avoid assignments for each request.
-    refusal: BadRequest | None = None
+    refusal: HttpProtocolError | None = None
     wire = b""
     """The raw request bytes, set only for a cacheable GET that arrived complete and alone in one read."""
     stream: "Stream | None" = None
@@ -74,7 +82,7 @@ class Exchange:
         if "%" in self.path:
             self.path = unquote_to_bytes(path).decode("utf-8", "replace")
         self.query_string = query.decode("latin-1")
-        self.is_kept = False
+        self.keep_alive = False
         """True if the connection can be reused for another request."""
         self.is_received = False
         self.is_answered = False
@@ -150,7 +158,7 @@ class Exchange:
         if self._send_head(status, headers, len(body) if body or self._has_body(status) else None, body):
             self.is_answered = True
 
-    def response_prepared(self, head: Head, body: bytes, status: int = 200) -> None:
+    def response_prepared(self, head: ResponseHead, body: bytes, status: int = 200) -> None:
         """Send a response whose head was already serialized for this body."""
         if not self.is_answered:
             self._write(status, head, body)
@@ -182,13 +190,13 @@ class Exchange:
         an invalid header.
         """
         connection, service = self.connection, self.connection.service
-        head = answer_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)
+        head = response_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)
         if self.is_answered or not connection.switch(self):
             raise ClientGone
-        self.is_kept = self.is_received = False
+        self.keep_alive = self.is_received = False
         connection.write(head.lines + service.end_of_head)
         if service.access_log is not None:
-            service.access_log.note(self, connection.host, 101, None)
+            service.access_log.record(self, connection.host, 101, None)
         self.stream = Stream(self, None, is_chunked=False)
         return self.stream
 
@@ -201,14 +209,14 @@ class Exchange:
 
     def _send_head(
         self, status: int, headers: Headers, length: int | None, body: bytes | memoryview = b""
-    ) -> Head | None:
+    ) -> ResponseHead | None:
         """Send the response head and `body`. Return None if another response was sent instead."""
         if self.stream is not None:
-            self.stream.break_off()
+            self.stream.abort()
         if self.is_answered:
             return None
         try:
-            head = answer_head(status, tuple(headers), length)
+            head = response_head(status, tuple(headers), length)
         except ValueError as error:
             _log.error("%s %s: %s", self.method, ascii(self.path[:200]), error)
             self.fail()
@@ -216,7 +224,7 @@ class Exchange:
         self._write(status, head, body)
         return head
 
-    def _write(self, status: int, head: Head, body: bytes | memoryview) -> None:
+    def _write(self, status: int, head: ResponseHead, body: bytes | memoryview) -> None:
         connection = self.connection
         service = connection.service
         lines, length = head
@@ -225,9 +233,9 @@ class Exchange:
             if self.http_version == "1.1":
                 lines += b"transfer-encoding: chunked\r\n"
             else:
-                self.is_kept = False
-        if not (self.is_kept and self.is_received):
-            self.is_kept = False
+                self.keep_alive = False
+        if not (self.keep_alive and self.is_received):
+            self.keep_alive = False
             lines += b"connection: close\r\n"
         elif self.http_version == "1.0":
             lines += b"connection: keep-alive\r\n"
@@ -238,7 +246,7 @@ class Exchange:
             if size_bytes:
                 connection.write(body)
         if service.access_log is not None:
-            service.access_log.note(self, connection.host, status, size_bytes)
+            service.access_log.record(self, connection.host, status, size_bytes)
 
 
 class Stream:
@@ -253,7 +261,7 @@ class Stream:
     async def send_bytes(self, part: bytes | memoryview) -> None:
         """Send a part of the body, dropping any bytes beyond the declared length. Raises ClientGone."""
         connection = self._connection
-        await connection.outlet.room()
+        await connection.outlet.wait_writable()
         if self._exchange.is_answered:
             raise ClientGone
         if self._left_bytes is not None:
@@ -265,7 +273,7 @@ class Stream:
     def end(self) -> None:
         self._finish(is_complete=not self._left_bytes)
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """Abort an unfinished response by closing the connection."""
         self._finish(is_complete=False)
 
@@ -275,7 +283,7 @@ class Stream:
             return
         exchange.is_answered, exchange.stream = True, None
         if not is_complete:
-            exchange.is_kept = False
+            exchange.keep_alive = False
             if self._left_bytes is None and exchange.http_version == "1.0":
                 # Here a normal close marks the end of the body, so it would look complete.
                 self._connection.reset()

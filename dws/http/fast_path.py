@@ -15,25 +15,25 @@ from dws.addresses import host_name
 from dws.client.download import Page
 from dws.errors import DwsError
 from dws.http.access import is_private
-from dws.http.delivery import Delivery, Request, way_of
-from dws.http.heads import Head, Headers, answer_head
-from dws.http.local import LocalPages
-from dws.http.memory import PAGE_MAX, Way
+from dws.http.delivery import Delivery, PageRequest, cache_key
+from dws.http.heads import Headers, ResponseHead, response_head
+from dws.http.local import LocalStore
+from dws.http.memory import PAGE_MAX, CacheKey
 from dws.http.passwords import names_above
 from dws.http.permission import Permission
-from dws.http.replays import Replays
+from dws.http.replays import ResponseCache
 from dws.http.serving import may_be_old
-from dws.http.shortcuts import Shortcut, Shortcuts
-from dws.http.site_passwords import SitePasswords
-from dws.http.site_rules import SiteRules
+from dws.http.shortcuts import CachedRoute, RouteCache
+from dws.http.site_passwords import PasswordCache
+from dws.http.site_rules import RulesCache
 from dws.http.urls import (
-    EXACT_MAX_CHARS,
     STATE,
+    VERSION_PATH_MAX_CHARS,
     VERSIONS,
-    Plain,
-    exact,
+    PlainPath,
     is_rules_file,
-    plain,
+    parse_plain_path,
+    parse_version_path,
 )
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Located
@@ -45,12 +45,12 @@ from dws.nodes.loop_runner import LoopRunner
 #: However old pages may be here, a rollback is seen within a second.
 _STALE_RELEASE_S: Final = 0.5
 
-Answer = tuple[Head, bytes]
+Response = tuple[ResponseHead, bytes]
 #: (path as it stands in a URL, query, holders) → a redirect's headers; None: it is served here.
-Leads = Callable[[str, str, list[int]], "Headers | None"]
+Redirector = Callable[[str, str, list[int]], "Headers | None"]
 
 
-class Books(Protocol):
+class MetricsRecorder(Protocol):
     """Counts what was answered. seconds: from the request to the answer's first byte, or its end."""
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
@@ -60,7 +60,7 @@ class Books(Protocol):
     def fetched(self, seconds: float) -> None:
         """A page that came from another server, which has counted it."""
 
-    def led(self, seconds: float) -> None:
+    def redirected(self, seconds: float) -> None:
         """A visitor was sent to a web server."""
 
     def failed(self) -> None:
@@ -76,10 +76,10 @@ class FastPath(ABC):
         calls: LeaderCalls,
         balancer: str,
         runner: LoopRunner,
-        books: Books,
-        replays: Replays,
-        local: LocalPages | None,
-        leads: Leads | None,
+        books: MetricsRecorder,
+        replays: ResponseCache,
+        local: LocalStore | None,
+        leads: Redirector | None,
         sites: dict[str, str] | None,
         permission: Permission | None,
     ) -> None:
@@ -92,14 +92,14 @@ class FastPath(ABC):
         self._sites = sites or {}
         self._permission = permission or Permission()
         self._delivery = Delivery(loop, runner, self.lookups, local, books.failed)
-        self._passwords = SitePasswords(self.lookups, self._delivery.fetching)
-        self._rules = SiteRules(self._passwords, self._delivery.fetching, self._begin_task, self._new_rules)
-        self._shortcuts = Shortcuts()
+        self._passwords = PasswordCache(self.lookups, self._delivery.fetching)
+        self._rules = RulesCache(self._passwords, self._delivery.fetching, self._begin_task, self._new_rules)
+        self._shortcuts = RouteCache()
         self._cluster = ""
         self._tasks: set[asyncio.Task[None]] = set()
 
     @abstractmethod
-    async def answer(self, scope: Any, proto: Any, found: tuple[Request, Page] | None = None) -> None:
+    async def answer(self, scope: Any, proto: Any, found: tuple[PageRequest, Page] | None = None) -> None:
         """The long way."""
 
     @abstractmethod
@@ -114,7 +114,11 @@ class FastPath(ABC):
         # The server has percent-decoded the path, once.
         path: str = scope.path
         root, began = self.root_of(scope) if self._sites else "", monotonic()
-        if scope.method in ("GET", "HEAD") and len(path) <= NAME_MAX_BYTES and (asked := plain(path)):
+        if (
+            scope.method in ("GET", "HEAD")
+            and len(path) <= NAME_MAX_BYTES
+            and (asked := parse_plain_path(path))
+        ):
             if shortcut := self._shortcuts.find(root, scope):
                 self._begin_released(root, shortcut, asked, scope, proto, began)
             else:
@@ -124,7 +128,7 @@ class FastPath(ABC):
         can_be_private = self._permission.has_keys
         return path.startswith(VERSIONS) and not can_be_private and self._exact_at_once(path, scope, proto)
 
-    def _begin_plain(self, root: str, asked: Plain, scope: Any, proto: Any, began: float) -> None:
+    def _begin_plain(self, root: str, asked: PlainPath, scope: Any, proto: Any, began: float) -> None:
         name = root + asked.name
         files = names_above(name)
         asker = (root, name, asked, scope, proto, began, files)
@@ -147,7 +151,7 @@ class FastPath(ABC):
             self._keep_replay(scope, asked, name, found, name)
 
     def _begin_released(
-        self, root: str, shortcut: Shortcut, asked: Plain, scope: Any, proto: Any, began: float
+        self, root: str, shortcut: CachedRoute, asked: PlainPath, scope: Any, proto: Any, began: float
     ) -> None:
         """The same in a site with releases, for a request like one that has gone the long way."""
         asker, file = (root, shortcut, asked, scope, proto, began), shortcut.file
@@ -168,24 +172,24 @@ class FastPath(ABC):
             self._keep_replay(scope, asked, shortcut.page, leased[0], file.key, file.variant)
 
     def _keep_replay(
-        self, scope: Any, asked: Plain, name: str, found: Any, key: str, variant: str = ""
+        self, scope: Any, asked: PlainPath, name: str, found: Any, key: str, variant: str = ""
     ) -> None:
         if self._leads is None:
-            again = partial(self._page_again, name, key, found[0], found[4][0], way_of(scope, variant))
+            again = partial(self._page_again, name, key, found[0], found[4][0], cache_key(scope, variant))
             self._replays.keep(scope, name, 200, again, self.holding.until)
         else:
             again = partial(self._lead_again, (name,), asked.quoted, scope.query_string, {})
             self._replays.keep(scope, name, 302, again, self.holding.until)
 
-    def _page_again(self, name: str, key: str, version: int, holder: int, way: Way) -> Answer | None:
+    def _page_again(self, name: str, key: str, version: int, holder: int, way: CacheKey) -> Response | None:
         began = monotonic()
         if (answer := self._delivery.prepared(key, version, way)) is not None:
             self._books.served(holder, name, len(answer[1]), monotonic() - began)
         return answer
 
     def _lead_again(
-        self, names: tuple[str], path: str, query: str, heads: dict[tuple[int, ...], Head]
-    ) -> Answer | None:
+        self, names: tuple[str], path: str, query: str, heads: dict[tuple[int, ...], ResponseHead]
+    ) -> Response | None:
         """heads: those made so far, by the table of servers and the holders that they name."""
         began = monotonic()
         leased = self.holding.find(names)
@@ -195,8 +199,8 @@ class FastPath(ABC):
         if (head := heads.get(key := (self.lookups.directory.table, *holders))) is None:
             if (headers := self._leads(path, query, holders)) is None:
                 return None
-            head = heads[key] = answer_head(302, tuple(headers), 0)
-        self._books.led(monotonic() - began)
+            head = heads[key] = response_head(302, tuple(headers), 0)
+        self._books.redirected(monotonic() - began)
         return head, b""
 
     def _changed(self, names: list[str] | None) -> None:
@@ -212,7 +216,7 @@ class FastPath(ABC):
     def _exact_at_once(self, path: str, scope: Any, proto: Any) -> bool:
         """Nobody has to be asked what a version is that was sent before."""
         began = monotonic()
-        asked = exact(path) if len(path) <= EXACT_MAX_CHARS else None
+        asked = parse_version_path(path) if len(path) <= VERSION_PATH_MAX_CHARS else None
         if asked is None or asked.cluster != self._cluster:
             return False
         if not self._passwords.is_recently_open(asked.name):
@@ -232,13 +236,13 @@ class FastPath(ABC):
         self._passwords.learn(files, answer.pages[len(askers) :])
         beside = dict(zip(files, answer.pages[len(askers) :], strict=True))
         for asker, found in zip(askers, answer.pages, strict=False):
-            if isinstance(asker[1], Shortcut):
+            if isinstance(asker[1], CachedRoute):
                 self._by_shortcut(found, [beside[name] for name in asker[1].basis], *asker)
             elif found is None or not self._simply_there(found, *asker):
                 self._begin_task(self.answer(asker[3], asker[4]))
 
     def _simply_there(
-        self, found: Any, root: str, name: str, asked: Plain, scope: Any, proto: Any, began: float,
+        self, found: Any, root: str, name: str, asked: PlainPath, scope: Any, proto: Any, began: float,
         files: tuple[str, ...],
     ) -> bool:  # fmt: skip
         """Whether the page is there, and no rule has a say; then it is sent, or will be."""
@@ -251,15 +255,17 @@ class FastPath(ABC):
             return True
         size_bytes = self._delivery.at_once(scope, proto, name, found[0])
         if size_bytes < 0:
-            request = Request(scope, proto, scope.path, root, rules, self._passwords.last_guard(name), began)
+            request = PageRequest(
+                scope, proto, scope.path, root, rules, self._passwords.cached_auth(name), began
+            )
             self._begin_task(self.answer(scope, proto, (request, Page(name, *found))))
         else:
             self._books.served(found[4][0], name, size_bytes, monotonic() - began)
         return True
 
     def _by_shortcut(
-        self, found: Any, basis: list[Any] | None, root: str, shortcut: Shortcut, asked: Plain, scope: Any,
-        proto: Any, began: float,
+        self, found: Any, basis: list[Any] | None, root: str, shortcut: CachedRoute, asked: PlainPath,
+        scope: Any, proto: Any, began: float,
     ) -> bool:  # fmt: skip
         """Whether it holds; the request is answered either way. basis: as it is now, if it was looked up."""
         file = shortcut.file
@@ -274,8 +280,8 @@ class FastPath(ABC):
             return True
         size_bytes = self._delivery.at_once(scope, proto, file.key, found[0], file.variant)
         if size_bytes < 0:
-            request = Request(
-                scope, proto, scope.path, root, shortcut.rules, shortcut.guard, began, file=file
+            request = PageRequest(
+                scope, proto, scope.path, root, shortcut.rules, shortcut.auth, began, file=file
             )
             self._begin_task(self.answer(scope, proto, (request, Page(shortcut.page, *found))))
         else:
@@ -287,7 +293,7 @@ class FastPath(ABC):
         if self._leads is None or (headers := self._leads(quoted, scope.query_string, holders)) is None:
             return False
         proto.response_empty(302, headers)
-        self._books.led(monotonic() - began)
+        self._books.redirected(monotonic() - began)
         return True
 
     def _begin_task(self, work: Coroutine[Any, Any, None]) -> None:

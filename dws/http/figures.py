@@ -19,8 +19,8 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import DwsError, Unreachable
-from dws.http.tally import Redirects
-from dws.http.watch import FIELDS, Watch
+from dws.http.tally import GatewayStats
+from dws.http.watch import FIELDS, DashboardModel
 from dws.limits import KIB, MIB
 from dws.messages import ClusterStatus, NodeStats, NodeStatsAre, ServerStatus, Status, to_plain
 from dws.nodes.loop_calls import LoopCalls
@@ -66,7 +66,7 @@ class StatsSnapshot(Struct):
     stats: list[NodeStatsAre]
 
 
-class Figures:
+class MonitoringRoutes:
     """The handler of the monitoring routes. It omits pages and apps whose name `is_private` matches."""
 
     def __init__(
@@ -75,11 +75,11 @@ class Figures:
         balancer: str,
         name: str,
         is_private: Callable[[str], bool] = lambda name: False,
-        redirects: Redirects | None = None,
+        redirects: GatewayStats | None = None,
     ) -> None:
         self.name = name
-        self.redirects = redirects or Redirects()
-        self.watch = Watch(name)
+        self.redirects = redirects or GatewayStats()
+        self.model = DashboardModel(name)
         self.certificate_end_s: float | None = None
         self._calls = calls
         self._balancer = balancer
@@ -201,14 +201,14 @@ class Figures:
             event = waited.result() if waited.done() and not waited.cancelled() else b": still here\n\n"
 
     def _history(self, since: float) -> bytes:
-        points = [point for point in self.watch.points if point[0] > since]
+        points = [point for point in self.model.points if point[0] > since]
         history = {"fields": FIELDS, "points": points, "poll_s": _POLL_S, "feed": self._feed()}
         # This lets the page distinguish another host with an earlier clock from a worker with less history.
         history["clock_s"] = time.monotonic()
-        return b"retry: %d\n" % _RECONNECT_MS + framed("history", self._number, _json.encode(history))
+        return b"retry: %d\n" % _RECONNECT_MS + encode_event("history", self._number, _json.encode(history))
 
     def _feed(self) -> dict[str, Any]:
-        return self.watch.feed(time.monotonic())
+        return self.model.feed(time.monotonic())
 
     def _next_event(self) -> "asyncio.Future[bytes]":
         if self._event is None or self._event.done():
@@ -235,7 +235,7 @@ class Figures:
             await asyncio.sleep(due - time.monotonic())
 
     async def _poll(self) -> None:
-        watch, redirects = self.watch, self.redirects
+        model, redirects = self.model, self.redirects
         try:
             status = await self._query_status()
             servers = _reachable(status)
@@ -243,12 +243,12 @@ class Figures:
             top = _HOT_TOP if self._poll_count % _HOT_EVERY == 0 or len(servers) > _SERVERS_PER_POLL else 0
             self._poll_count += 1
             stats = await self._query_servers(servers[start : start + _SERVERS_PER_POLL], top)
-            watch.take(status, stats, redirects.counts, redirects.failures, time.monotonic())
+            model.add_poll(status, stats, redirects.counts, redirects.failures, time.monotonic())
         except DwsError as error:
-            watch.lost(str(error), time.monotonic())
+            model.add_failure(str(error), time.monotonic())
         self._number += 1
         if self._subscribers:
-            self._publish(framed("feed", self._number, _bounded(watch)))
+            self._publish(encode_event("feed", self._number, _encode_feed(model)))
 
     async def _status(self, proto: Any) -> None:
         try:
@@ -285,16 +285,16 @@ class Figures:
         proto.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body)
 
 
-def framed(event: str, number: int, data: bytes) -> bytes:
+def encode_event(event: str, number: int, data: bytes) -> bytes:
     """Encode one server-sent event. `data` must be JSON on a single line."""
     return b"event: %s\nid: %d\ndata: %s\n\n" % (event.encode(), number, data)
 
 
-def _bounded(watch: Watch) -> bytes:
+def _encode_feed(model: DashboardModel) -> bytes:
     """Encode the dashboard feed, dropping rows if long names would make it exceed EVENT_MAX_BYTES."""
     servers, rows = 100, 10
     while True:
-        data = _json.encode(watch.feed(time.monotonic(), servers, rows))
+        data = _json.encode(model.feed(time.monotonic(), servers, rows))
         if len(data) <= EVENT_MAX_BYTES or servers <= 1:
             return data
         servers //= 2

@@ -26,15 +26,15 @@ from dws.errors import DwsError
 from dws.http.access_log import access_log_of
 from dws.http.application import Application
 from dws.http.certificates import certificate_of, url_of
-from dws.http.figures import Figures
+from dws.http.figures import MonitoringRoutes
 from dws.http.heads import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, Headers
 from dws.http.origins import own_hosts
 from dws.http.pages import JSON_HEADERS
 from dws.http.proxies import TrustedProxies
-from dws.http.reports import Reporter
-from dws.http.site import Site
-from dws.http.tally import ROW_BYTES, Redirects
-from dws.http.urls import INDEX, WHY, fault_of, status_of
+from dws.http.reports import VisitReporter
+from dws.http.site import SiteHandler
+from dws.http.tally import ROW_BYTES, GatewayStats
+from dws.http.urls import INDEX, WHY, name_error_status, page_name_error
 from dws.http.workers import Worker, run_workers
 from dws.limits import NAME_MAX_BYTES
 from dws.messages import Because, Ping, Why, to_plain
@@ -64,7 +64,7 @@ class Gateway(Application):
         keyring: Keyring | None = None,
         max_stale_s: float = 0.0,
         place: str = "",
-        redirects: Redirects | None = None,
+        redirects: GatewayStats | None = None,
     ) -> None:
         super().__init__(name, balancer, own_hosts, keyring, max_stale_s, place)
         self.url = ""
@@ -73,11 +73,11 @@ class Gateway(Application):
         self._mode = mode
         self._sites = sites or {}
         self._listings = listings
-        self._reporters: dict[int, Reporter] = {}
+        self._reporters: dict[int, VisitReporter] = {}
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         leads = self._redirect_headers if self._mode == REDIRECT else None
-        self.site = Site(
+        self.site = SiteHandler(
             loop,
             self.calls,
             self.balancer,
@@ -90,7 +90,9 @@ class Gateway(Application):
             url=self.url,
             permission=self.permission,
         )
-        self._monitoring = Figures(self.calls, self.balancer, self.name, self.site.is_private, self._redirects)
+        self._monitoring = MonitoringRoutes(
+            self.calls, self.balancer, self.name, self.site.is_private, self._redirects
+        )
         self._observe = self._monitoring.redirects.observe
         self._check_balancer()
 
@@ -165,10 +167,10 @@ class Gateway(Application):
         """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
         if name.endswith("/"):
             name += INDEX
-        problem = fault_of(name)
+        problem = page_name_error(name)
         if problem:
             body = {"name": name[:NAME_MAX_BYTES], "error": f"the page name {problem}"}
-            proto.response_bytes(status_of(name), JSON_HEADERS, _json.encode(body))
+            proto.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))
             return
         stored, _ = await self.site.as_shown(name)
         explanation = stored and await self.site.lookups.ask(Why(stored, self.place))
@@ -176,7 +178,11 @@ class Gateway(Application):
             body = {"name": name, "error": "there is no such page"}
             proto.response_bytes(404, JSON_HEADERS, _json.encode(body))
             return
-        body = to_plain(explanation) | {"name": name, "version": format_version(explanation.version), "place": self.place}
+        body = to_plain(explanation) | {
+            "name": name,
+            "version": format_version(explanation.version),
+            "place": self.place,
+        }
         proto.response_bytes(200, JSON_HEADERS, _json.encode(body))
 
     # -- MetricsRecorder ---------------------------------------------------------------------------------
@@ -192,13 +198,13 @@ class Gateway(Application):
             known = self.site.lookups.directory.servers.get(holder)
             if known is None:
                 return
-            reporter = self._reporters[holder] = Reporter(self.calls, known.endpoint)
+            reporter = self._reporters[holder] = VisitReporter(self.calls, known.endpoint)
         reporter.tally.visit(name, 1, size_bytes)
 
     def fetched(self, seconds: float) -> None:
         self._observe(seconds)
 
-    def led(self, seconds: float) -> None:
+    def redirected(self, seconds: float) -> None:
         self._observe(seconds)
 
     def failed(self) -> None:
@@ -258,7 +264,7 @@ def serve(settings: GatewaySettings) -> int:
     try:
         if settings.workers == 1:
             with listeners[0] as listener:
-                _run(settings, listener, Redirects(), listening)
+                _run(settings, listener, GatewayStats(), listening)
             return 0
         with os.fdopen(os.memfd_create("redirects"), "wb") as table:
             table.truncate(settings.workers * ROW_BYTES)
@@ -270,13 +276,13 @@ def serve(settings: GatewaySettings) -> int:
 
 def serve_as_worker(settings: GatewaySettings, worker: Worker) -> None:
     [table] = worker.shared
-    _run(settings, worker.listening_socket(), Redirects(memoryview(mmap.mmap(table, 0)), worker.number))
+    _run(settings, worker.listening_socket(), GatewayStats(memoryview(mmap.mmap(table, 0)), worker.number))
 
 
 def _run(
     settings: GatewaySettings,
     listener: socket.socket,
-    redirects: Redirects,
+    redirects: GatewayStats,
     listening: Callable[[int], None] = lambda port: None,
 ) -> None:
     from dws.http.server import run_http
@@ -301,6 +307,4 @@ def _run(
     gateway.url = settings.public_urls[0].rstrip("/") if settings.public_urls else url
     gateway.proxies = TrustedProxies(settings.access_log.proxies)
     with access_log_of(settings.access_log) as gateway.access_log:
-        run_http(
-            gateway, listener, listening, certificate=certificate, on_certificate=gateway.on_certificate
-        )
+        run_http(gateway, listener, listening, certificate=certificate, on_certificate=gateway.on_certificate)

@@ -35,9 +35,8 @@ def url_path(path: str) -> str:
     return quote(path, safe=_SAFE_IN_PATH)
 
 
-class BadRequest(Exception):
-    """An invalid request, after which the connection cannot be read. Carries the status and message to send.
-    """
+class HttpProtocolError(Exception):
+    """An invalid request that ends its connection. Carries the HTTP status and error message to send."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -46,8 +45,7 @@ class BadRequest(Exception):
 
 
 class Fields(dict[str, str]):
-    """Request headers by lower-case name. Lookups return the first value; `items` and `get_all` return all.
-    """
+    """Request headers by lower-case name. Only `items` and `get_all` include repeated values."""
 
     repeated: Sequence[tuple[str, str]] = ()
 
@@ -70,21 +68,21 @@ def _is_host(text: str) -> bool:
 def check_request(version: str, fields: Fields) -> None:
     """Raise HttpProtocolError for a request that a proxy might interpret differently (RFC 9112, 3.2, 6.1)."""
     if version not in ("1.1", "1.0"):
-        raise BadRequest(505, "unsupported HTTP version; use HTTP/1.1")
+        raise HttpProtocolError(505, "unsupported HTTP version; use HTTP/1.1")
     host = fields.get("host")
     if host is None:
         if version == "1.1":
-            raise BadRequest(400, "the request has no Host header")
+            raise HttpProtocolError(400, "the request has no Host header")
     elif fields.repeated and len(fields.get_all("host")) > 1:
-        raise BadRequest(400, "the request has more than one Host header")
+        raise HttpProtocolError(400, "the request has more than one Host header")
     elif not _is_host(host):
-        raise BadRequest(400, "the Host header is not a valid ASCII host name or address")
+        raise HttpProtocolError(400, "the Host header is not a valid ASCII host name or address")
     if "transfer-encoding" in fields:
         *others, last = ",".join(fields.get_all("transfer-encoding")).lower().split(",")
         if version == "1.0" or last.strip() != "chunked":
-            raise BadRequest(400, "Transfer-Encoding requires HTTP/1.1 and must end with chunked")
+            raise HttpProtocolError(400, "Transfer-Encoding requires HTTP/1.1 and must end with chunked")
         if others:
-            raise BadRequest(501, "unsupported Transfer-Encoding; only chunked is supported")
+            raise HttpProtocolError(501, "unsupported Transfer-Encoding; only chunked is supported")
 
 
 def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
@@ -93,12 +91,12 @@ def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
         return target
     url = _ABSOLUTE.fullmatch(target)
     if url is None or not _is_host(host := url[1].decode("latin-1")):
-        raise BadRequest(400, "the request target is neither a path nor a URL")
+        raise HttpProtocolError(400, "the request target is neither a path nor a URL")
     fields["host"] = host
     return b"/" + url[2]
 
 
-class Head(NamedTuple):
+class ResponseHead(NamedTuple):
     """A serialized status line and headers, without Date and connection headers, and the body length."""
 
     lines: bytes
@@ -106,7 +104,7 @@ class Head(NamedTuple):
 
 
 @lru_cache(_CACHE_SIZE)
-def answer_head(status: int, headers: tuple[tuple[str, str], ...], length: int | None) -> Head:
+def response_head(status: int, headers: tuple[tuple[str, str], ...], length: int | None) -> ResponseHead:
     """Serialize a response head. If `length` is None, the Content-Length in `headers` is used, if any.
 
     Raises ValueError if a header contains a character that HTTP does not allow.
@@ -122,4 +120,4 @@ def answer_head(status: int, headers: tuple[tuple[str, str], ...], length: int |
             lines.append(line)
     if length is not None and status != 204:
         lines.append(f"content-length: {length}")
-    return Head("\r\n".join([*lines, ""]).encode("latin-1"), length)
+    return ResponseHead("\r\n".join([*lines, ""]).encode("latin-1"), length)

@@ -30,10 +30,10 @@ class Folder(Struct):
 
     folders: list[str]
     files: list[Record]
-    is_cut: bool = False
+    is_truncated: bool = False
 
 
-async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder:
+async def list_folder(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder:
     """List the folder `prefix`, which ends with a slash. `ask` sends a request to the balancer."""
     found = Folder([], [])
     after = ""
@@ -63,15 +63,15 @@ async def folder_of(ask: Callable[[Any], Awaitable[Any]], prefix: str) -> Folder
             after = f"{prefix}{first}/{_LAST}"
         if len(found.files) + len(found.folders) > _ENTRIES_MAX:
             break
-    found.is_cut = True
+    found.is_truncated = True
     return found
 
 
-def folder_among(files: Mapping[str, File], prefix: str, modified: float) -> Folder:
+def list_release_folder(files: Mapping[str, File], prefix: str, modified: float) -> Folder:
     """List a folder of a release, given all the release's files below `prefix` by name."""
     rests = (name[len(prefix) :].partition("/") for name in files)
     entries = sorted({(first, slash) for first, slash, _ in rests})
-    found = Folder([], [], is_cut=len(entries) > _ENTRIES_MAX)
+    found = Folder([], [], is_truncated=len(entries) > _ENTRIES_MAX)
     for first, slash in entries[:_ENTRIES_MAX]:
         if slash:
             found.folders.append(first)
@@ -81,22 +81,22 @@ def folder_among(files: Mapping[str, File], prefix: str, modified: float) -> Fol
     return found
 
 
-def leave_out_locked(folder: Folder, name: str, guard: Guard) -> None:
+def hide_protected(folder: Folder, name: str, auth: Guard) -> None:
     """Remove rules files from a listing, and entries that need a different password than its index page."""
     above = name.rstrip("/")
-    allowed = (None, lock_of(f"{above}/{INDEX}", guard))
+    allowed = (None, lock_of(f"{above}/{INDEX}", auth))
     folder.files = [
-        each for each in folder.files if not is_rules_file(each.name) and lock_of(each.name, guard) in allowed
+        each for each in folder.files if not is_rules_file(each.name) and lock_of(each.name, auth) in allowed
     ]
-    folder.folders = [each for each in folder.folders if lock_of(f"{above}/{each}/", guard) in allowed]
+    folder.folders = [each for each in folder.folders if lock_of(f"{above}/{each}/", auth) in allowed]
 
 
-def shown(path: str, folder: Folder) -> str:
+def render_listing(path: str, folder: Folder) -> str:
     """Render a listing as an HTML page. `path` is the folder's URL path."""
     rows = [_row("../", "")] if path != "/" else []
     rows += [_row(f"{name}/", "") for name in sorted(folder.folders)]
     rows += [_row(record.name.rpartition("/")[2], _detail_cells(record)) for record in folder.files]
-    notice = "<p>This listing is truncated.</p>\n" if folder.is_cut else ""
+    notice = "<p>This listing is truncated.</p>\n" if folder.is_truncated else ""
     return pages.page(f"Index of {path}", f"<table>\n{''.join(rows)}</table>\n{notice}")
 
 

@@ -16,7 +16,7 @@ from typing import Final
 import lmdb
 from blake3 import blake3
 
-from dws.http.memory import StoredPage
+from dws.http.memory import EvictedPage
 from dws.limits import CHUNK_BYTES, KIB
 from dws.messages import Record
 from dws.names import format_version
@@ -40,7 +40,7 @@ class _VerifiedChunks:
         self.until = until
 
 
-class LocalPages:
+class LocalStore:
     """damaged: told of each page whose bytes are wrong here. Belongs to the loop's thread."""
 
     def __init__(
@@ -105,7 +105,7 @@ class LocalPages:
         is_right = body is not None and len(body) == record.size and blake3(body).digest() == record.digest
         return body if is_right else None
 
-    def read_again(self, page: StoredPage) -> bytes | None:
+    def read_again(self, page: EvictedPage) -> bytes | None:
         """As `read`, from where it lay the last time."""
         record = page.record
         try:

@@ -34,13 +34,13 @@ class ReleasedFile(Struct, frozen=True, gc=False):
     """False for an ordinary page that no release covers."""
 
 
-class Lookup(Struct):
+class LookupResult(Struct):
     """The pages found by a lookup, keyed by requested name. Names without a page are omitted."""
 
     pages: dict[str, Page]
     later: dict[str, Later]
     """The reason why a page has no live replica, keyed by the page's stored name."""
-    guard: Guard = {}
+    auth: Guard = {}
     files: dict[str, ReleasedFile] = {}
 
     @classmethod

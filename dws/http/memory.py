@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from dws.http.encodings import is_compressible, wanted
-from dws.http.heads import Head, Headers, answer_head
+from dws.http.encodings import accepted_encodings, is_compressible
+from dws.http.heads import Headers, ResponseHead, response_head
 from dws.http.serving import is_utf8, page_type
 from dws.limits import CHUNK_BYTES, KIB, MIB
 from dws.messages import Record
@@ -37,7 +37,7 @@ _HEAD_OVERHEAD_BYTES: Final = KIB
 _READS_MAX: Final = 100
 
 #: How a page is asked for: the path, after a released file's variant; and Accept-Encoding.
-Way = tuple[str, str | None]
+CacheKey = tuple[str, str | None]
 
 
 def is_small(record: Record) -> bool:
@@ -47,14 +47,14 @@ def is_small(record: Record) -> bool:
     return record.size <= TEXT_MAX and is_compressible(page_type(record), record.size)
 
 
-class Sibling(NamedTuple):
+class Precompressed(NamedTuple):
     """A precompressed file, such as `app.js.gz`, that is sent for the page beside it."""
 
     record: Record
     body: bytes
 
 
-class HeldPage:
+class CachedPage:
     """One version of a page, its bytes checked.
 
     key: by which it is held; its name, unless it is a released file.
@@ -69,9 +69,9 @@ class HeldPage:
         self.key = key or record.name
         self.record = record
         self.bodies = {"": body}
-        self.siblings: dict[str, Sibling] | None = None
+        self.siblings: dict[str, Precompressed] | None = None
         self.is_utf8 = is_utf8(body[:CHUNK_BYTES], len(body) <= CHUNK_BYTES, page_type(record))
-        self.answers: dict[Way, tuple[Head, bytes]] = {}
+        self.answers: dict[CacheKey, tuple[ResponseHead, bytes]] = {}
         self.encoding = asyncio.Lock()
         """Held while an encoding is made: other requests for it wait."""
         self.size_bytes = 0
@@ -79,7 +79,7 @@ class HeldPage:
     def encodings(self, accept: str | None) -> tuple[str, ...]:
         """Those that it may be sent in, the best first."""
         record = self.record
-        return wanted(accept) if is_compressible(page_type(record), record.size) else ()
+        return accepted_encodings(accept) if is_compressible(page_type(record), record.size) else ()
 
     def keep_answer(self, path: str, accept: str | None, headers: Headers, body: bytes) -> None:
         """Cache a response. Call `Memory.keep` afterwards, so that its size is counted."""
@@ -87,38 +87,38 @@ class HeldPage:
             self.answers.clear()
         # A head that HTTP cannot carry was reported when it was to be sent.
         with suppress(ValueError):
-            self.answers[path, accept] = answer_head(200, tuple(headers), len(body)), body
+            self.answers[path, accept] = response_head(200, tuple(headers), len(body)), body
 
 
-class StoredPage(Struct, gc=False):
+class EvictedPage(Struct, gc=False):
     """What is left of a HeldPage. heads: of those of its answers that have the bytes as they are stored."""
 
     record: Record
-    heads: dict[Way, Head]
+    heads: dict[CacheKey, ResponseHead]
     size_bytes: int
     reads: int = 0
     get: Callable[[], bytes | None] | None = None
 
 
-class Memory:
+class PageCache:
     """Pages by name or key, the newest version that was asked for; the one least recently sent goes first."""
 
     def __init__(self, most_bytes: int = _HELD_BYTES_MAX, *, has_store: bool = False) -> None:
         self._has_store = has_store
-        self._stored: OrderedDict[str, StoredPage] = OrderedDict()
+        self._stored: OrderedDict[str, EvictedPage] = OrderedDict()
         self._stored_bytes = 0
         self._most_bytes = most_bytes
-        self._pages: OrderedDict[str, HeldPage] = OrderedDict()
+        self._pages: OrderedDict[str, CachedPage] = OrderedDict()
         self._bytes = 0
 
-    def get(self, name: str, version: int) -> HeldPage | None:
+    def get(self, name: str, version: int) -> CachedPage | None:
         page = self._pages.get(name)
         if page is None or page.record.version != version:
             return None
         self._pages.move_to_end(name)
         return page
 
-    def stored(self, name: str, version: int) -> StoredPage | None:
+    def stored(self, name: str, version: int) -> EvictedPage | None:
         """For one more read from the store."""
         page = self._stored.get(name)
         if page is None or page.record.version != version or page.reads >= _READS_MAX:
@@ -126,7 +126,7 @@ class Memory:
         page.reads += 1
         return page
 
-    def keep(self, page: HeldPage) -> None:
+    def keep(self, page: CachedPage) -> None:
         """Add a page, or count it again after it has gained an encoding or a cached response."""
         self._drop(page.key)
         self._pages[page.key] = page
@@ -140,12 +140,12 @@ class Memory:
             if self._has_store and oldest.record.size <= PAGE_MAX:
                 self._keep_heads(oldest)
 
-    def _keep_heads(self, page: HeldPage) -> None:
+    def _keep_heads(self, page: CachedPage) -> None:
         heads = {way: head for way, (head, body) in page.answers.items() if body is page.bodies[""]}
         if not heads:
             return
         size_bytes = len(page.record.packed_extra) + sum(starmap(_head_bytes, heads.items()))
-        self._stored[page.key] = StoredPage(page.record, heads, size_bytes)
+        self._stored[page.key] = EvictedPage(page.record, heads, size_bytes)
         self._stored_bytes += size_bytes
         while self._stored_bytes > _HEADS_BYTES_MAX:
             self._drop(next(iter(self._stored)))
@@ -166,6 +166,6 @@ class Memory:
             self._stored_bytes -= stored.size_bytes
 
 
-def _head_bytes(way: Way, head: Head) -> int:
+def _head_bytes(way: CacheKey, head: ResponseHead) -> int:
     """Return the memory that a cached head takes. Its key counts too, because the client chooses that."""
     return _HEAD_OVERHEAD_BYTES + sum(map(getsizeof, way)) + len(head.lines)

@@ -42,7 +42,7 @@ from dws.messages import (
 )
 
 if TYPE_CHECKING:
-    from dws.http.tally import Redirects
+    from dws.http.tally import GatewayStats
 
 CONTENT_TYPE: Final[str] = CONTENT_TYPE_LATEST
 _STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)
@@ -111,7 +111,7 @@ def exposition(
     status: ClusterStatus | None,
     stats: Sequence[NodeStatsAre],
     gateway: str,
-    redirects: "Redirects",
+    redirects: "GatewayStats",
     certificate_end_s: float | None = None,
 ) -> bytes:
     """Render all metrics as text. `status` is None if the balancer did not reply, which is also exported."""
@@ -156,7 +156,7 @@ class _Families(Collector):
         status: ClusterStatus | None,
         stats: Sequence[NodeStatsAre],
         gateway: str,
-        redirects: "Redirects",
+        redirects: "GatewayStats",
         certificate_end_s: float | None,
     ) -> None:
         self._status = status

@@ -53,15 +53,15 @@ def refusal(fields: RequestHeaders, own_hosts: frozenset[str]) -> str | None:
         return None
     if "origin" in fields and (not netloc or origin_of(scheme, netloc) != origin_of(scheme, host)):
         return (
-            f"cross-site write from {_printable(origin)} to {_printable(host)} is not allowed. If both are the same"
-            " site, make the reverse proxy forward the Host header, or start the gateway with --public-url"
+            f"cross-site write from {_printable(origin)} to {_printable(host)} is not allowed. If both are"
+            " the same site, make the reverse proxy forward Host, or start the gateway with --public-url"
         )
     name = host_name(host)
     if name in own_hosts or _is_dns_independent(name):
         return None
     return (
-        f"browser write to the unknown host name {_printable(host)} was refused to prevent DNS rebinding. To allow"
-        " this name, start the gateway with --public-url or the web server with --advertise"
+        f"browser write to the unknown host name {_printable(host)} was refused to prevent DNS rebinding."
+        " To allow this name, start the gateway with --public-url or the web server with --advertise"
     )
 
 

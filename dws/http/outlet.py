@@ -60,7 +60,7 @@ class FileRange:
         os.close(self._descriptor)
 
 
-class Outlet:
+class ResponseWriter:
     """The output queue of one connection. `socket` is the transport's file descriptor."""
 
     def __init__(self, transport: asyncio.Transport, socket: int, tls: Tls | None) -> None:
@@ -200,6 +200,6 @@ async def send_stream(
         while part := await next_part():
             await stream.send_bytes(part)
     except BaseException:
-        stream.break_off()
+        stream.abort()
         raise
     stream.end()

@@ -81,7 +81,7 @@ def bad_name(problem: str) -> str:
     return page("Invalid page name", f"<p>The page name {html.escape(problem)}.</p>")
 
 
-def not_now(reason: str, dashboard: str = "/_dws/") -> str:
+def unavailable(reason: str, dashboard: str = "/_dws/") -> str:
     """Render a 503 page that gives the reason and asks the visitor to retry."""
     body = f"<p>{html.escape(reason)}</p>\n<p>Please try again in a moment.</p>"
     return page("Service unavailable", body, _dashboard(dashboard))

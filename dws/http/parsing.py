@@ -12,7 +12,7 @@ from typing import Final
 import httptools
 
 from dws.http.exchange import Exchange
-from dws.http.heads import BadRequest, Fields, check_request, origin_form
+from dws.http.heads import Fields, HttpProtocolError, check_request, origin_form
 from dws.limits import KIB
 
 #: The size limit for the request line and headers together. A larger request gets 431.
@@ -61,7 +61,7 @@ class RequestParser:
         is_one_head = was_between and self.is_between and data.find(_END) == len(data) - len(_END)
         if is_one_head and data.startswith(b"GET /"):
             request = self.requests[-1]
-            if request.is_kept and request.http_version == "1.1" and "upgrade" not in request.headers:
+            if request.keep_alive and request.http_version == "1.1" and "upgrade" not in request.headers:
                 request.wire = data
 
     def switch(self, exchange: Exchange) -> bool:
@@ -89,21 +89,21 @@ class RequestParser:
             except httptools.HttpParserUpgrade as upgrade:
                 data = self._without_upgrade() + data[upgrade.args[0] :]
             except httptools.HttpParserCallbackError as error:
-                if not isinstance(error.__context__, BadRequest):
+                if not isinstance(error.__context__, HttpProtocolError):
                     raise
                 self.refuse(error.__context__)
             except httptools.HttpParserInvalidMethodError:
-                self.refuse(BadRequest(501, _UNKNOWN_METHOD))
+                self.refuse(HttpProtocolError(501, _UNKNOWN_METHOD))
             except httptools.HttpParserError as error:
-                self.refuse(BadRequest(400, f"malformed HTTP/1.1 request: {error}"))
+                self.refuse(HttpProtocolError(400, f"malformed HTTP/1.1 request: {error}"))
             else:
                 if self._buffered_bytes:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
                 if self._buffered_bytes > HEAD_MAX_BYTES:
-                    self.refuse(BadRequest(431, _TOO_LARGE))
+                    self.refuse(HttpProtocolError(431, _TOO_LARGE))
                 return
 
-    def refuse(self, refusal: BadRequest) -> None:
+    def refuse(self, refusal: HttpProtocolError) -> None:
         """Queue an error response and stop parsing. Inside a body, abort the body: its reader responds."""
         if self._incoming is None and not self._has_ended:
             method = self._parser.get_method().decode() if self._target else "-"
@@ -141,12 +141,12 @@ class RequestParser:
         self._target += part
         self._head_bytes += len(part)
         if self._head_bytes > HEAD_MAX_BYTES:
-            raise BadRequest(431, _TOO_LARGE)
+            raise HttpProtocolError(431, _TOO_LARGE)
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self._head_bytes += len(name) + len(value) + _FIELD_BYTES
         if self._head_bytes > HEAD_MAX_BYTES:
-            raise BadRequest(431, _TOO_LARGE)
+            raise HttpProtocolError(431, _TOO_LARGE)
         fields, lower, text = self._fields, name.lower().decode(), value.rstrip().decode("latin-1")
         if lower not in fields:
             fields[lower] = text
@@ -163,11 +163,11 @@ class RequestParser:
         method, version = parser.get_method().decode(), parser.get_http_version()
         check_request(version, fields)
         if method == "CONNECT":
-            raise BadRequest(501, _UNKNOWN_METHOD)
+            raise HttpProtocolError(501, _UNKNOWN_METHOD)
         if target[:1] != b"/":
             target = origin_form(method, target, fields)
         self._incoming = exchange = self._make(method, target, version, fields)
-        exchange.is_kept = parser.should_keep_alive()
+        exchange.keep_alive = parser.should_keep_alive()
         self.requests.append(exchange)
         self._is_upgrade = parser.should_upgrade()
         self._fields = Fields()

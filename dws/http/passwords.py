@@ -15,8 +15,8 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from dws.http.access import Refusal
-from dws.http.path_patterns import Index, Pattern
-from dws.http.urls import HEADERS, INDEXES, STATE, fault_of, uncompressed
+from dws.http.path_patterns import Pattern, RuleIndex
+from dws.http.urls import HEADERS, INDEXES, STATE, page_name_error, uncompressed
 from dws.limits import NAME_MAX_BYTES
 from dws.names import SITE_DEPTH_MAX, name_error
 
@@ -43,18 +43,16 @@ class Lock(NamedTuple):
 
 
 class Passwords:
-    """The Basic-Auth rules of one `_headers` file, in file order. A rule of None makes a path public again.
-    """
+    """The Basic-Auth rules of one `_headers` file, in file order. A rule of None makes a path public."""
 
     def __init__(self, rules: Sequence[tuple[Pattern, Lock | None]] = ()) -> None:
-        self._rules = Index(
+        self._rules = RuleIndex(
             (pattern, (len(pattern.folder), index, rule)) for index, (pattern, rule) in enumerate(rules)
         )
 
     @classmethod
     def closed(cls, fault: str) -> "Passwords":
-        """Return rules that block all pages, for a file where it is unclear which pages should be protected.
-        """
+        """Return rules that block all pages, for use when it is unclear which ones should be protected."""
         return cls([(Pattern("/*"), Lock(fault=fault))])
 
     def rule_for(self, path: str) -> Lock | None:
@@ -72,10 +70,10 @@ NO_PASSWORDS: Final = Passwords()
 Guard = Mapping[str, Passwords]
 
 
-def lock_of(name: str, guard: Guard) -> Lock | None:
+def lock_of(name: str, auth: Guard) -> Lock | None:
     """Return the Basic-Auth rule for a page or folder, from the nearest `_headers` file that has one."""
     for file in files_above(name):
-        passwords = guard.get(file, NO_PASSWORDS)
+        passwords = auth.get(file, NO_PASSWORDS)
         if passwords is not NO_PASSWORDS and (rule := passwords.rule_for(name[file.rfind("/") :])):
             return rule
     return None
@@ -98,8 +96,7 @@ def names_above(name: str) -> tuple[str, ...]:
 
 
 def digests_of(value: str) -> frozenset[bytes]:
-    """Return the digests of credentials such as `ann:one bob:two`. Raises ValueError if they are malformed.
-    """
+    """Return the digests of credentials such as `ann:one bob:two`. Raises ValueError if malformed."""
     pairs = value.split()
     if not pairs or not all(all(pair.partition(":")) and pair.isprintable() for pair in pairs):
         raise ValueError("invalid credentials, expected 'Basic-Auth: name:password name:password'")
@@ -115,7 +112,7 @@ def _folder_of(name: str) -> str:
 def _files_from(folder: str) -> tuple[str, ...]:
     segments = folder.split("/")[: DEPTH_MAX + 1]
     files = ("/".join([*segments[:depth], HEADERS]) for depth in range(len(segments), 0, -1))
-    return tuple(file for file in files if not fault_of(file))
+    return tuple(file for file in files if not page_name_error(file))
 
 
 @lru_cache(2_048)

@@ -93,7 +93,7 @@ class Pattern:
         return found
 
 
-class Index(Generic[Rule]):
+class RuleIndex(Generic[Rule]):
     """An index of rules by the literal folder prefix of their patterns."""
 
     def __init__(self, rules: Iterable[tuple[Pattern, Rule]] = ()) -> None:

@@ -77,7 +77,7 @@ def authorization(scope: Any) -> list[str]:
     return [value for name, value in headers.items() if name == "authorization"]
 
 
-def send_refusal(proto: Any, method: str, refusal: HttpError) -> None:
+def send_error(proto: Any, method: str, refusal: HttpError) -> None:
     headers = [*TEXT_HEADERS, *refusal.challenges]
     if method == "HEAD":
         proto.response_empty(refusal.status, headers)

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from dws.client.download import Page
 from dws.errors import OverBound, Unavailable
-from dws.http.lookup import Lookup
+from dws.http.lookup import LookupResult
 from dws.http.rules import NO_RULES, Rules
 from dws.http.site_rules import read_rules
 from dws.limits import KIB, MIB
@@ -36,7 +36,7 @@ class ReleaseReader:
         self._cache: OrderedDict[Hashable, tuple[Any, int]] = OrderedDict()
         self._cache_bytes = 0
 
-    async def state(self, lookup: Lookup, name: str) -> SiteState:
+    async def state(self, lookup: LookupResult, name: str) -> SiteState:
         page = lookup.pages[name]
         state: SiteState | None = self._get(page.digest)
         return state or self._put(page.digest, read_state(await self._fetch(lookup, page)), page.size)
@@ -68,8 +68,12 @@ class ReleaseReader:
         size_bytes = sum(min(page.size, _PAGE_MAX_BYTES) for page in pages if page)
         return rules or self._put(key, await read_rules(self._fetching, root, pages), size_bytes)
 
-    async def locate(self, blobs: list[str]) -> Lookup:
-        lookup = Lookup.of(blobs, await self._lookups.locate_together(blobs)) if blobs else Lookup({}, {})
+    async def locate(self, blobs: list[str]) -> LookupResult:
+        lookup = (
+            LookupResult.of(blobs, await self._lookups.locate_together(blobs))
+            if blobs
+            else LookupResult({}, {})
+        )
         if not all(blob in lookup.pages for blob in blobs):
             # The blob is lost, or was removed after the state was read, in which case a retry succeeds.
             raise Unavailable("a file of this site's release is missing")
@@ -83,7 +87,7 @@ class ReleaseReader:
         data = await self._fetch(lookup, lookup.pages[name])
         return self._put(key, read(data), len(data))
 
-    async def _fetch(self, lookup: Lookup, page: Page) -> bytes:
+    async def _fetch(self, lookup: LookupResult, page: Page) -> bytes:
         lookup.check_in_sync(page)
         if not page.holders:
             raise Unavailable("no live server has a copy of this site's release metadata")

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from dws.http.access_log import AccessLog
 from dws.http.exchange import Exchange
-from dws.http.heads import Fields, Head
+from dws.http.heads import Fields, ResponseHead
 from dws.http.serving import CONDITIONS
 from dws.http.visitors import Visitor, visitor_of
 from dws.limits import KIB, MIB
@@ -27,7 +27,7 @@ _OVERHEAD_BYTES: Final = KIB
 _FIELD_OVERHEAD_BYTES: Final = 200
 
 #: Gives an answer, and counts the visit. None: the request has to go the long way.
-Responder = Callable[[], tuple[Head, bytes] | None]
+Responder = Callable[[], tuple[ResponseHead, bytes] | None]
 
 
 class _CachedResponse(Struct, gc=False):
@@ -54,7 +54,7 @@ class _LoggedRequest(Struct, gc=False):
     http_version: str = "1.1"
 
 
-class Replays:
+class ResponseCache:
     """now: the lease's clock."""
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -65,7 +65,7 @@ class Replays:
         self._lines_of: dict[str, list[tuple[_Audience, bytes]]] = {}
         self._lines_bytes = self._blocks_bytes = 0
 
-    def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[Head, bytes] | None:
+    def find(self, data: bytes, peer: str, log: AccessLog | None) -> tuple[ResponseHead, bytes] | None:
         """The answer, if these bytes are one whole request that has one here."""
         line, _, block = data.partition(b"\n")
         known = self._blocks.get(block)
@@ -77,7 +77,7 @@ class Replays:
             return None
         answer = replay.answering()
         if log is not None and answer is not None:
-            log.note(_LoggedRequest(replay.path, replay.query, fields), peer, replay.status, len(answer[1]))
+            log.record(_LoggedRequest(replay.path, replay.query, fields), peer, replay.status, len(answer[1]))
         return answer
 
     def answer(self, request: Exchange) -> bool:

@@ -9,7 +9,7 @@ import time
 from typing import Any, Final
 
 from dws.errors import DwsError, Unreachable
-from dws.http.tally import Tally
+from dws.http.tally import VisitCounter
 from dws.messages import Counted
 from dws.nodes.loop_calls import LoopCalls
 
@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 2.0
 
 
-class Reporter:
+class VisitReporter:
     """A sender of visit reports to the web server at the ROUTER `endpoint`.
 
     `number` is the server's ID at the balancer, or -1 until the server has replied.
@@ -26,7 +26,7 @@ class Reporter:
 
     def __init__(self, calls: LoopCalls, endpoint: str) -> None:
         self.endpoint = endpoint
-        self.tally = Tally(secrets.token_bytes(16))
+        self.tally = VisitCounter(secrets.token_bytes(16))
         self.number = -1
         self.answered_at = float("-inf")
         self._calls = calls

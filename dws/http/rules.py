@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from dws.http.passwords import NO_PASSWORDS, Lock, Passwords, digests_of
-from dws.http.path_patterns import PLACEHOLDER, Index, Pattern, matches_chunks
+from dws.http.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
 from dws.limits import KIB, MIB
 from dws.names import RESERVED_PREFIX
 
@@ -165,8 +165,8 @@ class Rules:
         passwords: Passwords = NO_PASSWORDS,
     ) -> None:
         self.passwords = passwords
-        self._redirects = Index((rule.source, rule) for rule in redirects)
-        self._headers = Index(headers)
+        self._redirects = RuleIndex((rule.source, rule) for rule in redirects)
+        self._headers = RuleIndex(headers)
         #: True if any rule applies even when the requested page exists.
         self.has_forced = any(rule.forced for rule in redirects)
         #: One message for each skipped line, with its file, line number and reason.
@@ -183,8 +183,7 @@ class Rules:
         return cls(redirections, file.blocks, faults, file.passwords)
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
-        """Return the redirect or rewrite of the first matching rule. `query` is the raw query, without "?".
-        """
+        """Return the redirect or rewrite of the first matching rule. `query` is the raw query string."""
         if (page_exists and not self.has_forced) or _forbidden(path):
             return None
         given = dict(reversed(parse_qsl(query, keep_blank_values=True))) if query else {}

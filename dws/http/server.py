@@ -19,9 +19,9 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from dws.errors import ConfigError, Refused
-from dws.http.certificates import Certificate, Reminder
+from dws.http.certificates import Certificate, ExpiryReminder
 from dws.http.connection import Connection
-from dws.http.service import Service
+from dws.http.service import HttpService
 from dws.nodes.http_extra import how_to_install, is_installed
 
 _log = logging.getLogger(__name__)
@@ -131,7 +131,7 @@ async def _serve(
     on_certificate: Callable[[datetime], None],
 ) -> None:
     loop = asyncio.get_running_loop()
-    service = Service(app, loop)
+    service = HttpService(app, loop)
     reloader = _CertificateReloader(certificate, service, on_certificate) if certificate is not None else None
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -154,14 +154,16 @@ async def _serve(
         getattr(app, "__rsgi_del__", lambda _: None)(loop)
 
 
-async def _finish(loop: asyncio.AbstractEventLoop, service: Service) -> None:
+async def _finish(loop: asyncio.AbstractEventLoop, service: HttpService) -> None:
     _end(service.connections)
     deadline = loop.time() + _GRACE_S
     while service.connections and loop.time() < deadline:
         service.tick(loop.time())
         await asyncio.sleep(_GRACE_TICK_S)
     if service.connections:
-        _log.warning("shutdown timed out after %g s; aborting %d responses", _GRACE_S, len(service.connections))
+        _log.warning(
+            "shutdown timed out after %g s; aborting %d responses", _GRACE_S, len(service.connections)
+        )
     for connection in list(service.connections):
         connection.abort()
 
@@ -174,7 +176,9 @@ def _end(connections: Iterable[Connection]) -> None:
 class _Acceptor:
     """An accept loop that pauses at the connection limit, which asyncio's own server cannot do."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: Service) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, listener: socket.socket, service: HttpService
+    ) -> None:
         self._loop = loop
         self._listener = listener
         self._service = service
@@ -225,11 +229,13 @@ class _Acceptor:
 class _CertificateReloader:
     """A watcher that reloads the certificate when it changes. Raises ConfigError if the first is unusable."""
 
-    def __init__(self, certificate: Certificate, service: Service, on_expiry: Callable[[datetime], None]) -> None:
+    def __init__(
+        self, certificate: Certificate, service: HttpService, on_expiry: Callable[[datetime], None]
+    ) -> None:
         self._certificate = certificate
         self._service = service
         self._on_expiry = on_expiry
-        self._reminder = Reminder()
+        self._reminder = ExpiryReminder()
         self._stamp = certificate.stamp()
         service.tls, self._expiry = certificate.load()
 

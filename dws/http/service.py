@@ -24,7 +24,7 @@ from dws.http.outlet import ClientGone
 _log = logging.getLogger(__name__)
 
 
-class Service:
+class HttpService:
     def __init__(self, app: Any, loop: asyncio.AbstractEventLoop) -> None:
         self.connections: set[Connection] = set()
         self.tls: ssl.SSLContext | None = None

@@ -55,8 +55,6 @@ _EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Leng
 _NOT_IN_304: Final = frozenset({"content-type", "content-encoding", "content-language", "last-modified"})
 
 
-
-
 class Shown(Struct, frozen=True):
     """One representation of a page, such as its gzip-encoded form."""
 
@@ -88,25 +86,25 @@ def page_type(record: Record) -> str:
     return kind
 
 
-def shown_of(record: Record, is_utf8: bool, encoding: str = "", size: int | None = None) -> Shown:
+def representation_of(record: Record, is_utf8: bool, encoding: str = "", size: int | None = None) -> Shown:
     """Return a page's representation in `encoding`. `size` is the encoded size, if it is known."""
     kind, tag = page_type(record), record.digest.hex() + (f"-{encoding}" if encoding else "")
     if size is None:
         size = -1 if encoding else record.size
     varies = bool(encoding) or is_compressible(kind, record.size)
-    return Shown(size, tag, record.modified, shown_type(kind, is_utf8), encoding, varies)
+    return Shown(size, tag, record.modified, with_charset(kind, is_utf8), encoding, varies)
 
 
-def as_precompressed(variant: Shown, sibling: Record) -> Shown:
+def as_precompressed(rep: Shown, sibling: Record) -> Shown:
     """Return the representation that a file such as `app.js.gz` provides.
 
     Its validators also depend on that file. Otherwise caches would keep its old bytes after it is replaced.
     """
-    tag = f"{variant.tag}-{sibling.digest[:8].hex()}"
-    return replace(variant, size=sibling.size, tag=tag, modified=max(variant.modified or 0, sibling.modified))
+    tag = f"{rep.tag}-{sibling.digest[:8].hex()}"
+    return replace(rep, size=sibling.size, tag=tag, modified=max(rep.modified or 0, sibling.modified))
 
 
-def as_released(variant: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
+def as_released(rep: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
     """Return the representation of a file in a release: it has no date, and an extended ETag.
 
     The ETag also covers the changes that a 304 cannot make in a cache: which of the site's headers (`own`,
@@ -114,10 +112,10 @@ def as_released(variant: Shown, own: Mapping[str, str], removed: Collection[str]
     """
     values = [f"{name}:{own[name] if name in _NOT_IN_304 else ''}" for name in own if name != "cache-control"]
     checksum = crc32("\n".join(sorted([*values, *removed])).encode())
-    return replace(variant, modified=None, tag=f"{variant.tag}-{checksum:08x}" if checksum else variant.tag)
+    return replace(rep, modified=None, tag=f"{rep.tag}-{checksum:08x}" if checksum else rep.tag)
 
 
-def shown_type(content_type: str, is_utf8: bool) -> str:
+def with_charset(content_type: str, is_utf8: bool) -> str:
     """Append `charset=utf-8` to a text content type if the page is UTF-8 and the type has no charset."""
     if is_utf8 and is_text(content_type) and not _CHARSET.search(content_type):
         return content_type.rstrip("; ") + "; charset=utf-8"
@@ -146,8 +144,6 @@ def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
     return declared is None or declared[1].lower() in _UTF8_LABELS
 
 
-
-
 class Asked(NamedTuple):
     """The Range and conditional headers of a request. Absent headers are None."""
 
@@ -170,36 +166,36 @@ class Verdict(NamedTuple):
     end: int
 
 
-def judge(variant: Shown, conditions: Asked, method: str) -> Verdict:
+def judge(rep: Shown, conditions: Asked, method: str) -> Verdict:
     """Evaluate the preconditions and then the range of a GET or HEAD request (RFC 9110, 13.2.2)."""
-    failed = _precondition(variant, conditions)
+    failed = _precondition(rep, conditions)
     if failed:
         return Verdict(failed, 0, 0)
-    whole = Verdict(200, 0, variant.size)
-    if conditions.range is None or method != "GET" or variant.size < 0:
+    whole = Verdict(200, 0, rep.size)
+    if conditions.range is None or method != "GET" or rep.size < 0:
         return whole
-    if conditions.if_range is not None and not _range_applies(variant, conditions.if_range):
+    if conditions.if_range is not None and not _range_applies(rep, conditions.if_range):
         return whole
-    return _ranged(conditions.range, variant.size) or whole
+    return _ranged(conditions.range, rep.size) or whole
 
 
-def _precondition(variant: Shown, conditions: Asked) -> int:
+def _precondition(rep: Shown, conditions: Asked) -> int:
     """Return 412 or 304 if a precondition stops the request, otherwise 0."""
-    modified = _modified(variant)
+    modified = _modified(rep)
     if conditions.if_match is not None:
-        if not _matches(variant.tag, conditions.if_match, weakly=False):
+        if not _matches(rep.tag, conditions.if_match, weakly=False):
             return 412
     elif modified and (since := parse_http_date(conditions.if_unmodified_since)) and modified > since:
         return 412
     if conditions.if_none_match is not None:
-        if _matches(variant.tag, conditions.if_none_match, weakly=True):
+        if _matches(rep.tag, conditions.if_none_match, weakly=True):
             return 304
     elif modified and (since := parse_http_date(conditions.if_modified_since)) and modified <= since:
         return 304
     return 0
 
 
-def lists_page(field: str, digest: str, *, weakly: bool) -> bool:
+def etag_matches_page(field: str, digest: str, *, weakly: bool) -> bool:
     """Return True if an If-Match or If-None-Match value matches any encoding of the page with this hex
     digest.
 
@@ -218,7 +214,7 @@ def may_be_old(fields: Mapping[str, str], digest: bytes) -> bool:
     if "cache-control" in fields:
         return False
     if (listed := fields.get("if-none-match")) is not None:
-        return lists_page(listed, digest.hex(), weakly=True)
+        return etag_matches_page(listed, digest.hex(), weakly=True)
     return not any(field in fields for field in _VERSION_HEADERS)
 
 
@@ -233,12 +229,12 @@ def _matches(tag: str, field: str, weakly: bool) -> bool:
     return tags.contains_weak(tag) if weakly else tag in tags
 
 
-def _range_applies(variant: Shown, field: str) -> bool:
+def _range_applies(rep: Shown, field: str) -> bool:
     """Return True if If-Range matches the representation, by strong ETag comparison or exact date."""
     text = field.strip()
     if text.startswith(('"', "W/")):
-        return text == f'"{variant.tag}"'
-    return variant.modified is not None and parse_http_date(text) == _modified(variant)
+        return text == f'"{rep.tag}"'
+    return rep.modified is not None and parse_http_date(text) == _modified(rep)
 
 
 def _ranged(field: str, size: int) -> Verdict | None:
@@ -270,15 +266,13 @@ def _number(digits: str) -> int | None:
     return int(digits) if 0 < len(digits) < 20 else (10**20 if digits else None)
 
 
-def _modified(variant: Shown) -> datetime | None:
+def _modified(rep: Shown) -> datetime | None:
     """Return the modification time in whole seconds, as Last-Modified reports it."""
-    return None if variant.modified is None else datetime.fromtimestamp(variant.modified // 1, UTC)
+    return None if rep.modified is None else datetime.fromtimestamp(rep.modified // 1, UTC)
 
 
-
-
-def answer_headers(
-    variant: Shown,
+def page_headers(
+    rep: Shown,
     result: Verdict,
     own: Sequence[tuple[str, str]] = (),
     removed: Collection[str] = frozenset(),
@@ -293,17 +287,17 @@ def answer_headers(
         immutable: True if the content at this URL will never change.
     """
     status, start, end = result
-    vary = [("vary", "accept-encoding")] if variant.varies else []
+    vary = [("vary", "accept-encoding")] if rep.varies else []
     if status == 412:
         return plain_headers(*vary)
     if status == 416:
-        size = ("content-range", f"bytes */{variant.size}")
+        size = ("content-range", f"bytes */{rep.size}")
         return plain_headers(size, ("accept-ranges", "bytes"), _EXPOSED, *vary)
     headers = [
-        ("content-type", variant.content_type),
+        ("content-type", rep.content_type),
         ("cache-control", "max-age=31536000, immutable" if immutable else "no-cache"),
-        ("etag", f'"{variant.tag}"'),
-        *([] if variant.modified is None else [("last-modified", http_date(variant.modified))]),
+        ("etag", f'"{rep.tag}"'),
+        *([] if rep.modified is None else [("last-modified", http_date(rep.modified))]),
         ("access-control-allow-origin", "*"),
         _EXPOSED,
         ("x-content-type-options", "nosniff"),
@@ -315,25 +309,25 @@ def answer_headers(
     headers += vary
     if status == 304:
         return [each for each in headers if each[0] not in _NOT_IN_304]
-    if variant.encoding:
-        headers.append(("content-encoding", variant.encoding))
+    if rep.encoding:
+        headers.append(("content-encoding", rep.encoding))
     else:
         # Ranges refer to the unencoded page, so an encoded response cannot be resumed.
         headers.append(("accept-ranges", "bytes"))
     if status == 206:
-        headers.append(("content-range", f"bytes {start}-{end - 1}/{variant.size}"))
+        headers.append(("content-range", f"bytes {start}-{end - 1}/{rep.size}"))
     if end >= 0:
         headers.append(("content-length", str(end - start)))
     return headers
 
 
-def stand_in_headers(path_headers: Headers, page_headers: Headers, is_html: bool) -> Headers:
+def fallback_headers(path_headers: Headers, target_headers: Headers, is_html: bool) -> Headers:
     """Return the custom headers for a page that is served in place of the requested one.
 
     These are the headers for the requested path, except those that allow caching or describe another body.
     """
     body_headers = ("content-encoding", *(("content-type", "content-disposition") if is_html else ()))
-    values = {name: value for name, value in page_headers if name in ("content-encoding", "content-type")}
+    values = {name: value for name, value in target_headers if name in ("content-encoding", "content-type")}
     for name, value in path_headers:
         if not name.endswith(_CACHE_HEADERS):
             if name not in body_headers:
@@ -353,7 +347,7 @@ def private_headers(headers: Headers) -> Headers:
     return [*kept, ("cache-control", "private, no-cache" if may_store else "no-store")]
 
 
-def varying_by(field: str, headers: Headers) -> Headers:
+def add_vary(field: str, headers: Headers) -> Headers:
     """Add `field` to Vary. All values are merged into one header, because some caches read only one."""
     fields = [value for name, value in headers if name == "vary"]
     return [*(each for each in headers if each[0] != "vary"), ("vary", ", ".join([*fields, field]))]

@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from dws.client.locations import PageLocation
-from dws.http.delivery import Request
+from dws.http.delivery import PageRequest
 from dws.http.lookup import ReleasedFile
 from dws.http.passwords import Guard
 from dws.http.rules import Rules
@@ -23,13 +23,13 @@ SHORTCUTS_MAX_BYTES: Final = 64 * MIB
 _Key = tuple[str, str, Visitor]
 
 
-class Shortcut(Struct, gc=False):
+class CachedRoute(Struct, gc=False):
     """page: the name by which the file is stored. basis, versions: the pages that had a say; 0 for none."""
 
     page: str
     file: ReleasedFile
     rules: Rules
-    guard: Guard
+    auth: Guard
     basis: tuple[str, ...]
     versions: tuple[int, ...]
     checked_at: float
@@ -39,18 +39,20 @@ class Shortcut(Struct, gc=False):
         return self.versions == tuple(each[0] if each else 0 for each in found)
 
 
-class Shortcuts:
+class RouteCache:
     def __init__(self) -> None:
-        self._known: OrderedDict[_Key, Shortcut] = OrderedDict()
+        self._known: OrderedDict[_Key, CachedRoute] = OrderedDict()
         self._bytes = 0
 
-    def find(self, root: str, scope: Any) -> Shortcut | None:
+    def find(self, root: str, scope: Any) -> CachedRoute | None:
         return self._known.get(_key(root, scope)) if self._known else None
 
-    def keep(self, request: Request, page: str, file: ReleasedFile, basis: dict[str, int]) -> None:
+    def keep(self, request: PageRequest, page: str, file: ReleasedFile, basis: dict[str, int]) -> None:
         self._drop(key := _key(request.root, request.scope))
         names, versions = tuple(basis), tuple(basis.values())
-        self._known[key] = Shortcut(page, file, request.rules, request.guard, names, versions, request.began)
+        self._known[key] = CachedRoute(
+            page, file, request.rules, request.auth, names, versions, request.began
+        )
         self._bytes += _size_bytes(key)
         while self._bytes > SHORTCUTS_MAX_BYTES:
             self._drop(next(iter(self._known)))

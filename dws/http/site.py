@@ -20,33 +20,33 @@ from msgspec.structs import replace
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable, Unreachable, WrongCluster
 from dws.http import pages
-from dws.http.app_requests import asks_for_websocket
-from dws.http.delivery import Request
-from dws.http.fast_path import Books, FastPath, Leads
+from dws.http.app_requests import is_websocket_upgrade
+from dws.http.delivery import PageRequest
+from dws.http.fast_path import FastPath, MetricsRecorder, Redirector
 from dws.http.heads import ANY_ORIGIN, NO_STORE, TEXT_HEADERS, url_path
-from dws.http.listing import Folder, folder_of, leave_out_locked, shown
-from dws.http.local import LocalPages
-from dws.http.lookup import Lookup, NotInSync
+from dws.http.listing import Folder, hide_protected, list_folder, render_listing
+from dws.http.local import LocalStore
+from dws.http.lookup import LookupResult, NotInSync
 from dws.http.outlet import ClientGone
 from dws.http.pages import PAGE_HEADERS, RETRY_AFTER
 from dws.http.passwords import Guard, lock_of
-from dws.http.permission import HttpError, Permission, authorization, send_refusal
+from dws.http.permission import HttpError, Permission, authorization, send_error
 from dws.http.release_reader import ReleaseReader
-from dws.http.replays import Replays
+from dws.http.replays import ResponseCache
 from dws.http.rules import NO_RULES, Redirect
 from dws.http.serving import private_headers
-from dws.http.site_releases import View
+from dws.http.site_releases import ReleaseView
 from dws.http.urls import (
-    EXACT_MAX_CHARS,
     INDEX,
+    VERSION_PATH_MAX_CHARS,
     WHY,
     candidates,
-    exact,
-    fault_of,
     is_rules_file,
+    name_error_status,
     not_found_pages,
+    page_name_error,
+    parse_version_path,
     resolved,
-    status_of,
 )
 from dws.http.visitors import NAVIGATION, visitor_of
 from dws.names import is_in_releases
@@ -64,7 +64,7 @@ _WARN_EVERY_S: Final = 1.0
 _PUBLIC_VERSIONS_MAX: Final = 16_384
 
 
-class Site(FastPath):
+class SiteHandler(FastPath):
     """balancer: its clients' endpoint. local: the store beside this process, if there is one. leads: where a
     visitor is sent instead. sites: host name → prefix below which its pages lie. listings: whether a folder
     without an index shows what is in it. url: where it is found. permission: says who may
@@ -77,10 +77,10 @@ class Site(FastPath):
         balancer: str,
         *,
         runner: LoopRunner,
-        books: Books,
-        replays: Replays,
-        local: LocalPages | None = None,
-        leads: Leads | None = None,
+        books: MetricsRecorder,
+        replays: ResponseCache,
+        local: LocalStore | None = None,
+        leads: Redirector | None = None,
         sites: dict[str, str] | None = None,
         listings: bool = False,
         url: str = "",
@@ -99,7 +99,7 @@ class Site(FastPath):
         self._warned_at = -_WARN_EVERY_S
         self._served_publicly: OrderedDict[tuple[str, int], None] = OrderedDict()
 
-    async def answer(self, scope: Any, proto: Any, found: tuple[Request, Page] | None = None) -> None:
+    async def answer(self, scope: Any, proto: Any, found: tuple[PageRequest, Page] | None = None) -> None:
         """GET or HEAD of any path that is not reserved. found: its page, by a lookup of this moment."""
         began = monotonic() if found is None else found[0].began
         left = _TRIES
@@ -126,7 +126,7 @@ class Site(FastPath):
         except ClientGone:
             pass
         except HttpError as error:
-            send_refusal(proto, scope.method, error)
+            send_error(proto, scope.method, error)
         except DwsError as error:
             self.not_now(proto, error)
         except Exception:
@@ -138,15 +138,15 @@ class Site(FastPath):
         path, root = resolved(scope.path), self.root_of(scope)
         is_directory = path.endswith("/")
         name = root + path + (INDEX if is_directory else "")
-        view = View(self._passwords, self._reader, scope.headers, root, name)
+        view = ReleaseView(self._passwords, self._reader, scope.headers, root, name)
         if is_in_releases(name):
             if headers := await view.preview():
                 proto.response_empty(302, headers)
             else:
                 send_page(proto, scope.method, 404, pages.not_found(path))
             return
-        if fault := fault_of(name):
-            send_page(proto, scope.method, status_of(name), pages.bad_name(fault))
+        if fault := page_name_error(name):
+            send_page(proto, scope.method, name_error_status(name), pages.bad_name(fault))
             return
         own = candidates(root + path)
         # Then the index of a directory that was asked for without its slash.
@@ -155,9 +155,9 @@ class Site(FastPath):
         first = lookup.first(names)
         # Before anything is told of it, if only that there is none.
         self._check(scope, name)
-        is_closed = self._admit(scope, first or name, lookup.guard) or view.is_private
+        is_closed = self._admit(scope, first or name, lookup.auth) or view.is_private
         rules = await (view.rules(lookup) if view.basis else self._rules.located(root, lookup))
-        request = Request(scope, proto, path, root, rules, lookup.guard, began, is_private=is_closed)
+        request = PageRequest(scope, proto, path, root, rules, lookup.auth, began, is_private=is_closed)
         target = rules.target(path, scope.query_string, page_exists=first is not None)
         if isinstance(target, Redirect):
             headers = [("location", target.location), ANY_ORIGIN, ("cache-control", "no-cache")]
@@ -176,7 +176,7 @@ class Site(FastPath):
         else:
             self._to_directory(scope, proto, path)
 
-    async def _found(self, request: Request, lookup: Lookup, name: str) -> None:
+    async def _found(self, request: PageRequest, lookup: LookupResult, name: str) -> None:
         """A page there is: here, or where the visitor is sent."""
         page = lookup.pages[name]
         if not page.holders:
@@ -185,7 +185,7 @@ class Site(FastPath):
             last = (later.last if later is not None else "") or "a server that has left the cluster"
             self._unavailable(request.proto, f"No live server holds this page; it was last on {last}.")
             return
-        is_closed = self._admit(request.scope, name, request.guard) or request.is_private
+        is_closed = self._admit(request.scope, name, request.auth) or request.is_private
         # A token, password or cookie is for where it was sent to: no client brings it to another server.
         scope, proto = request.scope, request.proto
         may_lead = request.status == 200 and not is_closed and not (request.file and self._stays_here(scope))
@@ -198,7 +198,7 @@ class Site(FastPath):
         visitor = visitor_of(scope.headers)
         return self._leads is not None and visitor.navigates is False and bool(visitor.cookies)
 
-    async def _rewritten(self, request: Request, view: View, path: str, status: int) -> None:
+    async def _rewritten(self, request: PageRequest, view: ReleaseView, path: str, status: int) -> None:
         """Another page instead. No rule is looked for again, so there is no loop."""
         path = resolved(path)
         names = [] if self.is_hidden(request.root, path) else candidates(request.root + path)
@@ -208,9 +208,9 @@ class Site(FastPath):
         else:
             await self._missing(request, view)
 
-    async def _missing(self, request: Request, view: View) -> None:
+    async def _missing(self, request: PageRequest, view: ReleaseView) -> None:
         """What is in a folder, or 404 with the site's own page for it: the nearest one."""
-        if view.basis and request.is_private and asks_for_websocket(request.scope):
+        if view.basis and request.is_private and is_websocket_upgrade(request.scope):
             # `is_private`, by which an app's callers are checked, knows no passwords of releases.
             self._permission.check_origin(request.scope)
         if request.status == 200 and await self.rest(request.scope, request.proto, request.path):
@@ -233,18 +233,18 @@ class Site(FastPath):
         else:
             send_page(proto, method, 200, pages.empty(self._url))
 
-    async def _listed(self, request: Request, view: View) -> bool:
+    async def _listed(self, request: PageRequest, view: ReleaseView) -> bool:
         """Whether the path is a folder, and so was answered."""
         path, proto = request.path, request.proto
         is_directory = path.endswith("/")
         prefix = request.root + path + ("" if is_directory else "/")
-        folder = await view.folder(prefix) or await folder_of(self.lookups.ask, prefix)
+        folder = await view.folder(prefix) or await list_folder(self.lookups.ask, prefix)
         self._leave_out_private(folder, request.root + path)
-        leave_out_locked(folder, request.root + path, request.guard)
+        hide_protected(folder, request.root + path, request.auth)
         if not folder.files and not folder.folders:
             return False
         if is_directory:
-            send_page(proto, request.scope.method, 200, shown(path, folder))
+            send_page(proto, request.scope.method, 200, render_listing(path, folder))
         else:
             self._to_directory(request.scope, proto, path)
         return True
@@ -261,9 +261,9 @@ class Site(FastPath):
         query = f"?{scope.query_string}" if scope.query_string else ""
         proto.response_empty(302, [("location", f"{url_path(path)}/{query}"), NO_STORE, ANY_ORIGIN])
 
-    async def _send(self, request: Request, page: Page) -> None:
+    async def _send(self, request: PageRequest, page: Page) -> None:
         # Also where a rule led to it, from a path that is open.
-        if self._admit(request.scope, request.name_of(page), request.guard):
+        if self._admit(request.scope, request.name_of(page), request.auth):
             request = replace(request, is_private=True)
         if self._local is not None and not request.is_private:
             self._served_publicly[page.name, page.version] = None
@@ -309,7 +309,7 @@ class Site(FastPath):
         self._check(scope, *names)
         if names[0].startswith(WHY):
             name = names[-1] + (INDEX if names[-1].endswith("/") else "")
-            if not fault_of(name):
+            if not page_name_error(name):
                 self._admit(scope, name, (await self.as_shown(name))[1])
 
     async def check_token(self, scope: Any, name: str) -> None:
@@ -320,26 +320,26 @@ class Site(FastPath):
     async def check_token_and_password(self, scope: Any, name: str) -> None:
         """Raise HttpError unless the request's credentials would allow a GET of `name`. Raises DwsError."""
         name += INDEX if name.endswith("/") else ""
-        if fault := fault_of(name):
-            raise HttpError(status_of(name), f"the path {fault}")
-        _, guard = await self.as_shown(name)
-        self._admit(scope, name, guard)
+        if fault := page_name_error(name):
+            raise HttpError(name_error_status(name), f"the path {fault}")
+        _, auth = await self.as_shown(name)
+        self._admit(scope, name, auth)
 
     async def as_shown(self, name: str) -> tuple[str | None, Guard]:
         """The page that new visitors get for this name, None if a release has none; and its passwords."""
-        guard = await self._passwords.guard(name)
+        auth = await self._passwords.auth(name)
         if not self._passwords.has_releases(name):
-            return name, guard
-        lookup = await View(self._passwords, self._reader, NAVIGATION, "", name).locate([name])
-        return lookup.pages[name].name if name in lookup.pages else None, lookup.guard
+            return name, auth
+        lookup = await ReleaseView(self._passwords, self._reader, NAVIGATION, "", name).locate([name])
+        return lookup.pages[name].name if name in lookup.pages else None, lookup.auth
 
-    def _admit(self, scope: Any, name: str, guard: Guard) -> bool:
+    def _admit(self, scope: Any, name: str, auth: Guard) -> bool:
         """Whether the page is for some readers only. Raises HttpError if this is none of them."""
         # A request has one Authorization: the operator's token goes before the site's password.
         if self._takes_token(name):
             self._check(scope, name)
             return True
-        lock = lock_of(name, guard)
+        lock = lock_of(name, auth)
         if lock is not None and (refusal := lock.refusal(authorization(scope))):
             raise HttpError.of(refusal)
         return lock is not None
@@ -356,15 +356,17 @@ class Site(FastPath):
     async def version(self, scope: Any, proto: Any, path: str) -> None:
         """Send exactly this version of a page, if it is visible or this process has served it publicly."""
         began = monotonic()
-        asked = exact(path) if len(path) <= EXACT_MAX_CHARS else None
+        asked = parse_version_path(path) if len(path) <= VERSION_PATH_MAX_CHARS else None
         if asked is not None and not is_rules_file(asked.name):
             name = asked.name
             page = await self._exact(*asked)
             # After the page was found, so that the passwords are not older than it.
-            stored, guard = await self.as_shown(name)
-            self._admit(scope, name, guard)
+            stored, auth = await self.as_shown(name)
+            self._admit(scope, name, auth)
             if page is not None and stored == name:
-                await self._send(Request(scope, proto, name, "", NO_RULES, guard, began, is_exact=True), page)
+                await self._send(
+                    PageRequest(scope, proto, name, "", NO_RULES, auth, began, is_exact=True), page
+                )
                 return
         send_page(proto, scope.method, 404, pages.not_found(path))
 
@@ -397,7 +399,7 @@ class Site(FastPath):
 
     def _unavailable(self, proto: Any, why: str) -> None:
         self._books.failed()
-        proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], pages.not_now(why))
+        proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], pages.unavailable(why))
 
 
 async def _nobody(scope: Any, proto: Any, path: str) -> bool:
@@ -413,6 +415,8 @@ def send_page(proto: Any, method: str, status: int, text: str) -> None:
         proto.response_str(status, PAGE_HEADERS, text)
 
 
-def _for_page(request: Request, view: View, lookup: Lookup, name: str, status: int = 200) -> Request:
+def _for_page(
+    request: PageRequest, view: ReleaseView, lookup: LookupResult, name: str, status: int = 200
+) -> PageRequest:
     is_private, file = request.is_private or view.is_private, lookup.files.get(name)
-    return replace(request, status=status, guard=lookup.guard, is_private=is_private, file=file)
+    return replace(request, status=status, auth=lookup.auth, is_private=is_private, file=file)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from dws.client.download import Page
 from dws.errors import Unavailable, Unreachable
-from dws.http.lookup import Lookup
+from dws.http.lookup import LookupResult
 from dws.http.passwords import NO_PASSWORDS, Guard, Passwords, files_above, lock_of, names_above, states_above
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.urls import HEADERS
@@ -26,7 +26,7 @@ _RECENT_S: Final = 1.5
 _UNREADABLE: Final = Passwords.closed(f"{HEADERS} cannot be read now")
 
 
-class SitePasswords:
+class PasswordCache:
     """The password rules of all sites, by `_headers` file. Use it only on the event loop's thread."""
 
     def __init__(self, lookups: LookupBatcher, fetching: PageFetcher) -> None:
@@ -79,32 +79,31 @@ class SitePasswords:
         """Return True if the page is in a site with releases, according to the states looked up so far."""
         return any(map(self._versions.get, states_above(name)))
 
-    def last_guard(self, name: str) -> Guard:
+    def cached_auth(self, name: str) -> Guard:
         return {file: self._seen.get(file, _UNREADABLE) for file in files_above(name)}
 
-    async def locate(self, names: list[str]) -> Lookup:
+    async def locate(self, names: list[str]) -> LookupResult:
         """Look up stored pages together with their passwords and release states. Raises DwsError."""
         above = list(dict.fromkeys(each for name in names for each in names_above(name)))
         requested = names + [each for each in above if each not in names]
         located = await self._lookups.locate_together(requested)
         self.learn(above, [located.pages[requested.index(each)] for each in above])
-        lookup = Lookup.of(requested, located)
+        lookup = LookupResult.of(requested, located)
         files = (each for each in above if each.endswith(HEADERS))
-        lookup.guard = {file: await self.read(lookup.pages.get(file)) for file in files}
+        lookup.auth = {file: await self.read(lookup.pages.get(file)) for file in files}
         return lookup
 
-    async def guard(self, name: str) -> Guard:
-        """Look up only the password rules for a page. If the balancer is unreachable, use the cached rules.
-        """
+    async def auth(self, name: str) -> Guard:
+        """Look up only the password rules for a page. If the balancer is unreachable, use cached rules."""
         files = files_above(name)
         try:
-            guard = (await self.locate(list(files))).guard
+            auth = (await self.locate(list(files))).auth
         except Unreachable:
-            guard = self.last_guard(name)
-            if _UNREADABLE in guard.values():
+            auth = self.cached_auth(name)
+            if _UNREADABLE in auth.values():
                 raise
             self._checked_at[files[0]] = monotonic()
-        return guard
+        return auth
 
     def _known(self, file: str, version: int) -> Passwords:
         read = self._read.get(file)

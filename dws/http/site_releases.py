@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from dws.client.download import Page
 from dws.http.heads import NO_STORE, Headers, url_path
-from dws.http.listing import Folder, folder_among
-from dws.http.lookup import Lookup, ReleasedFile
+from dws.http.listing import Folder, list_release_folder
+from dws.http.lookup import LookupResult, ReleasedFile
 from dws.http.passwords import Guard, lock_of, names_above, states_above
 from dws.http.release_reader import ReleaseReader
 from dws.http.rules import NO_RULES, FolderRules, Rules
-from dws.http.site_passwords import SitePasswords
-from dws.http.site_rules import SiteRules
+from dws.http.site_passwords import PasswordCache
+from dws.http.site_rules import RulesCache
 from dws.http.urls import STATE, SUFFIXES
 from dws.http.visitors import cookie_for, releases_for, set_cookie, visitor_of
 from dws.names import name_error
@@ -33,11 +33,11 @@ class _Choice(NamedTuple):
     current: Release
 
 
-class View:
+class ReleaseView:
     """The view of one request for the page `name` in the site `root`. Methods raise DwsError."""
 
     def __init__(
-        self, passwords: SitePasswords, reader: ReleaseReader, fields: Mapping[str, str], root: str, name: str
+        self, passwords: PasswordCache, reader: ReleaseReader, fields: Mapping[str, str], root: str, name: str
     ) -> None:
         self._passwords = passwords
         self._reader = reader
@@ -61,9 +61,9 @@ class View:
         """True if a deployed release, rather than ordinary pages, serves the requested name."""
         return self._choice(self._name) is not None
 
-    async def locate(self, names: list[str]) -> Lookup:
+    async def locate(self, names: list[str]) -> LookupResult:
         """Look up candidate pages (best first) together with their passwords and the site's rules files."""
-        rules_files = SiteRules.names(self._root)
+        rules_files = RulesCache.names(self._root)
         stored = await self._passwords.locate(names + rules_files)
         for name in stored.pages:
             if name.endswith(STATE) and name not in self._choices:
@@ -74,21 +74,21 @@ class View:
             for name in (*names_above(self._name), *rules_files):
                 self.basis[name] = stored.pages[name].version if name in stored.pages else 0
         if folder := self._released_folder():
-            rules_files += SiteRules.names(folder)
+            rules_files += RulesCache.names(folder)
         lookup = await self._mapped(stored, names + rules_files)
         lookup.files = {
             name: await self._file(name, lookup.pages[name]) for name in lookup.pages.keys() & names
         }
-        lookup.guard = await self._auth_files(stored, use_current=True)
-        if self.is_private and lock_of(lookup.first(names) or self._name, lookup.guard) is None:
-            lookup.guard = await self._auth_files(stored, use_current=False)
+        lookup.auth = await self._auth_files(stored, use_current=True)
+        if self.is_private and lock_of(lookup.first(names) or self._name, lookup.auth) is None:
+            lookup.auth = await self._auth_files(stored, use_current=False)
         return lookup
 
-    async def rules(self, lookup: Lookup) -> Rules:
+    async def rules(self, lookup: LookupResult) -> Rules:
         """Return the site's rules, combined with those of a release deployed into the requested folder."""
 
         async def rules_in(folder: str) -> Rules:
-            return await self._reader.rules(folder, [lookup.pages.get(it) for it in SiteRules.names(folder)])
+            return await self._reader.rules(folder, [lookup.pages.get(it) for it in RulesCache.names(folder)])
 
         rules, folder = await rules_in(self._root), self._released_folder()
         if folder and (own := await rules_in(folder)) is not NO_RULES:
@@ -101,7 +101,7 @@ class View:
         if choice is None:
             return None
         files = await self._reader.files_below(choice.site, choice.release, prefix)
-        return folder_among(files, prefix, choice.release.made_at)
+        return list_release_folder(files, prefix, choice.release.made_at)
 
     async def preview(self) -> Headers | None:
         """Return redirect headers if the request enters or leaves a preview, otherwise None."""
@@ -121,7 +121,7 @@ class View:
                 return [("location", f"{url_path(site[len(root) :])}/"), ("set-cookie", cookie), NO_STORE]
         return None
 
-    async def _choose(self, stored: Lookup, name: str) -> _Choice | None:
+    async def _choose(self, stored: LookupResult, name: str) -> _Choice | None:
         site, state = name.removesuffix(STATE), await self._reader.state(stored, name)
         releases = releases_for(visitor_of(self._fields), self._name, site, state, time.time())
         if not releases:
@@ -137,7 +137,9 @@ class View:
                     # A release without a manifest stands for the content of the enclosing site.
                     has_it = release is releases[0]
                 else:
-                    has_it = page is not None and (release is current or page.version <= state.replaced_version)
+                    has_it = page is not None and (
+                        release is current or page.version <= state.replaced_version
+                    )
                 if has_it:
                     return _Choice(site, release, current)
             if page is not None and not releases[0].manifest:
@@ -157,7 +159,9 @@ class View:
         choice = self._choice(self._name)
         return choice.site if choice and len(choice.site) > len(self._root) else ""
 
-    async def _mapped(self, stored: Lookup, names: list[str], *, use_current: bool = False) -> Lookup:
+    async def _mapped(
+        self, stored: LookupResult, names: list[str], *, use_current: bool = False
+    ) -> LookupResult:
         pages, blobs = {}, {}
         for name in names:
             above = ((each.site, each.current if use_current else each.release) for each in self._above(name))
@@ -168,10 +172,10 @@ class View:
                 pages[name] = stored.pages[name]
         located = await self._reader.locate(list(blobs.values()))
         pages |= {name: located.pages[blob] for name, blob in blobs.items()}
-        return Lookup(pages, stored.later | located.later)
+        return LookupResult(pages, stored.later | located.later)
 
-    async def _auth_files(self, stored: Lookup, *, use_current: bool) -> Guard:
-        files = await self._mapped(stored, list(stored.guard), use_current=use_current)
+    async def _auth_files(self, stored: LookupResult, *, use_current: bool) -> Guard:
+        files = await self._mapped(stored, list(stored.auth), use_current=use_current)
         return {file: await self._passwords.read(page) for file, page in files.pages.items()}
 
     async def _file(self, name: str, page: Page) -> ReleasedFile:

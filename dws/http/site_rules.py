@@ -14,9 +14,9 @@ from msgspec import Struct
 
 from dws.client.download import Page
 from dws.errors import DwsError, Unavailable
-from dws.http.lookup import Lookup
+from dws.http.lookup import LookupResult
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
-from dws.http.site_passwords import SitePasswords
+from dws.http.site_passwords import PasswordCache
 from dws.nodes.fetching import PageFetcher
 
 _log = logging.getLogger("dws.http.site")
@@ -33,12 +33,12 @@ class _CachedRules(Struct):
     is_refreshing: bool = False
 
 
-class SiteRules:
+class RulesCache:
     """The rules of each site, by prefix. It calls `changed` when cached responses must be invalidated."""
 
     def __init__(
         self,
-        passwords: SitePasswords,
+        passwords: PasswordCache,
         fetching: PageFetcher,
         begin_task: Callable[[Coroutine[Any, Any, None]], None],
         changed: Callable[[], None],
@@ -76,13 +76,15 @@ class SiteRules:
             # The next request repeats the lookup and reports the error.
             self._cache.pop(root, None)
 
-    async def located(self, root: str, lookup: Lookup) -> Rules:
+    async def located(self, root: str, lookup: LookupResult) -> Rules:
         """Return a site's rules according to `lookup`, which must include the names of its rules files."""
         pages = [lookup.pages.get(name) for name in self.names(root)]
         versions = tuple(page.version if page else 0 for page in pages)
         cached = self._cache.get(root)
         if cached is None or cached.versions != versions:
-            cached = self._cache[root] = _CachedRules(await read_rules(self._fetching, root, pages), versions, 0.0)
+            cached = self._cache[root] = _CachedRules(
+                await read_rules(self._fetching, root, pages), versions, 0.0
+            )
             self._changed()
         cached.checked_at, cached.is_refreshing = monotonic(), False
         return cached.rules
@@ -90,7 +92,7 @@ class SiteRules:
 
 async def read_rules(fetching: PageFetcher, root: str, pages: list[Page | None]) -> Rules:
     """Fetch and parse a site's `_redirects` and `_headers` pages (None if absent), and log their errors."""
-    files = zip(SiteRules.names(root), pages, strict=True)
+    files = zip(RulesCache.names(root), pages, strict=True)
     rules = Rules.parse(*[await _text(fetching, name, page) for name, page in files])
     for error in rules.faults[:_LOGGED_ERRORS_MAX]:
         _log.warning("%s%s", root, error)

@@ -20,7 +20,7 @@ _COLUMNS: Final = _FAILURES + 1
 ROW_BYTES: Final = 8 * _COLUMNS
 
 
-class Tally:
+class VisitCounter:
     def __init__(self, endpoint: bytes) -> None:
         """Create empty counters. `endpoint` is a 16-byte ID that is unique to this run of the process."""
         self.served = 0
@@ -95,7 +95,7 @@ class Tally:
         self.response_s = 0.0
 
 
-class Redirects:
+class GatewayStats:
     """A cheap histogram of a gateway's response times, across all its workers.
 
     `table` is shared memory with ROW_BYTES per worker. Each worker writes only its own row, so no lock is

@@ -41,7 +41,7 @@ from dws.errors import (
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader, too_large
 from dws.http.permission import HttpError, Permission
 from dws.http.room import Claim, Room
-from dws.http.serving import etags_of, lists_page, parse_http_date
+from dws.http.serving import etag_matches_page, etags_of, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
 from dws.names import is_content_type, site_name_error
@@ -97,7 +97,7 @@ class _UploadRequest(Struct):
         return self.if_match is not None or bool(self.if_none_match or self.if_unmodified_since)
 
 
-class Uploads:
+class UploadHandler:
     """The handler of PUT and DELETE. `name` identifies this process in errors. Event loop thread only."""
 
     def __init__(
@@ -175,7 +175,10 @@ class Uploads:
             raise missing
         with Claim(self._calls, 1):
             result = await self._client.remove(
-                [head.name], conditions={head.name: condition}, timeout_s=_PUT_TIMEOUT_S, is_wanted=proto.is_awaited
+                [head.name],
+                conditions={head.name: condition},
+                timeout_s=_PUT_TIMEOUT_S,
+                is_wanted=proto.is_awaited,
             )
         if not result.removed:
             raise missing
@@ -243,7 +246,6 @@ async def _chunks(first: bytes, reader: BodyReader, hasher: blake3) -> AsyncIter
     while chunk := await reader.next():
         hasher.update(chunk)
         yield chunk
-
 
 
 _TEXT_HEADERS: Final = [("content-type", "text/plain; charset=utf-8"), ("x-content-type-options", "nosniff")]
@@ -326,13 +328,13 @@ def _condition(head: _UploadRequest, record: Record | None) -> int:
     """
     if head.if_match is not None:
         # Compare strong ETags only. A weak match could overwrite another client's write.
-        if record is None or not lists_page(head.if_match, record.digest.hex(), weakly=False):
+        if record is None or not etag_matches_page(head.if_match, record.digest.hex(), weakly=False):
             raise _precondition_failed(head.name)
     elif head.if_unmodified_since:
         since = parse_http_date(head.if_unmodified_since)
         if since is not None and record is not None and int(record.modified) > since.timestamp():
             raise _precondition_failed(head.name)
     if head.if_none_match and record is not None:
-        if lists_page(head.if_none_match, record.digest.hex(), weakly=True):
+        if etag_matches_page(head.if_none_match, record.digest.hex(), weakly=True):
             raise _precondition_failed(head.name)
     return record.version if record is not None else ABSENT

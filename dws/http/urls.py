@@ -23,19 +23,19 @@ VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"
 #: Health checks never require a token.
 HEALTH_PATHS: Final = frozenset({HEALTH, "/_dws/livez", "/_dws/readyz"})
-EXACT_MAX_CHARS: Final = NAME_MAX_BYTES + 100
+VERSION_PATH_MAX_CHARS: Final = NAME_MAX_BYTES + 100
 #: The size of each path cache. With the longest paths, it uses 16 MiB.
 _CACHE_SIZE: Final = 8192
 
 
-class Plain(NamedTuple):
+class PlainPath(NamedTuple):
     """A normalized URL path: its page name (with index.html for a directory) and its percent-encoded form."""
 
     name: str
     quoted: str
 
 
-class Exact(NamedTuple):
+class VersionPath(NamedTuple):
     """A parsed /_dws/version/ URL, which permanently identifies one version of a page."""
 
     cluster: str
@@ -57,7 +57,7 @@ def resolved(path: str) -> str:
 
 
 @lru_cache(maxsize=_CACHE_SIZE)
-def exact(path: str) -> Exact | None:
+def parse_version_path(path: str) -> VersionPath | None:
     """Parse `/_dws/version/CLUSTER/EPOCH.COUNTER/name`, or return None if the path is invalid.
 
     Results are cached, so the caller must not pass a path longer than EXACT_MAX_CHARS.
@@ -66,7 +66,7 @@ def exact(path: str) -> Exact | None:
     text, _, name = rest.partition("/")
     name = f"/{name}"
     try:
-        return None if fault_of(name) else Exact(cluster, parse_version(text[:32]), name)
+        return None if page_name_error(name) else VersionPath(cluster, parse_version(text[:32]), name)
     except ValueError:
         return None
 
@@ -84,7 +84,7 @@ def read_by(path: str) -> tuple[str, ...]:
 def candidates(name: str) -> list[str]:
     """Return the names of the pages that could be served for a name or directory, best first."""
     names = [name + index for index in INDEXES] if name.endswith("/") else [name, f"{name}.html"]
-    return [each for each in names if not fault_of(each) and not is_rules_file(each)]
+    return [each for each in names if not page_name_error(each) and not is_rules_file(each)]
 
 
 def not_found_pages(root: str, path: str) -> list[str]:
@@ -92,7 +92,7 @@ def not_found_pages(root: str, path: str) -> list[str]:
     names: list[str] = []
     directory = path.rpartition("/")[0]
     while directory and len(names) < _NOT_FOUND_DEPTH:
-        if not fault_of(name := f"{root}{directory}/{_NOT_FOUND}"):
+        if not page_name_error(name := f"{root}{directory}/{_NOT_FOUND}"):
             names.append(name)
         directory = directory.rpartition("/")[0]
     return [*names, f"{root}/{_NOT_FOUND}"]
@@ -113,7 +113,7 @@ def is_reserved(path: str) -> bool:
     return path == HEALTH or path.startswith(RESERVED_PREFIX) or path == RESERVED_PREFIX[:-1]
 
 
-def fault_of(name: str) -> str | None:
+def page_name_error(name: str) -> str | None:
     """Return the reason why `name` is not a valid page name, or None if it is valid."""
     if "\N{REPLACEMENT CHARACTER}" in name:
         # The server decodes percent-encoded invalid UTF-8 to this character.
@@ -121,18 +121,18 @@ def fault_of(name: str) -> str | None:
     return site_name_error(name)
 
 
-def status_of(name: str) -> int:
+def name_error_status(name: str) -> int:
     """Return the HTTP status for an invalid page name: 414 if it is too long, otherwise 400."""
     return 414 if len(name.encode("utf-8", "replace")) > NAME_MAX_BYTES else 400
 
 
-def is_in_order(path: str) -> bool:
+def is_normalized(path: str) -> bool:
     """Return True if the path certainly has no dot segments or repeated slashes."""
     return "//" not in path and "/." not in path
 
 
 @lru_cache(maxsize=_CACHE_SIZE)
-def plain(path: str) -> Plain | None:
+def parse_plain_path(path: str) -> PlainPath | None:
     """Parse a normalized path to an ordinary page, or return None if the path needs the full handler.
 
     Results are cached, so the caller must not pass a path longer than NAME_MAX_BYTES characters.
@@ -140,4 +140,4 @@ def plain(path: str) -> Plain | None:
     if is_reserved(path) or is_rules_file(path) or path != resolved(path):
         return None
     name = path + INDEX if path.endswith("/") else path
-    return None if fault_of(name) else Plain(name, url_path(path))
+    return None if page_name_error(name) else PlainPath(name, url_path(path))

@@ -84,7 +84,9 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
 def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:
     """Return the Set-Cookie value for a response from `release`, or "" if none is needed."""
     cookie_value = _short_hash(release.secret)
-    is_needed = release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != cookie_value
+    is_needed = (
+        release.shown_at and is_navigation(visitor, path) and _cookie_of(visitor, site) != cookie_value
+    )
     return set_cookie(site, root, cookie_value) if is_needed else ""
 
 

@@ -37,14 +37,14 @@ FIELDS: Final = (
 )  # fmt: skip
 
 
-def rise(before: int | None, now: int) -> int:
+def increase(before: int | None, now: int) -> int:
     """Return the increase of a counter since its previous sample, allowing for a reset."""
     if before is None:
         return 0
     return now - before if now >= before else now
 
 
-def rises(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
+def increases(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
     """Return the increase of each histogram bucket. A decrease in any bucket means a reset."""
     if before is None or len(before) != len(now):
         return [0] * len(now)
@@ -77,7 +77,7 @@ class _Interval:
         """Response counts by app prefix and name."""
 
 
-class Watch:
+class DashboardModel:
     def __init__(self, gateway: str) -> None:
         self.gateway = gateway
         self.points: deque[list[Any]] = deque(maxlen=HISTORY)
@@ -93,7 +93,7 @@ class Watch:
         self._response: dict[str, Counts] = {}
         self._hot: dict[str, NodeStatsAre] = {}
 
-    def take(
+    def add_poll(
         self,
         status: ClusterStatus,
         stats: Iterable[NodeStatsAre],
@@ -106,12 +106,12 @@ class Watch:
         self._count_servers(status, step)
         self._count_apps(status, step)
         looked_up = self._lookups[1] if self._lookups and self._lookups[0] == status.epoch else None
-        step.lookups = rise(looked_up, status.lookups)
+        step.lookups = increase(looked_up, status.lookups)
         self._lookups = (status.epoch, status.lookups)
         self._count_redirects(redirects, failed_redirects, step)
         for each in stats:
             step.response = sum_histograms(
-                [step.response, rises(self._response.get(each.name), each.response)]
+                [step.response, increases(self._response.get(each.name), each.response)]
             )
             self._response[each.name] = list(each.response)
             if each.hot or each.hot_last:
@@ -124,7 +124,7 @@ class Watch:
             self._steps.append(step)
             self.points.append(self._point(now))
 
-    def lost(self, error: str, now: float) -> None:
+    def add_failure(self, error: str, now: float) -> None:
         """Record a failed poll as a gap in the history."""
         self.error = error[:_TEXT_MAX]
         self._steps.clear()
@@ -135,8 +135,8 @@ class Watch:
         for server in status.servers:
             run_id = (server.number, server.incarnation)
             served, failed = self._served.get(run_id, (None, None))
-            step.served[server.number] = rise(served, server.served)
-            step.failed += rise(failed, server.failed)
+            step.served[server.number] = increase(served, server.served)
+            step.failed += increase(failed, server.failed)
             counted[run_id] = (server.served, server.failed)
         self._served = counted
 
@@ -145,18 +145,18 @@ class Watch:
         for each in status.apps:
             served, failed, response = self._apps.get((each.endpoint, each.name), (None, None, None))
             counts = step.apps.setdefault((each.prefix, each.name), _AppCounts())
-            counts.served += rise(served, each.served)
-            counts.failed += rise(failed, each.failed)
-            counts.response = sum_histograms([counts.response, rises(response, each.response)])
+            counts.served += increase(served, each.served)
+            counts.failed += increase(failed, each.failed)
+            counts.response = sum_histograms([counts.response, increases(response, each.response)])
             counted[each.endpoint, each.name] = (each.served, each.failed, each.response)
         self._apps = counted
 
     def _count_redirects(self, redirects: Sequence[int], failed: int, step: _Interval) -> None:
         total = sum(redirects)
         before = self._redirects or (None, None, None)
-        step.redirects = rise(before[0], total)
-        step.failed += rise(before[1], failed)
-        step.redirect_times = rises(before[2], redirects)
+        step.redirects = increase(before[0], total)
+        step.failed += increase(before[1], failed)
+        step.redirect_times = increases(before[2], redirects)
         self._redirects = (total, failed, list(redirects))
 
     def _point(self, now: float) -> list[Any]:
@@ -241,7 +241,8 @@ class Watch:
             "served": served, "lookups": lookups, "redirects": redirects, "failed": failed,
             "p50": _rounded(quantile(response, 0.5)), "p95": _rounded(quantile(response, 0.95)),
             "p99": _rounded(quantile(response, 0.99)),
-            "redirect_p50": _rounded(quantile(redirect, 0.5)), "redirect_p99": _rounded(quantile(redirect, 0.99)),
+            "redirect_p50": _rounded(quantile(redirect, 0.5)),
+            "redirect_p99": _rounded(quantile(redirect, 0.99)),
         }  # fmt: skip
 
     def _servers(self, status: ClusterStatus, servers_max: int) -> list[dict[str, Any]]:
@@ -277,8 +278,7 @@ class Watch:
         ]
 
     def _app_rows(self, status: ClusterStatus, apps_max: int) -> dict[str, Any]:
-        """Return the app rows. If there are too many, prefer apps with unhealthy processes, then the busiest.
-        """
+        """Return the app rows. If there are too many, prefer unhealthy apps, then the busiest."""
         apps = summarize_apps(status.apps)
         shown = apps
         if len(apps) > apps_max:
@@ -335,7 +335,9 @@ def _choice(choice: RecentChoice) -> dict[str, Any]:
         "name": _truncate(choice.name),
         "version": format_version(choice.version),
         "chosen": _truncate(choice.chosen),
-        "candidates": [(_truncate(name), _rounded(load)) for name, load in choice.candidates[:_CANDIDATES_MAX]],
+        "candidates": [
+            (_truncate(name), _rounded(load)) for name, load in choice.candidates[:_CANDIDATES_MAX]
+        ],
         "reason": _truncate(choice.reason),
     }
 

@@ -17,7 +17,7 @@ def line_of(fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1",
     usual = {"method": "GET", "path": "/", "query_string": "", "http_version": "1.1"}
     lines: Any = []
     scope = SimpleNamespace(**usual | request, headers=Fields(fields))
-    AccessLog(lines, parse_proxies(proxies)).note(scope, client, 200, 3)
+    AccessLog(lines, parse_proxies(proxies)).record(scope, client, 200, 3)
     return str(lines[0])
 
 

@@ -6,7 +6,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from dws.http.app_requests import answer_headers, app_request, is_simple
+from dws.http.app_requests import app_request, filter_response_headers, is_retryable
 from dws.http.heads import Fields
 from dws.http.proxies import TrustedProxies
 
@@ -64,7 +64,7 @@ def test_only_a_safe_request_without_a_body_is_simple(
     method: str, field: tuple[str, str], size: int, simple: bool
 ) -> None:
     request = app_request(scope(field, method=method), "", "/", frozenset())
-    assert (request.size, is_simple(request)) == (size, simple)
+    assert (request.size, is_retryable(request)) == (size, simple)
 
 
 def test_a_proxy_in_front_may_have_taken_https_off() -> None:
@@ -85,8 +85,8 @@ def test_an_answer_keeps_what_is_the_apps() -> None:
         ("X-Hop", "1"), ("Transfer-Encoding", "chunked"), ("Content-Length", "5"),
     ]  # fmt: skip
     kept = [("content-type", "text/html"), ("set-cookie", "a=1"), ("set-cookie", "b=2")]
-    assert answer_headers(fields, keeps_length=False) == kept
-    assert answer_headers(fields, keeps_length=True) == [*kept, ("content-length", "5")]
+    assert filter_response_headers(fields, keeps_length=False) == kept
+    assert filter_response_headers(fields, keeps_length=True) == [*kept, ("content-length", "5")]
 
 
 @pytest.mark.parametrize(

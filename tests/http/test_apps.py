@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from dws.errors import BadRequest, Unreachable
-from dws.http.apps import AppFront
+from dws.http.apps import AppRouter
 from dws.http.exchange import Stream
 from dws.limits import MIB
 from dws.messages import (
@@ -116,10 +116,12 @@ def scope(method: str = "GET", body: bytes = b"") -> Any:
     )  # fmt: skip
 
 
-def play(test: Callable[[AppFront, Calls], Awaitable[None]], *endpoints: str, room: int = 8) -> None:
+def play(test: Callable[[AppRouter, Calls], Awaitable[None]], *endpoints: str, room: int = 8) -> None:
     async def main() -> None:
         calls: Any = Calls()
-        front = AppFront(asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None)
+        front = AppRouter(
+            asyncio.get_running_loop(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None
+        )
         refs = [AppRef("/shop/", "shop:app", "shop", endpoint, room, False) for endpoint in endpoints]
         calls.table = AppsAre(1, refs)
         front.tick(0.0)
@@ -130,7 +132,7 @@ def play(test: Callable[[AppFront, Calls], Awaitable[None]], *endpoints: str, ro
     asyncio.run(main())
 
 
-def ask(front: AppFront, method: str = "GET", body: bytes = b"") -> Visitor:
+def ask(front: AppRouter, method: str = "GET", body: bytes = b"") -> Visitor:
     visitor = Visitor(body)
     route = front.route("", "/shop/cart")
     assert route is not None
@@ -139,7 +141,7 @@ def ask(front: AppFront, method: str = "GET", body: bytes = b"") -> Visitor:
 
 
 def test_the_longest_prefix_wins() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         refs = [
             AppRef(prefix, "a:a", "a", ONE, 8, False) for prefix in ("/", "/shop/", "/shop/new/", "/www/x/")
         ]
@@ -156,15 +158,15 @@ def test_the_longest_prefix_wins() -> None:
         assert found("", "/shopping") is None
         assert found("/www", "/x/1") == ("/www/x/", "/x", "/1")
         assert found("/docs", "/shop/") is None
-        rest = front.rest("", "/anything")
+        rest = front.root_route("", "/anything")
         assert rest is not None and (rest[0].prefix, *rest[1:]) == ("/", "", "/anything")
-        assert front.rest("/www", "/anything") is None
+        assert front.root_route("/www", "/anything") is None
 
     play(test)
 
 
 def test_a_route_by_address_is_not_reused_for_a_host_name() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         assert front.route("", "/shop/b.html") is not None
         assert front.route("/shop", "/b.html") is None, "at the root of a site, pages come before the app"
 
@@ -172,12 +174,12 @@ def test_a_route_by_address_is_not_reused_for_a_host_name() -> None:
 
 
 def test_a_reserved_prefix_stays_the_apps_until_it_is_released() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         calls.table = AppsAre(2, [], reserved=["/shop/"])
         front.tick(monotonic())
         front.tick(monotonic() + 86_400)
         visitor = ask(front)
-        assert front.rest("/shop", "/missing") is None, "a site at that prefix gets its own 404 again"
+        assert front.root_route("/shop", "/missing") is None, "a site at that prefix gets its own 404 again"
         calls.table = AppsAre(2, None, reserved=[])
         front.tick(monotonic())
         front.tick(monotonic())
@@ -194,7 +196,7 @@ def test_running_apps_get_their_prefixes_reserved(reserved: Any, requested: list
     calls: Any = Calls()
     refs = [AppRef(at, "a:a", "a", ONE, 8, at == "/drained/") for at in ("/", "/shop/", "/drained/")]
     calls.table, seen = AppsAre(1, refs, reserved=reserved), []
-    AppFront(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None, seen.append).tick(0.0)
+    AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None, seen.append).tick(0.0)
     assert seen == requested
 
 
@@ -202,13 +204,13 @@ def test_running_apps_get_their_prefixes_reserved(reserved: Any, requested: list
 def test_a_silent_balancer_leaves_the_apps_unknown(answer: Any, are_known: bool) -> None:
     calls: Any = Calls()
     calls.table = answer
-    front = AppFront(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None)
+    front = AppRouter(Mock(), calls, "tcp://192.0.2.9:5600", frozenset(), lambda: None)
     front.tick(0.0)
     assert front.are_known == are_known
 
 
 def test_requests_are_spread_and_told_together() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         visitors = [ask(front) for _ in range(4)]
         said = await calls.until(4)
         assert sorted(endpoint for endpoint, _ in said) == [ONE, ONE, TWO, TWO]
@@ -225,7 +227,7 @@ def test_requests_are_spread_and_told_together() -> None:
 
 
 def test_a_request_that_was_refused_goes_elsewhere() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, "POST", b"a=1")
         [(first, request)] = await calls.until()
         assert request.hold and request.data == b"a=1"
@@ -243,7 +245,7 @@ def test_a_request_that_was_refused_goes_elsewhere() -> None:
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_what_a_hung_process_has_not_begun_goes_elsewhere(method: str) -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, method)
         [(hung, request)] = await calls.until()
         assert isinstance(request, AppRequest) and request.hold == (method == "POST")
@@ -264,7 +266,7 @@ def test_what_a_hung_process_has_not_begun_goes_elsewhere(method: str) -> None:
 
 
 def test_what_may_have_taken_effect_is_never_sent_twice() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, "POST", b"a=1")
         [(process, request)] = await calls.until()
         await calls.say(process, AppHeld(request.call))
@@ -279,7 +281,7 @@ def test_what_may_have_taken_effect_is_never_sent_twice() -> None:
 
 
 def test_requests_wait_for_room() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         visitors = [ask(front) for _ in range(3)]
         for _ in visitors:
             [(process, request)] = await calls.until()
@@ -291,7 +293,7 @@ def test_requests_wait_for_room() -> None:
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_what_waits_again_is_not_begun_by_one_that_wakes(method: str) -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, method)
         [(process, request)] = await calls.until()
         old = request.call
@@ -312,7 +314,7 @@ def test_what_waits_again_is_not_begun_by_one_that_wakes(method: str) -> None:
 
 
 def test_an_answer_ends_the_upload() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         body = bytes(3 * MIB)
         visitor = ask(front, "POST", body)
         visitor._parts = [body[:MIB]] * 3
@@ -330,7 +332,7 @@ def test_an_answer_ends_the_upload() -> None:
 
 
 def test_an_app_whose_only_process_left_a_message_unanswered_is_remembered() -> None:
-    async def test(front: AppFront, calls: Calls) -> None:
+    async def test(front: AppRouter, calls: Calls) -> None:
         ask(front)
         [(process, request)] = await calls.until()
         app = front._apps["/shop/"]

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from dws.errors import ConfigError
-from dws.http.certificates import Certificate, Reminder, certificate_of
+from dws.http.certificates import Certificate, ExpiryReminder, certificate_of
 from tests.http.certificates import made
 from tests.waiting import until
 
@@ -50,7 +50,7 @@ def test_one_that_has_expired_stops_no_start(all_of_them: Path) -> None:
 
 
 def test_the_end_is_told_once_while_far_and_daily_when_near() -> None:
-    reminder, ends = Reminder(), datetime(2030, 1, 31, tzinfo=UTC)
+    reminder, ends = ExpiryReminder(), datetime(2030, 1, 31, tzinfo=UTC)
     for days_left, level in [
         (90, logging.INFO), (22, None), (20.9, logging.WARNING), (20.1, None), (19.9, logging.WARNING),
         (0.1, logging.WARNING), (-0.1, logging.ERROR), (-0.9, None), (-1.1, logging.ERROR),

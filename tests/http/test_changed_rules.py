@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from dws.client.download import Page
-from dws.http.site import Site
+from dws.http.site import SiteHandler
 from dws.messages import Record
 from dws.nodes.fetching import PageFetcher
 from dws.nodes.holding import LeaseKeeper
@@ -35,7 +35,9 @@ def test_an_answer_by_old_rules_is_not_sent_again(monkeypatch: pytest.MonkeyPatc
         record = Record("/a", 1, bytes(16), 1, bytes(32), b"", "image/png", 0, 1)
         local = Mock(record=lambda *_: record, read=lambda _: None, body=body)
         loop = asyncio.get_running_loop()
-        site = Site(loop, Mock(), "tcp://b:1", runner=Mock(), books=Mock(), replays=Mock(), local=local)
+        site = SiteHandler(
+            loop, Mock(), "tcp://b:1", runner=Mock(), books=Mock(), replays=Mock(), local=local
+        )
         slow = asyncio.create_task(site.answer(get("/a"), Mock()))
         await asyncio.wait_for(is_asked.wait(), 30)
         versions["/_headers"] = 2

@@ -15,10 +15,10 @@ import uvloop
 from dws.http.access_log import AccessLog
 from dws.http.connection import IDLE_S, LINGER_S, Connection
 from dws.http.exchange import Exchange
-from dws.http.heads import answer_head
+from dws.http.heads import response_head
 from dws.http.outlet import ClientGone
-from dws.http.replays import Replays
-from dws.http.service import Service
+from dws.http.replays import ResponseCache
+from dws.http.service import HttpService
 from dws.http.tls import Tls
 from dws.limits import KIB
 from tests.http.certificates import made
@@ -32,16 +32,16 @@ class App:
         self.access_log = AccessLog(self.lines)
         self.held: list[Exchange] = []
         self.now = 0.0
-        self.replays = Replays(lambda: self.now)
+        self.response_cache = ResponseCache(lambda: self.now)
 
     def begin(self, scope: Exchange, proto: Exchange) -> bool:
-        if self.replays.answer(scope):
+        if self.response_cache.answer(scope):
             return True
         match scope.path:
             case "/a" | "/b":
                 proto.response_str(200, [], "first")
-                again = answer_head(200, (), 5), b"again"
-                self.replays.keep(scope, scope.path, 200, lambda: again, self.now + 1)
+                again = response_head(200, (), 5), b"again"
+                self.response_cache.keep(scope, scope.path, 200, lambda: again, self.now + 1)
             case "/now":
                 proto.response_str(200, [], "now")
             case "/large":
@@ -82,7 +82,7 @@ class Wire(asyncio.Transport):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, descriptor: int = -1) -> None:
         self.loop, self.app = loop, App()
-        self.service = Service(self.app, loop)
+        self.service = HttpService(self.app, loop)
         self.connection = Connection(self.service, descriptor, "::1", 9)
         self.out = b""
         self.is_shut = self.is_closed = self.is_paused = False

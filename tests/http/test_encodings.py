@@ -9,7 +9,7 @@ import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.http.encodings import ENCODINGS, compress, is_compressible, wanted
+from dws.http.encodings import ENCODINGS, accepted_encodings, compress, is_compressible
 
 DECODERS = {"br": brotli.decompress, "zstd": zstandard.decompress, "gzip": gzip.decompress}
 
@@ -45,7 +45,7 @@ DECODERS = {"br": brotli.decompress, "zstd": zstandard.decompress, "gzip": gzip.
     ],
 )
 def test_wanted(field: str | None, expected: str) -> None:
-    assert wanted(field) == tuple(expected.split())
+    assert accepted_encodings(field) == tuple(expected.split())
 
 
 QUALITIES = st.dictionaries(st.sampled_from([*ENCODINGS, "identity", "*", "deflate"]), st.integers(0, 1000))
@@ -53,7 +53,9 @@ QUALITIES = st.dictionaries(st.sampled_from([*ENCODINGS, "identity", "*", "defla
 
 @given(QUALITIES)
 def test_wanted_is_what_the_rules_say(said: dict[str, int]) -> None:
-    found = wanted(", ".join(f"{coding};q={quality / 1000:.3f}" for coding, quality in said.items()))
+    found = accepted_encodings(
+        ", ".join(f"{coding};q={quality / 1000:.3f}" for coding, quality in said.items())
+    )
 
     def quality(encoding: str) -> int:
         return said[encoding] if encoding in said else said.get("*", 0)

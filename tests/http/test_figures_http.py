@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dws.errors import Unreachable
 from dws.http import figures
-from dws.http.figures import Figures, framed
+from dws.http.figures import MonitoringRoutes, encode_event
 from dws.messages import (
     AppStatus,
     BalancerStatus,
@@ -128,13 +128,13 @@ class Proto:
         await self.gone
 
 
-Story = Callable[[Figures, Cluster], Coroutine[Any, Any, None]]
+Story = Callable[[MonitoringRoutes, Cluster], Coroutine[Any, Any, None]]
 
 
 def play(story: Story) -> None:
     async def run() -> None:
         cluster = Cluster()
-        shown = Figures(cluster, "tcp://b", "gateway")  # type: ignore[arg-type]
+        shown = MonitoringRoutes(cluster, "tcp://b", "gateway")  # type: ignore[arg-type]
         try:
             await story(shown, cluster)
         finally:
@@ -144,7 +144,7 @@ def play(story: Story) -> None:
     asyncio.run(run())
 
 
-async def get(shown: Figures, path: str, method: str = "GET", query: str = "") -> Proto:
+async def get(shown: MonitoringRoutes, path: str, method: str = "GET", query: str = "") -> Proto:
     proto = Proto()
     scope = SimpleNamespace(method=method, query_string=query)
     assert await shown.handle(path, scope, proto)
@@ -168,7 +168,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 def test_other_paths_and_methods() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         assert not await shown.handle("/_dws/why/a", SimpleNamespace(method="GET"), None)
         assert (await get(shown, "/_dws/status", "POST")).status == 405
         moved = await get(shown, "/_dws")
@@ -178,7 +178,7 @@ def test_other_paths_and_methods() -> None:
 
 
 def test_the_page_may_run_nothing_but_what_is_in_it() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         page = await get(shown, "/_dws/")
         policy = page.headers["content-security-policy"]
         assert "default-src 'none'" in policy and "unsafe" not in policy
@@ -194,7 +194,7 @@ def test_the_page_may_run_nothing_but_what_is_in_it() -> None:
 
 
 def test_metrics_parse_and_name_no_pages() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         shown.redirects.observe(0.0004)
         shown.redirects.observe(99.0)
         shown.redirects.failed()
@@ -229,13 +229,13 @@ def test_metrics_parse_and_name_no_pages() -> None:
 
 
 def test_metrics_of_several_balancers() -> None:
-    async def samples(shown: Figures) -> dict[tuple[str, ...], float]:
-        shown._taken = None
+    async def samples(shown: MonitoringRoutes) -> dict[tuple[str, ...], float]:
+        shown._snapshot = None
         scraped = await get(shown, "/_dws/metrics")
         families = text_string_to_metric_families(scraped.body.decode())
         return {(s.name, *s.labels.values()): s.value for each in families for s in each.samples}
 
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         assert ("dws_shared_log_trouble",) not in await samples(shown), "there is but one"
         cluster.balancers = [
             BalancerStatus("b-1", "tcp://b-1", "leading"), BalancerStatus("b-2", "tcp://b-2", "away", 9, 77.0)
@@ -259,7 +259,7 @@ def test_metrics_of_several_balancers() -> None:
 
 
 def test_metrics_name_pairs_that_cannot_talk() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         cluster.pairs = [SilentPair("web-1", "web-2", 12.5)]
         scraped = await get(shown, "/_dws/metrics")
         assert b'dws_pair_silence_seconds{other="web-2",server="web-1"} 12.5' in scraped.body
@@ -268,13 +268,13 @@ def test_metrics_name_pairs_that_cannot_talk() -> None:
 
 
 def test_metrics_of_apps() -> None:
-    async def samples(shown: Figures) -> dict[tuple[str, ...], float]:
-        shown._taken = None
+    async def samples(shown: MonitoringRoutes) -> dict[tuple[str, ...], float]:
+        shown._snapshot = None
         scraped = await get(shown, "/_dws/metrics")
         families = text_string_to_metric_families(scraped.body.decode())
         return {(s.name, *s.labels.values()): s.value for each in families for s in each.samples}
 
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         assert not [name for name, *_ in await samples(shown) if name.startswith("dws_app_")]
         # It has the address of the one that died before it, and the other one tells no histogram.
         other = {"name": HOSTILE, "endpoint": "tcp://b:1", "response": []}
@@ -301,7 +301,7 @@ def test_apps_below_what_is_private_are_not_named_to_all() -> None:
         cluster = Cluster()
         cluster.apps = [app(), app(name="ledger", prefix="/internal/ledger/")]
         hides = lambda name: name.startswith("/internal/")  # noqa: E731
-        shown = Figures(cluster, "tcp://b", "gateway", hides)  # type: ignore[arg-type]
+        shown = MonitoringRoutes(cluster, "tcp://b", "gateway", hides)  # type: ignore[arg-type]
         body = (await get(shown, "/_dws/status")).body
         shown.close()
         assert b"shop-1" in body and b"ledger" not in body
@@ -312,7 +312,7 @@ def test_apps_below_what_is_private_are_not_named_to_all() -> None:
 @pytest.mark.parametrize("is_private", [False, True])
 def test_hot_pages_are_named_unless_they_are_private(is_private: bool) -> None:
     async def run() -> None:
-        shown = Figures(Cluster(), "tcp://b", "gateway", lambda name: is_private)  # type: ignore[arg-type]
+        shown = MonitoringRoutes(Cluster(), "tcp://b", "gateway", lambda name: is_private)  # type: ignore[arg-type]
         told, scraped = await get(shown, "/_dws/status"), await get(shown, "/_dws/metrics")
         shown.close()
         assert (b'"/a"' in told.body) != is_private
@@ -322,7 +322,7 @@ def test_hot_pages_are_named_unless_they_are_private(is_private: bool) -> None:
 
 
 def test_without_the_balancer_metrics_say_so_and_status_is_unavailable() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         cluster.lost = True
         scraped = await get(shown, "/_dws/metrics")
         assert scraped.status == 200 and b"dws_balancer_up 0.0" in scraped.body
@@ -333,7 +333,7 @@ def test_without_the_balancer_metrics_say_so_and_status_is_unavailable() -> None
 
 
 def test_status_is_asked_once_for_many_that_ask_at_once() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         told = await asyncio.gather(*(get(shown, "/_dws/status") for _ in range(20)))
         assert cluster.asked == 1
         body = msgspec.json.decode(told[0].body)
@@ -343,13 +343,13 @@ def test_status_is_asked_once_for_many_that_ask_at_once() -> None:
 
 
 def test_framing() -> None:
-    assert framed("feed", 7, b'{"a":"b\\nc"}') == b'event: feed\nid: 7\ndata: {"a":"b\\nc"}\n\n'
+    assert encode_event("feed", 7, b'{"a":"b\\nc"}') == b'event: feed\nid: 7\ndata: {"a":"b\\nc"}\n\n'
 
 
 def test_a_stream_begins_with_the_history_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(figures, "_POLL_S", 0.05)
 
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         proto = Proto()
         scope = SimpleNamespace(method="GET", query_string="since=0.5")
         stream = asyncio.create_task(shown.handle("/_dws/events", scope, proto))
@@ -362,11 +362,11 @@ def test_a_stream_begins_with_the_history_and_goes_on(monkeypatch: pytest.Monkey
         await until(lambda: events(proto.transport.sent)[-1][1]["error"] == "no answer")
         proto.gone.set_result(None)
         await asyncio.wait_for(stream, WITHIN_S)
-        since = shown.watch.points[-1][0]
+        since = shown.model.points[-1][0]
         [(kind, history), *_] = await first_events(shown, f"since={since}")
         assert kind == "history" and all(point[0] > since for point in history["points"])
 
-    async def first_events(shown: Figures, query: str) -> list[tuple[str, Any]]:
+    async def first_events(shown: MonitoringRoutes, query: str) -> list[tuple[str, Any]]:
         proto = Proto()
         scope = SimpleNamespace(method="GET", query_string=query)
         stream = asyncio.create_task(shown.handle("/_dws/events", scope, proto))
@@ -382,7 +382,7 @@ def test_dashboards_are_bounded_in_number_and_time(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(figures, "SUBSCRIBERS_MAX", 2)
     monkeypatch.setattr(figures, "STREAM_MAX_S", 0.2)
 
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         streams = [asyncio.create_task(get(shown, "/_dws/events")) for _ in range(2)]
         await asyncio.sleep(0)
         refused = await get(shown, "/_dws/events")
@@ -398,7 +398,7 @@ def test_dashboards_are_bounded_in_number_and_time(monkeypatch: pytest.MonkeyPat
 def test_a_reader_cannot_make_it_hold_more_than_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(figures, "STREAM_MAX_BYTES", 10)
 
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         proto = await asyncio.wait_for(get(shown, "/_dws/events"), WITHIN_S)
         assert [kind for kind, _ in events(proto.transport.sent)] == ["history", "again"]
 
@@ -406,7 +406,7 @@ def test_a_reader_cannot_make_it_hold_more_than_the_bound(monkeypatch: pytest.Mo
 
 
 def test_closing_ends_every_stream() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         stream = asyncio.create_task(get(shown, "/_dws/events"))
         await until(lambda: cluster.asked > 0)
         shown.close()
@@ -417,7 +417,7 @@ def test_closing_ends_every_stream() -> None:
 
 
 def test_a_stream_that_is_just_sending_ends_too() -> None:
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         class Closing(Transport):
             async def send_bytes(self, data: bytes) -> None:
                 shown.close()
@@ -431,10 +431,10 @@ def test_a_stream_that_is_just_sending_ends_too() -> None:
 
 
 def test_nobody_watching_asks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(figures, "_WATCH_ON_S", 0.0)
+    monkeypatch.setattr(figures, "_KEEP_POLLING_S", 0.0)
     monkeypatch.setattr(figures, "_POLL_S", 0.02)
 
-    async def story(shown: Figures, cluster: Cluster) -> None:
+    async def story(shown: MonitoringRoutes, cluster: Cluster) -> None:
         await asyncio.sleep(0.1)
         assert cluster.asked == 0
         proto = Proto()

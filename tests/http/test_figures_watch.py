@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from dws.http.figures import EVENT_MAX_BYTES, _bounded
-from dws.http.watch import FIELDS, HISTORY, Watch, rise, rises
+from dws.http.figures import EVENT_MAX_BYTES, _encode_feed
+from dws.http.watch import FIELDS, HISTORY, DashboardModel, increase, increases
 from dws.limits import RESPONSE_BOUNDS_S
 from dws.messages import BalancerStatus, ClusterStatus, HotPage, NodeStatsAre, RecentChoice, ServerStatus
 from dws.response_times import BUCKETS, quantile
@@ -50,13 +50,13 @@ def bucket(index: int, count: int) -> list[int]:
     ids=["first sight", "still", "rose", "began anew", "began anew and did nothing"],
 )
 def test_rise(before: int | None, now: int, risen: int) -> None:
-    assert rise(before, now) == risen
-    assert rises(None if before is None else [before], [now]) == [risen]
+    assert increase(before, now) == risen
+    assert increases(None if before is None else [before], [now]) == [risen]
 
 
 def test_a_histogram_that_fell_anywhere_began_anew() -> None:
-    assert rises([5, 5], [7, 4]) == [7, 4]
-    assert rises([5], [7, 4]) == [0, 0], "another version's buckets"
+    assert increases([5, 5], [7, 4]) == [7, 4]
+    assert increases([5], [7, 4]) == [0, 0], "another version's buckets"
 
 
 @pytest.mark.parametrize(
@@ -75,10 +75,10 @@ def test_quantile(counts: list[int], share: float, seconds: float | None) -> Non
 
 
 def test_rates_are_differences_over_time_and_the_first_answer_shows_none() -> None:
-    watch = Watch("gateway")
-    watch.take(status([server(1, 1000), server(2, 0)], 5000), [stats(1, bucket(3, 9))], NONE, 0, 10.0)
+    watch = DashboardModel("gateway")
+    watch.add_poll(status([server(1, 1000), server(2, 0)], 5000), [stats(1, bucket(3, 9))], NONE, 0, 10.0)
     assert not watch.points
-    watch.take(
+    watch.add_poll(
         status([server(1, 1030), server(2, 10)], 5100), [stats(1, bucket(3, 12))], bucket(2, 4), 2, 12.0
     )
     feed = watch.feed(12.5)
@@ -92,31 +92,31 @@ def test_rates_are_differences_over_time_and_the_first_answer_shows_none() -> No
 
 
 def test_a_server_or_a_balancer_that_began_anew_makes_no_negative_or_huge_rate() -> None:
-    watch = Watch("gateway")
-    watch.take(status([server(1, 9000)], 100_000), [], NONE, 0, 0.0)
-    watch.take(status([server(1, 7, incarnation=2)], 20, epoch=2), [], NONE, 0, 1.0)
+    watch = DashboardModel("gateway")
+    watch.add_poll(status([server(1, 9000)], 100_000), [], NONE, 0, 0.0)
+    watch.add_poll(status([server(1, 7, incarnation=2)], 20, epoch=2), [], NONE, 0, 1.0)
     assert watch.feed(1.0)["now"]["served"] == 0.0
     assert watch.feed(1.0)["now"]["lookups"] == 0.0
-    watch.take(status([server(1, 9, incarnation=2)], 24, epoch=2), [], NONE, 0, 2.0)
+    watch.add_poll(status([server(1, 9, incarnation=2)], 24, epoch=2), [], NONE, 0, 2.0)
     assert watch.feed(2.0)["now"]["served"] == 1.0
     assert watch.feed(2.0)["now"]["lookups"] == 2.0
 
 
 def test_a_poll_that_failed_is_a_gap_and_says_why() -> None:
-    watch = Watch("gateway")
-    watch.take(status([server(1, 0)]), [], NONE, 0, 0.0)
-    watch.lost("no answer", 1.0)
+    watch = DashboardModel("gateway")
+    watch.add_poll(status([server(1, 0)]), [], NONE, 0, 0.0)
+    watch.add_failure("no answer", 1.0)
     feed = watch.feed(9.0)
     assert feed["error"] == "no answer" and feed["age"] == 9.0
     assert feed["point"] == [1.0, *[None] * (len(FIELDS) - 1)]
-    watch.take(status([server(1, 5)]), [], NONE, 0, 2.0)
+    watch.add_poll(status([server(1, 5)]), [], NONE, 0, 2.0)
     assert watch.feed(2.0)["error"] == ""
 
 
 def test_balancers_are_shown_if_there_are_several() -> None:
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     told = status([server(1, 0)])
-    watch.take(told, [], NONE, 0, 0.0)
+    watch.add_poll(told, [], NONE, 0, 0.0)
     assert watch.feed(0.0)["cluster"]["balancers"] == []
     told.balancers, told.log = [BalancerStatus("b-1", "tcp://b-1:5600", "away", 9, 77.0)], "no majority"
     cluster = watch.feed(0.0)["cluster"]
@@ -125,17 +125,17 @@ def test_balancers_are_shown_if_there_are_several() -> None:
 
 
 def test_apps_are_shown_with_what_they_did_since_the_last_answers() -> None:
-    watch = Watch("gateway")
-    watch.take(status([server(1)]), [], NONE, 0, 0.0)
+    watch = DashboardModel("gateway")
+    watch.add_poll(status([server(1)]), [], NONE, 0, 0.0)
     assert watch.feed(0.0)["apps"] == []
     first = [app(endpoint="tcp://a:1"), app(endpoint="tcp://a:2", served=900)]
-    watch.take(status([server(1)], apps=first), [], NONE, 0, 1.0)
+    watch.add_poll(status([server(1)], apps=first), [], NONE, 0, 1.0)
     assert watch.feed(1.0)["apps"][0]["rate"] == 0, "at first sight nothing is known"
     times = [old + new for old, new in zip(first[0].response, bucket(5, 20), strict=True)]
     busy = app(endpoint="tcp://a:1", served=120, failed=4, busy=3, response=times)
     # The other one was started again.
     apps = [busy, app("dead", endpoint="tcp://a:2", served=900)]
-    watch.take(status([server(1)], apps=apps), [], NONE, 0, 3.0)
+    watch.add_poll(status([server(1)], apps=apps), [], NONE, 0, 3.0)
     [shown] = watch.feed(3.0)["apps"]
     assert (shown["rate"], shown["failed"]) == (6.67, 1.33), "in three seconds"
     assert RESPONSE_BOUNDS_S[4] < shown["p50"] < shown["p99"] <= RESPONSE_BOUNDS_S[5]
@@ -144,46 +144,46 @@ def test_apps_are_shown_with_what_they_did_since_the_last_answers() -> None:
 
 
 def test_of_too_many_apps_those_in_trouble_are_shown() -> None:
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     apps = [app("dead" if n == 150 else "alive", name=f"shop-{n}") for n in range(200)]
-    watch.take(status([server(1)], apps=apps), [], NONE, 0, 0.0)
+    watch.add_poll(status([server(1)], apps=apps), [], NONE, 0, 0.0)
     feed = watch.feed(0.0)
     assert (len(feed["apps"]), feed["apps_total"]) == (50, 200)
     assert "shop-150" in [each["name"] for each in feed["apps"]]
 
 
 def test_never_heard_of_the_cluster() -> None:
-    watch = Watch("gateway")
-    watch.lost("no answer", 1.0)
+    watch = DashboardModel("gateway")
+    watch.add_failure("no answer", 1.0)
     assert watch.feed(2.0)["age"] is None
 
 
 def test_history_is_bounded() -> None:
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     for second in range(HISTORY + 50):
-        watch.take(status([server(1, second)]), [], NONE, 0, float(second))
+        watch.add_poll(status([server(1, second)]), [], NONE, 0, float(second))
     assert len(watch.points) == HISTORY
     assert watch.points[-1][0] == HISTORY + 49
 
 
 def test_hot_pages_are_merged_over_servers_and_remembered_between_questions() -> None:
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     servers = [server(1), server(2)]
     answers = [stats(1, NONE, [("/a", 5, 50), ("/b", 9, 90)]), stats(2, NONE, [("/a", 7, 70)])]
-    watch.take(status(servers), answers, NONE, 0, 0.0)
-    watch.take(status(servers), [stats(1, NONE), stats(2, NONE)], NONE, 0, 1.0)
+    watch.add_poll(status(servers), answers, NONE, 0, 0.0)
+    watch.add_poll(status(servers), [stats(1, NONE), stats(2, NONE)], NONE, 0, 1.0)
     assert watch.feed(1.0)["hot"] == [
         {"name": "/a", "visits": 12, "bytes": 120, "servers": 2},
         {"name": "/b", "visits": 9, "bytes": 90, "servers": 1},
     ]
-    watch.take(status(servers[1:]), [], NONE, 0, 2.0)
+    watch.add_poll(status(servers[1:]), [], NONE, 0, 2.0)
     assert [each["name"] for each in watch.feed(2.0)["hot"]] == ["/a"], "of servers that are known only"
 
 
 def test_pages_that_get_more_copies_come_first() -> None:
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     told = status([server(1)], hot=[HotPage("/a", 5, 10, 3, 4)])
-    watch.take(told, [stats(1, NONE, [("/a", 5, 50), ("/b", 9, 90)])], NONE, 0, 0.0)
+    watch.add_poll(told, [stats(1, NONE, [("/a", 5, 50), ("/b", 9, 90)])], NONE, 0, 0.0)
     assert [(each["name"], each.get("copies")) for each in watch.hot()] == [("/a", (3, 4)), ("/b", None)]
 
 
@@ -192,34 +192,34 @@ def test_the_event_is_bounded_whatever_names_there_are() -> None:
     servers = [server(n, name=ugly, note=ugly, place=ugly, http_endpoint=url) for n in range(1000)]
     choices = [RecentChoice(0.1, "/" + ugly, 1, ugly, [(ugly, 1.0)] * 16, ugly)] * 20
     apps = [app(name=ugly + str(n), app=ugly, prefix=f"/{ugly}/", text=ugly) for n in range(200)]
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     hot = [("/" + ugly + str(n), 1, 1) for n in range(20)]
     for second in range(2):
         told = status(servers, choices=choices, apps=apps)
-        watch.take(told, [stats(1, NONE, hot)], NONE, 0, float(second))
-    event = _bounded(watch)
+        watch.add_poll(told, [stats(1, NONE, hot)], NONE, 0, float(second))
+    event = _encode_feed(watch)
     assert len(event) <= EVENT_MAX_BYTES
     assert msgspec.json.decode(event)["servers_total"] == 1000
 
 
 def test_of_too_many_servers_those_in_trouble_are_shown() -> None:
     servers = [server(n, state="dead" if n == 150 else "alive") for n in range(200)]
-    watch = Watch("gateway")
-    watch.take(status(servers), [], NONE, 0, 0.0)
+    watch = DashboardModel("gateway")
+    watch.add_poll(status(servers), [], NONE, 0, 0.0)
     shown = watch.feed(0.0)["servers"]
     assert len(shown) == 100 and 150 in [int(each["name"][4:]) for each in shown]
 
 
 def test_figures_that_are_no_numbers_never_reach_the_page() -> None:
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     odd = server(1, download_load_s=float("inf"), cpu_share=float("nan"), last_beat_age_s=float("inf"))
-    watch.take(status([odd]), [], NONE, 0, 0.0)
+    watch.add_poll(status([odd]), [], NONE, 0, 0.0)
     [shown] = watch.feed(0.0)["servers"]
     assert (shown["load"], shown["cpu"], shown["silent"]) == (None, 0, None)
 
 
 def test_servers_are_in_the_order_in_which_people_count() -> None:
-    watch = Watch("gateway")
+    watch = DashboardModel("gateway")
     servers = [server(n, name=name) for n, name in enumerate(["web-10", "web-2", "9", "web-1", "web"])]
-    watch.take(status(servers), [], NONE, 0, 0.0)
+    watch.add_poll(status(servers), [], NONE, 0, 0.0)
     assert [each["name"] for each in watch.feed(0.0)["servers"]] == ["9", "web", "web-1", "web-2", "web-10"]

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dws.balancer.events import Tick
-from dws.http.listing import Folder, folder_of, shown
-from dws.http.urls import exact
+from dws.http.listing import Folder, list_folder, render_listing
+from dws.http.urls import parse_version_path
 from dws.messages import List, Listing, Record
 from tests.balancer.desk import Desk
 
@@ -31,7 +31,7 @@ class Balancer:
 
 
 def listed(balancer: Balancer, prefix: str) -> Folder:
-    return asyncio.run(folder_of(balancer.ask, prefix))
+    return asyncio.run(list_folder(balancer.ask, prefix))
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def listed(balancer: Balancer, prefix: str) -> Folder:
 def test_a_folder_is_what_lies_directly_below(prefix: str, folders: list[str], files: list[str]) -> None:
     folder = listed(Balancer("/a/1", "/a/2", "/a/deep/x", "/a-b/y", "/z.txt"), prefix)
     assert (folder.folders, [file.name for file in folder.files]) == (folders, files)
-    assert not folder.is_cut
+    assert not folder.is_truncated
 
 
 def test_a_large_folder_below_costs_one_question_more_not_a_thousand() -> None:
@@ -69,18 +69,18 @@ def test_a_balancer_tells_a_thousand_folders_a_question() -> None:
             desk.happen(Tick())
         return desk.answers[asked[-1]]
 
-    found = asyncio.run(folder_of(ask, "/"))
+    found = asyncio.run(list_folder(ask, "/"))
     assert (found.folders, [file.name for file in found.files], len(asked)) == (folders, ["/0500", "/z"], 2)
 
 
 def test_a_listing_has_a_bound_and_says_so() -> None:
     folder = listed(Balancer(*(f"/{number:05}" for number in range(12_000))), "/")
-    assert folder.is_cut and 10_000 <= len(folder.files) < 12_000
-    assert "more than is shown" in shown("/", folder)
+    assert folder.is_truncated and 10_000 <= len(folder.files) < 12_000
+    assert "more than is shown" in render_listing("/", folder)
 
 
 def test_names_stay_text_and_links_lead_there() -> None:
-    text = shown("/a/", Folder(["b c"], [record("/a/<script>&:.txt"), record("/a/c:d")]))
+    text = render_listing("/a/", Folder(["b c"], [record("/a/<script>&:.txt"), record("/a/c:d")]))
     assert "<script>" not in text and "&lt;script&gt;&amp;:.txt" in text
     assert re.findall('href="([^"]*)"', text) == ["./../", "./b%20c/", "./%3Cscript%3E&amp;:.txt", "./c:d"]
 
@@ -88,4 +88,6 @@ def test_names_stay_text_and_links_lead_there() -> None:
 def test_visitors_are_told_of_no_hidden_page_and_led_to_none() -> None:
     parts = [f"/_dws/s3/parts/{number}" for number in range(1_500)]
     assert listed(Balancer(*parts, "/a/b"), "/").folders == ["a"]
-    assert exact("/_dws/version/c/1.1/a/b") and not exact(f"/_dws/version/c/1.1{parts[0]}")
+    assert parse_version_path("/_dws/version/c/1.1/a/b") and not parse_version_path(
+        f"/_dws/version/c/1.1{parts[0]}"
+    )

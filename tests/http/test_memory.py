@@ -4,16 +4,16 @@ import pytest
 
 pytest.importorskip("werkzeug")
 
-from dws.http.memory import HeldPage, Memory
+from dws.http.memory import CachedPage, PageCache
 from dws.messages import Record
 
 HEAD = [("etag", '"a"')]
 
 
-def crowded_out(*, has_store: bool = True) -> Memory:
-    memory = Memory(1, has_store=has_store)
+def crowded_out(*, has_store: bool = True) -> PageCache:
+    memory = PageCache(1, has_store=has_store)
     for name in ("/first", "/second"):
-        page = HeldPage(Record(name, 1, bytes(16), 4, bytes(32), b"", "text/plain", 0.0, 1), b"page")
+        page = CachedPage(Record(name, 1, bytes(16), 4, bytes(32), b"", "text/plain", 0.0, 1), b"page")
         page.keep_answer(name, None, HEAD, page.bodies[""])
         page.keep_answer(name, "gzip", HEAD, b"encoded")
         memory.keep(page)
@@ -40,9 +40,9 @@ def test_a_page_that_is_read_often_is_loaded_again() -> None:
 
 
 def test_the_keys_of_cached_responses_count_towards_the_limit() -> None:
-    memory = Memory(100_000)
+    memory = PageCache(100_000)
     for name in ("/first", "/second"):
-        page = HeldPage(Record(name, 1, bytes(16), 4, bytes(32), b"", "text/plain", 0.0, 1), b"page")
+        page = CachedPage(Record(name, 1, bytes(16), 4, bytes(32), b"", "text/plain", 0.0, 1), b"page")
         page.keep_answer(name, "x" * 60_000, HEAD, page.bodies[""])
         memory.keep(page)
     assert memory.get("/first", 1) is None

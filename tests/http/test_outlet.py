@@ -14,7 +14,7 @@ import uvloop
 from dws.http.certificates import Certificate
 from dws.http.connection import Connection
 from dws.http.exchange import Exchange
-from dws.http.service import Service
+from dws.http.service import HttpService
 from dws.limits import KIB, MIB
 from tests.http.certificates import made
 
@@ -58,7 +58,7 @@ async def asked(
     files: Path, scheme: str, path: str, *, is_client_plain: bool = False
 ) -> AsyncIterator[tuple[App, Connection, asyncio.StreamReader, asyncio.StreamWriter]]:
     loop, app = asyncio.get_running_loop(), App(files / "page")
-    service, options = Service(app, loop), {}
+    service, options = HttpService(app, loop), {}
     if scheme == "https":
         service.tls, _ = Certificate(files / "one.pem", files / "one.key").load()
         if not is_client_plain:

@@ -15,7 +15,7 @@ def basic(pair: str, encoding: str = "utf-8") -> str:
 
 
 def status(file: str, path: str, *authorization: str) -> int:
-    lock = Rules.parse(headers=file.encode()).passwords.lock(path)
+    lock = Rules.parse(headers=file.encode()).passwords.rule_for(path)
     refusal = lock and lock.refusal(authorization)
     return refusal.status if refusal else 200
 

@@ -51,9 +51,9 @@ def test_only_a_plain_get_that_is_next_is_replayed(wire: Wire, parts: list[str],
 def test_a_change_and_the_end_of_the_lease_end_it(wire: Wire, asked: str) -> None:
     wire.app.now += 1
     assert answers(wire, asked, asked, B) == "first again first"
-    wire.app.replays.forget(["/a"])
+    wire.app.response_cache.forget(["/a"])
     assert answers(wire, asked, B) == "first again"
-    wire.app.replays.clear()
+    wire.app.response_cache.clear()
     assert answers(wire, asked, B) == "first first"
 
 

@@ -3,9 +3,8 @@
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dws.http.figures import Redirects
 from dws.http.metrics import exposition
-from dws.http.tally import Tally
+from dws.http.tally import GatewayStats, VisitCounter
 from dws.messages import ClusterStatus, NodeStatsAre
 from dws.webserver.loadbook import LoadBook
 
@@ -15,14 +14,14 @@ STATUS = ClusterStatus(b"c" * 16, 3, 1, "least-load", 2, 0, 0, [0, 0, 0, 0], 0, 
 
 def samples(stats: NodeStatsAre) -> dict[str, float]:
     """Of the histogram, by what follows its name; buckets by their bound."""
-    text = exposition(STATUS, [stats], "gateway", Redirects()).decode()
+    text = exposition(STATUS, [stats], "gateway", GatewayStats()).decode()
     [family] = [each for each in text_string_to_metric_families(text) if each.name == NAME]
     assert family.type == "histogram"
     return {each.labels.get("le") or each.name.removeprefix(NAME): each.value for each in family.samples}
 
 
 def test_count_and_sum_are_of_all_that_a_server_and_its_http_endpoint_answered() -> None:
-    book, tally = LoadBook(30.0, 0.0), Tally(b"e" * 16)
+    book, tally = LoadBook(30.0, 0.0), VisitCounter(b"e" * 16)
     book.round(3, 3, 0.002)
     for seconds in (0.5, 20.0):
         tally.took(seconds)

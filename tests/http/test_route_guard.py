@@ -23,7 +23,7 @@ OWN, FOREIGN = f"http://{HOST}", "http://other.test"
 class Careless(Application):
     """Its route answers whatever reaches it."""
 
-    async def reserved(self, path: str, scope: Any, proto: Any) -> bool:
+    async def handle_reserved(self, path: str, scope: Any, proto: Any) -> bool:
         proto.response_str(200, [], "done\n")
         return True
 

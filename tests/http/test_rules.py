@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.http import rules
-from dws.http.path_patterns import Index, Pattern
+from dws.http.path_patterns import Pattern, RuleIndex
 from dws.http.rules import NO_RULES, Redirect, Rewrite, Rules
 
 SITE_REDIRECTS = """\
@@ -365,7 +365,7 @@ def slow_match(pattern: str, path: str) -> bool:
 
 @given(st.lists(patterns, max_size=6), paths)
 def test_the_index_finds_what_a_search_through_all_rules_finds(texts, path):
-    index = Index((Pattern(text), text) for text in texts)
+    index = RuleIndex((Pattern(text), text) for text in texts)
     assert [text for text, _ in index.matching(path)] == [text for text in texts if slow_match(text, path)]
 
 

@@ -11,16 +11,16 @@ from dws.http.serving import (
     Asked,
     Shown,
     Verdict,
-    answer_headers,
+    etag_matches_page,
     http_date,
     is_utf8,
     judge,
-    lists_page,
     may_be_old,
+    page_headers,
     page_type,
     parse_http_date,
-    shown_of,
-    shown_type,
+    representation_of,
+    with_charset,
 )
 from dws.messages import Record
 from dws.names import make_version
@@ -37,7 +37,7 @@ def record(name: str = "/a.txt", kind: str = "text/plain", size: int = len(BODY)
     return Record(name, make_version(3, 17), bytes(16), size, blake3(BODY).digest(), b"", kind, AT, 1)
 
 
-SHOWN = shown_of(record(), is_utf8=True)
+SHOWN = representation_of(record(), is_utf8=True)
 HEX = record().digest.hex()
 TAG = f'"{HEX}"'
 ANYHOW = Asked()
@@ -80,7 +80,7 @@ def test_range(field: str, expected: tuple[int, int, int]) -> None:
     [("bytes=0-", 200), ("bytes=0-99", 200), ("bytes=-5", 200), ("bytes=-0", 416), ("bytes=1-", 416)],
 )
 def test_range_of_an_empty_page(field: str, status: int) -> None:
-    assert judge(shown_of(record(size=0), True), Asked(range=field), "GET") == (status, 0, 0)
+    assert judge(representation_of(record(size=0), True), Asked(range=field), "GET") == (status, 0, 0)
 
 
 PLACES = st.none() | st.integers(0, 20)
@@ -94,7 +94,7 @@ def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: 
     else:
         named = [at for at in places if first <= at and (last is None or at <= last)]
     field = f"bytes={'' if first is None else first}-{'' if last is None else last}"
-    status, start, end = judge(shown_of(record(size=size), True), Asked(range=field), "GET")
+    status, start, end = judge(representation_of(record(size=size), True), Asked(range=field), "GET")
     if (first, last) == (None, None) or (first is not None and last is not None and last < first):
         assert (status, start, end) == (200, 0, size)
     else:
@@ -159,11 +159,11 @@ def test_what_is_no_date_is_no_condition(field: str) -> None:
 
 def test_a_write_may_name_any_representation() -> None:
     for tag in (TAG, f'"{HEX}-br"', f'"x", "{HEX}-gzip"', f'"{HEX}-br-{HEX[:16]}"', "*", '"x",*'):
-        assert lists_page(tag, HEX, weakly=False)
-        assert lists_page(tag, HEX, weakly=True)
-    assert lists_page(f"W/{TAG}", HEX, weakly=True)
-    assert not lists_page(f"W/{TAG}", HEX, weakly=False)
-    assert not lists_page(f'"{HEX}-deflate", "{HEX[:-1]}"', HEX, weakly=True)
+        assert etag_matches_page(tag, HEX, weakly=False)
+        assert etag_matches_page(tag, HEX, weakly=True)
+    assert etag_matches_page(f"W/{TAG}", HEX, weakly=True)
+    assert not etag_matches_page(f"W/{TAG}", HEX, weakly=False)
+    assert not etag_matches_page(f'"{HEX}-deflate", "{HEX[:-1]}"', HEX, weakly=True)
 
 
 # -- dates ---------------------------------------------------------------------------------------
@@ -227,8 +227,8 @@ def test_type_of_a_page(name: str, stored: str, expected: str) -> None:
     ],
 )
 def test_charset_is_said_of_text_where_nothing_else_was(kind: str, expected: str) -> None:
-    assert shown_type(kind, is_utf8=True) == expected
-    assert shown_type(kind, is_utf8=False) == kind
+    assert with_charset(kind, is_utf8=True) == expected
+    assert with_charset(kind, is_utf8=False) == kind
 
 
 GREETING = "Grüße"
@@ -271,7 +271,7 @@ def test_a_character_that_is_cut_in_two() -> None:
 
 
 def headers_of(shown: Shown, asked: Asked = ANYHOW, **more: bool) -> dict[str, str]:
-    found = answer_headers(shown, judge(shown, asked, "GET"), **more)
+    found = page_headers(shown, judge(shown, asked, "GET"), **more)
     assert len(dict(found)) == len(found)
     return dict(found)
 
@@ -298,7 +298,10 @@ def test_headers_of_a_part() -> None:
 
 
 def test_an_encoded_page_is_another_representation() -> None:
-    plain, encoded = headers_of(shown_of(LARGE, True)), headers_of(shown_of(LARGE, True, "br", 700))
+    plain, encoded = (
+        headers_of(representation_of(LARGE, True)),
+        headers_of(representation_of(LARGE, True, "br", 700)),
+    )
     assert (encoded["etag"], encoded["content-length"]) == (f'"{HEX}-br"', "700")
     assert encoded["content-encoding"] == "br"
     assert "accept-ranges" not in encoded
@@ -307,7 +310,7 @@ def test_an_encoded_page_is_another_representation() -> None:
 
 
 def test_conditions_are_judged_before_a_page_is_compressed() -> None:
-    shown = shown_of(LARGE, True, "zstd")
+    shown = representation_of(LARGE, True, "zstd")
     assert judge(shown, Asked(if_none_match=f'"{HEX}-zstd"'), "GET").status == 304
     assert judge(shown, Asked(range="bytes=0-1"), "GET") == (200, 0, -1)
     assert "content-length" not in headers_of(shown)
@@ -317,12 +320,12 @@ def test_conditions_are_judged_before_a_page_is_compressed() -> None:
     "asked", [ANYHOW, Asked(if_none_match="*"), Asked(if_match='"x"'), Asked(range="bytes=1-")]
 )
 def test_each_answer_tells_that_there_are_encodings(asked: Asked) -> None:
-    assert headers_of(shown_of(LARGE, True), asked)["vary"] == "accept-encoding"
+    assert headers_of(representation_of(LARGE, True), asked)["vary"] == "accept-encoding"
     assert "vary" not in headers_of(SHOWN, asked)
 
 
 def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
-    assert headers_of(shown_of(LARGE, True, "br"), Asked(if_none_match="*")) == {
+    assert headers_of(representation_of(LARGE, True, "br"), Asked(if_none_match="*")) == {
         "cache-control": "no-cache",
         "etag": f'"{HEX}-br"',
         "vary": "accept-encoding",
@@ -334,18 +337,18 @@ def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
 
 def test_what_the_site_says_goes_before_our_defaults() -> None:
     own = [("cache-control", "max-age=60"), ("content-type", "text/x"), ("link", "</a>"), ("link", "</b>")]
-    shown, removed = shown_of(LARGE, True), frozenset({"access-control-allow-origin", "vary"})
-    found = answer_headers(shown, Verdict(200, 0, 5_000), own, removed)
+    shown, removed = representation_of(LARGE, True), frozenset({"access-control-allow-origin", "vary"})
+    found = page_headers(shown, Verdict(200, 0, 5_000), own, removed)
     assert [each for each in found if each in own] == own
     names = [name for name, _ in found if name != "access-control-expose-headers"]
     assert sorted(names) == sorted(
         ["cache-control", "content-type", "link", "link", "accept-ranges", "content-length", "etag",
          "last-modified", "vary", "x-content-type-options"]
     )  # fmt: skip
-    same = answer_headers(shown, Verdict(304, 0, 0), own, removed)
+    same = page_headers(shown, Verdict(304, 0, 0), own, removed)
     assert ("cache-control", "max-age=60") in same
     assert "content-type" not in dict(same)
-    assert answer_headers(shown, Verdict(412, 0, 0), own) == answer_headers(shown, Verdict(412, 0, 0))
+    assert page_headers(shown, Verdict(412, 0, 0), own) == page_headers(shown, Verdict(412, 0, 0))
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,12 @@
 """What an HTTP process served, on its way into the books of the server whose pages they were."""
 
-from dws.http.tally import Tally
+from dws.http.tally import VisitCounter
 from dws.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
 from dws.webserver.loadbook import LoadBook
 
 
 def test_a_tally_is_told_once_and_in_parts() -> None:
-    tally, book = Tally(b"e" * 16), LoadBook(30.0, 0.0)
+    tally, book = VisitCounter(b"e" * 16), LoadBook(30.0, 0.0)
     names = [f"/{number}" for number in range(2 * VISITS_MAX_PAGES + 1)]
     for name in names:
         tally.visit(name, 2, 20, demand=1)
@@ -32,7 +32,7 @@ def test_a_tally_is_told_once_and_in_parts() -> None:
 
 
 def test_what_comes_while_a_report_waits_is_in_the_next() -> None:
-    tally, book = Tally(b"e" * 16), LoadBook(30.0, 0.0)
+    tally, book = VisitCounter(b"e" * 16), LoadBook(30.0, 0.0)
     tally.visit("/a", 1, 10)
     first = tally.report()
     tally.visit("/a", 1, 10)
@@ -42,7 +42,7 @@ def test_what_comes_while_a_report_waits_is_in_the_next() -> None:
     book.report(tally.report())
     assert book.pages == {"/a": [2, 20, 0]}
     # another life of the endpoint begins to count anew
-    again = Tally(b"f" * 16)
+    again = VisitCounter(b"f" * 16)
     again.visit("/a", 1, 10)
     book.report(again.report())
     assert book.served == 3

@@ -19,7 +19,7 @@ import psutil
 import pytest
 from blake3 import blake3
 
-from dws.http.uploads import Uploads
+from dws.http.uploads import UploadHandler
 from dws.limits import CHUNK_BYTES, MIB
 from tests.cluster.conftest import QUICK, ClusterUnderTest, until
 from tests.cluster.half_stored import HalfStored
@@ -357,7 +357,7 @@ def test_empty_and_repeated_preconditions_are_not_dropped(
 def test_a_conditional_delete_spares_a_page_stored_after_its_check() -> None:
     client = AsyncMock(**{"stat.return_value": [None]})
     request = Mock(method="DELETE", path="/new", headers={"if-none-match": "*", "expect": "100-continue"})
-    asyncio.run(Uploads(client, "web-1").handle(request, request))
+    asyncio.run(UploadHandler(client, "web-1").handle(request, request))
     assert request.response_str.call_args.args[0] == 404
     client.remove.assert_not_called()
 

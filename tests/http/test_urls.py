@@ -3,7 +3,14 @@
 import pytest
 
 from dws.http.heads import url_path
-from dws.http.urls import Plain, fault_of, is_reserved, plain, resolved, status_of
+from dws.http.urls import (
+    PlainPath,
+    is_reserved,
+    name_error_status,
+    page_name_error,
+    parse_plain_path,
+    resolved,
+)
 from dws.limits import NAME_MAX_BYTES
 
 
@@ -35,9 +42,9 @@ def test_dot_segments_are_resolved_as_browsers_do(path: str, wanted: str) -> Non
 @pytest.mark.parametrize(
     ("path", "wanted"),
     [
-        ("/", Plain("/index.html", "/")),
-        ("/a b", Plain("/a b", "/a%20b")),
-        ("/docs/", Plain("/docs/index.html", "/docs/")),
+        ("/", PlainPath("/index.html", "/")),
+        ("/a b", PlainPath("/a b", "/a%20b")),
+        ("/docs/", PlainPath("/docs/index.html", "/docs/")),
         ("/a/../b", None),
         ("/health", None),
         ("/_dws", None),
@@ -46,8 +53,8 @@ def test_dot_segments_are_resolved_as_browsers_do(path: str, wanted: str) -> Non
         ("/a\x00b", None),
     ],
 )
-def test_a_path_that_names_a_page_as_it_stands(path: str, wanted: Plain | None) -> None:
-    assert plain(path) == wanted
+def test_a_path_that_names_a_page_as_it_stands(path: str, wanted: PlainPath | None) -> None:
+    assert parse_plain_path(path) == wanted
 
 
 def test_ours_are_few() -> None:
@@ -56,10 +63,10 @@ def test_ours_are_few() -> None:
 
 
 def test_a_name_that_can_be_none_has_a_reason_and_a_status() -> None:
-    assert fault_of("/fine") is None
-    assert fault_of("/a\ufffd") == "is not valid UTF-8" and status_of("/a\ufffd") == 400
+    assert page_name_error("/fine") is None
+    assert page_name_error("/a\ufffd") == "is not valid UTF-8" and name_error_status("/a\ufffd") == 400
     long = "/" + "ü" * (NAME_MAX_BYTES // 2)
-    assert fault_of(long) and status_of(long) == 414
+    assert page_name_error(long) and name_error_status(long) == 414
 
 
 def test_a_path_in_a_url() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from dws.errors import Refused
 from dws.http.server import listeners_for
-from dws.http.tally import ROW_BYTES, Redirects
+from dws.http.tally import ROW_BYTES, GatewayStats
 from dws.limits import GIB
 from dws.settings.parsers import parse_workers, workers_for
 from tests.http.real_cluster import WITHIN_S, RealCluster
@@ -39,10 +39,10 @@ def test_a_wrong_number_is_told_what_is_possible(text: str) -> None:
 def test_each_worker_tells_the_sum_and_a_successor_counts_on() -> None:
     table = memoryview(bytearray(2 * ROW_BYTES))
     for worker in (0, 1, 1):
-        redirects = Redirects(table, worker)
+        redirects = GatewayStats(table, worker)
         redirects.observe(99.0)
         redirects.failed()
-    first = Redirects(table, 0)
+    first = GatewayStats(table, 0)
     assert (first.counts[-1], sum(first.counts), first.total_s, first.failures) == (3, 3, 297.0, 3)
 
 
