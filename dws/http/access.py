@@ -33,7 +33,6 @@ class Refusal(Struct, frozen=True):
 
 
 def is_private(name: str, private: Iterable[str]) -> bool:
-    """Return True if `name` is below one of the `private` prefixes."""
     return any(is_below(name, prefix) for prefix in private)
 
 
@@ -130,7 +129,6 @@ def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:
 
 
 def _describe_scope(grant: "Grant", writes: bool) -> str:
-    """Describe the scope of a token for an error message."""
     verb, prefixes = ("write", grant.write) if writes else ("read", (*grant.write, *grant.read))
     return f"it may {verb} " + (
         f"only below {', '.join(map(_printable, prefixes))}" if prefixes else "nothing"
@@ -138,5 +136,4 @@ def _describe_scope(grant: "Grant", writes: bool) -> str:
 
 
 def _printable(name: str) -> str:
-    """Truncate `name` and escape its unprintable characters."""
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in name[:_NAME_MAX_CHARS])

@@ -1,7 +1,6 @@
 """The access log: one line per response, in the combined format of Apache and nginx.
 
-Whatever a client sends, its entry is a single line of printable ASCII with the same fields and no
-credentials.
+Whatever a client sends, its entry is one line of printable ASCII with the same fields and no credentials.
 """
 
 import re

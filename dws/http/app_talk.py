@@ -25,10 +25,7 @@ _BATCH_MAX_ITEMS: Final = 64
 
 
 class AppConnection:
-    """A batching connection to one app process.
-
-    It calls `on_reply` with each reply, and `on_failure` if a reply is missing or invalid. After a failure,
-    items that were sent may have been lost.
+    """A batching connection to one app process. After a call to `on_failure`, sent items may have been lost.
     """
 
     def __init__(

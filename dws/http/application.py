@@ -85,8 +85,6 @@ class Application:
         self._key_mismatches = KeyMismatchLog(keyring.key if keyring else None)
         self._expired = 0
 
-    # -- for subclasses ------------------------------------------------------------------------
-
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         raise NotImplementedError
 
@@ -107,8 +105,6 @@ class Application:
     async def handle_reserved(self, path: str, scope: Any, proto: Any) -> bool:
         """Handle an authorized request for a subclass's route below /_dws/. Return False if none matches."""
         return False
-
-    # -- lifecycle -------------------------------------------------------------------------------
 
     def __rsgi_init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -155,8 +151,6 @@ class Application:
             self._key_mismatches.silent(self.calls.balancer)
         if self._key_mismatches.given_up():
             self.calls.drop(self.calls.balancer)
-
-    # -- requests ----------------------------------------------------------------------------------
 
     def begin(self, scope: Any, proto: Any) -> bool:
         """Try to handle the request on the fast path, without a task. Return True if it was accepted."""

@@ -96,12 +96,8 @@ class _App:
 class _AppCall:
     """The state of one request to an app.
 
-    Attributes:
-        answered: Completed when the response is finished.
-        process: The app process that currently has the request.
-        waiting: Completed with the next part of the response.
-        unacked: The sizes of the body parts that the app has not consumed yet.
-        window_open: Set when the app consumes a body part.
+    `waiting` is completed with the next part of the response, and `answered` when the response is finished.
+    `unacked` holds the sizes of the body parts that the app has not consumed yet.
     """
 
     __slots__ = (
@@ -143,12 +139,8 @@ class _AppCall:
 class AppRouter:
     """A router that forwards HTTP requests to app processes.
 
-    Args:
-        balancer: The balancer's client endpoint.
-        own_origins: The origins under which browsers reach this process.
-        added: Called when an app takes over a prefix.
-        reserve: Called with the prefixes of running apps that are not reserved yet.
-        proxies: The reverse proxies that are trusted to report the client's address.
+    It calls `added` when an app takes over a prefix, and `reserve` with the running apps' prefixes that are
+    not reserved yet. `own_origins` and `proxies` determine the scheme and client address that apps see.
     """
 
     def __init__(
@@ -185,8 +177,6 @@ class AppRouter:
             AppTaken: self._on_taken,
             AppPart: self._on_part,
         }
-
-    # -- app discovery -------------------------------------------------------------------------------
 
     def __bool__(self) -> bool:
         return bool(self._apps)
@@ -303,8 +293,6 @@ class AppRouter:
         app = self._apps.get(f"{site}/")
         return (app, "", path) if app is not None and app.is_expected(monotonic()) else None
 
-    # -- request forwarding --------------------------------------------------------------------------
-
     async def answer(self, scope: Any, proto: Any, route: tuple[_App, str, str]) -> None:
         """Forward a request and wait for its response. Returning earlier would make the server send 500."""
         answered = self._loop.create_future()
@@ -391,7 +379,6 @@ class AppRouter:
             process.enqueue(visit.request)
 
     def _detach(self, visit: _AppCall) -> None:
-        """Detach the request from its current process."""
         if visit.window_open is not None:
             visit.window_open.set()
         if visit.process is not None:
@@ -498,8 +485,6 @@ class AppRouter:
             visit.proto.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], pages.unavailable(f"The app {why}."))
         visit.settle()
 
-    # -- streaming -----------------------------------------------------------------------------------
-
     async def _upload(self, visit: _AppCall) -> None:
         """Stream the rest of the request body to the app, with flow control."""
         body, visit.window_open = visit.body, asyncio.Event()
@@ -524,7 +509,6 @@ class AppRouter:
                     visit.settle()
 
     def _request_part(self, visit: _AppCall) -> None:
-        """Request the next part of the response from the app process."""
         visit.waiting = self._loop.create_future()
         if visit.process is None:
             visit.abort(Unreachable(f"lost the process of the app at {visit.app.prefix} during a response"))

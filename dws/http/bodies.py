@@ -1,8 +1,4 @@
-"""Reading request bodies within time and size limits.
-
-A truncated body is never mistaken for a complete one. A body is read only on demand, so a slow consumer
-applies backpressure to the client.
-"""
+"""Reading request bodies on demand, within time and size limits. A truncated body never looks complete."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -67,7 +63,6 @@ class BodyReader:
 
     @property
     def is_complete(self) -> bool:
-        """True if the whole body has been received."""
         return self.ended or self.received == self.length
 
     def interrupt(self, error: BodyFailed) -> None:

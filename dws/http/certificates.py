@@ -43,8 +43,8 @@ class Certificate(Struct, frozen=True):
     def check(self) -> datetime:
         """Return the certificate's expiry time. Raises ConfigError if the certificate is unusable.
 
-        An expired certificate is accepted: if a web server refused to start, the whole cluster would lose
-        that server's replicas.
+        An expired one is accepted, because a web server that refused to start would take its replicas
+        offline.
         """
         return self.load()[1]
 

@@ -1,7 +1,6 @@
 """One HTTP connection. Its requests are handled in order, within memory and time limits.
 
-Reading pauses while a request body has not been consumed or the client has not accepted earlier responses.
-Time limits for request bodies are enforced in bodies.py.
+Reading pauses while a request body is not consumed, or while the client does not accept earlier responses.
 """
 
 import asyncio

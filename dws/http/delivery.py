@@ -202,8 +202,6 @@ class Delivery:
                 siblings[encoding] = page, its
         return siblings
 
-    # -- small pages, from memory ------------------------------------------------------------------
-
     async def _send_small(self, request: PageRequest, page: Page, record: Record, key: str) -> SendResult:
         held, is_fetched = await self._held(page, record, key)
         answer = _PageResponse(request, record, held.is_utf8)
@@ -299,8 +297,6 @@ class Delivery:
                     held.bodies[encoding] = Allocation(self._budget, len(encoded)).attach(encoded)
                     self.memory.keep(held)
         return encoding if held.bodies[encoding] else ""
-
-    # -- large ones, in constant memory ----------------------------------------------------------------
 
     async def _send_large(self, request: PageRequest, page: Page, record: Record, key: str) -> SendResult:
         is_text = await self._is_utf8(page, record, key)

@@ -62,7 +62,6 @@ def _parse_accepted(field: str) -> tuple[str, ...]:
 
 
 def is_compressible(content_type: str, size: int = _SIZE_MIN) -> bool:
-    """Return True if a page of this type and size is worth compressing."""
     return size >= _SIZE_MIN and (is_text(content_type) or bare_type(content_type) in _COMPRESSIBLE)
 
 

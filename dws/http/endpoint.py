@@ -41,11 +41,8 @@ _READY_S: Final = 5.0
 class EndpointSettings(Struct, frozen=True):
     """The settings of a web server's HTTP application.
 
-    Attributes:
-        server: The web server's ROUTER endpoint.
-        balancer: The balancer's client endpoint.
-        host: The host name or address to advertise.
-        listings: If true, a folder without an index page shows a directory listing.
+    `server` is the web server's ROUTER endpoint, and `balancer` is the balancer's client endpoint. `host` is
+    the name to advertise. With `listings`, a folder without an index page shows a directory listing.
     """
 
     name: str

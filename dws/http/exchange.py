@@ -103,8 +103,6 @@ class Exchange:
         """Wait until the client closes its side of the connection."""
         await self.connection.left.wait()
 
-    # -- request body --------------------------------------------------------------------------------
-
     def send_continue(self) -> None:
         """Send 100 Continue if the client expects it."""
         if self.http_version == "1.1" and self.headers.get("expect", "").lower() == "100-continue":
@@ -145,8 +143,6 @@ class Exchange:
         if self._arrived is not None:
             self._arrived.set()
 
-    # -- response ------------------------------------------------------------------------------------
-
     def response_empty(self, status: int, headers: Headers) -> None:
         self.response_bytes(status, headers, b"")
 
@@ -186,8 +182,8 @@ class Exchange:
     def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
         """Send 101. From then on, the request body and the returned stream carry the connection's raw bytes.
 
-        Raises ClientGone if the client has disconnected or did not wait for this response, and ValueError for
-        an invalid header.
+        Raises ValueError for an invalid header, and ClientGone if the client left or did not wait for the
+        101.
         """
         connection, service = self.connection, self.connection.service
         head = response_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)

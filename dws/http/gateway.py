@@ -188,10 +188,8 @@ class Gateway(Application):
     # -- MetricsRecorder ---------------------------------------------------------------------------------
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
-        """Record a cache hit as a visit to the selected replica.
-
-        It is excluded from hot-page detection, because extra replicas would not reduce server load.
-        """
+        """Record a cache hit as a visit to the selected replica. It does not count for hot-page detection,
+        because extra replicas would not reduce server load."""
         self._observe(seconds)
         reporter = self._reporters.get(holder)
         if reporter is None:
@@ -215,14 +213,11 @@ class GatewaySettings(Struct, frozen=True, kw_only=True):
     """The settings of a gateway process.
 
     Attributes:
-        balancer: The balancer's client endpoint.
         bind: The host to listen on. It is also advertised, unless `advertise` is set.
         data: The directory for node.json.
-        mode: `redirect` or `proxy`.
         public_urls: The origins under which browsers reach the gateway.
         sites: Maps a host name to the prefix of its pages, such as `/www`, or "" for all pages.
         max_stale_s: The maximum staleness of pages served in proxy mode.
-        keys: The nodes' key file.
         place: The gateway's topology label. Nearby replicas are preferred.
     """
 

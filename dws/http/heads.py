@@ -1,7 +1,6 @@
 """HTTP/1.1 headers: request validation (RFC 9112) and serialization of response heads.
 
-Header values are Latin-1 text, one character per byte, in both directions. No value can inject a line into a
-response.
+Header values are Latin-1 text in both directions. No value can inject a line into a response.
 """
 
 import re
@@ -105,10 +104,7 @@ class ResponseHead(NamedTuple):
 
 @lru_cache(_CACHE_SIZE)
 def response_head(status: int, headers: tuple[tuple[str, str], ...], length: int | None) -> ResponseHead:
-    """Serialize a response head. If `length` is None, the Content-Length in `headers` is used, if any.
-
-    Raises ValueError if a header contains a character that HTTP does not allow.
-    """
+    """Serialize a response head. `length` overrides Content-Length. Raises ValueError for a bad header."""
     lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}"]
     for name, value in headers:
         if not _FIELD.fullmatch(line := f"{name}: {value}"):

@@ -122,8 +122,6 @@ class LocalStore:
             _log.error("%s (version %s) is corrupt on this disk", record.name, format_version(record.version))
             self._damaged(record.name, record.version)
 
-    # -- chunks of large pages ---------------------------------------------------------------
-
     async def _check(self, record: Record, start: int, end: int) -> bool:
         key = (record.name, record.version)
         first, last = start // CHUNK_BYTES, (end - 1) // CHUNK_BYTES + 1

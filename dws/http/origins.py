@@ -19,8 +19,6 @@ _VALUE_MAX_CHARS: Final = 100
 
 
 class RequestHeaders(Protocol):
-    """A request's headers, by lower-case name."""
-
     def __contains__(self, name: str, /) -> bool: ...
 
     def get(self, name: str, default: str, /) -> str: ...
@@ -29,10 +27,7 @@ class RequestHeaders(Protocol):
 def own_hosts(
     advertise: str = "", public_urls: Iterable[str] = (), sites: Iterable[str] = ()
 ) -> frozenset[str]:
-    """Return the host names and origins that the CSRF check trusts.
-
-    They come from the advertised host, the public URLs and the hosts that have their own site.
-    """
+    """Return the host names and origins that the CSRF check trusts, given this node's configuration."""
     own = {host_name(name) for name in (advertise, *sites) if name}
     for url in public_urls:
         parts = urlsplit(url.lower())

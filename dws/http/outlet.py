@@ -173,7 +173,6 @@ class ResponseWriter:
         return now - self._progress_at >= _STALLED_S
 
     def discard(self) -> None:
-        """Drop all queued output after the connection has closed."""
         while self._waiting:
             if isinstance(part := self._waiting.pop(), FileRange):
                 part.close()

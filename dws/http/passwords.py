@@ -2,8 +2,7 @@
 
 A password protects a page under all its paths: `/about`, `/about.html` and `/about.html.br`. A `_headers`
 file applies to everything below its folder, because any folder may be a site's root at one gateway and is
-reachable by its full name at the others. Only digests of passwords are kept, and no error message quotes a
-password.
+reachable by its full name at the others. Passwords are kept only as digests and never appear in errors.
 """
 
 import base64
@@ -56,10 +55,7 @@ class Passwords:
         return cls([(Pattern("/*"), Lock(fault=fault))])
 
     def rule_for(self, path: str) -> Lock | None:
-        """Return the rule for `path`. The deepest folder wins, so a later `/*` cannot expose `/admin/*`.
-
-        Among rules of equal depth, the last one wins.
-        """
+        """Return the last rule of the deepest matching folder, so a later `/*` cannot expose `/admin/*`."""
         found = [rule for each in _spellings(path) for rule, _ in self._rules.matching(each)]
         return max(found)[2] if found else None
 

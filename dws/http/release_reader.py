@@ -42,8 +42,7 @@ class ReleaseReader:
         return state or self._put(page.digest, read_state(await self._fetch(lookup, page)), page.size)
 
     async def blob_of(self, site: str, release: Release, name: str) -> str | None:
-        """Return the name of the blob that stores the file `name` in a release, or None if it has no such
-        file."""
+        """Return the name of the blob that stores the file `name` in a release, or None if it is absent."""
         path = name[len(site) :]
         manifest = await self._read(site, release.manifest, read_manifest)
         file = (await self._read(site, manifest.part_of(path), read_part)).get(path)

@@ -1,7 +1,4 @@
-"""Reporting HTTP visits to the web server whose pages were served, once a second.
-
-Each visit counts exactly once towards that server's load and its most visited pages.
-"""
+"""Reporting HTTP visits to a web server once a second. Each counts exactly once in its load statistics."""
 
 import logging
 import secrets
@@ -19,10 +16,7 @@ _TIMEOUT_S: Final = 2.0
 
 
 class VisitReporter:
-    """A sender of visit reports to the web server at the ROUTER `endpoint`.
-
-    `number` is the server's ID at the balancer, or -1 until the server has replied.
-    """
+    """A sender of visit reports to one web server. `number` is that server's ID, or -1 until it replies."""
 
     def __init__(self, calls: LoopCalls, endpoint: str) -> None:
         self.endpoint = endpoint

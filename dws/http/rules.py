@@ -258,7 +258,6 @@ NO_RULES: Final = Rules()
 
 
 def too_large(name: str, size_bytes: int) -> str:
-    """Return the error message for a rules file that is too large to parse."""
     return f"{name}: file too large ({size_bytes:,} bytes, limit: {FILE_MAX_BYTES:,}), so it is ignored"
 
 

@@ -1,8 +1,7 @@
 """The HTTP server's lifecycle: listening, certificate reloads, and graceful shutdown on a signal.
 
 One thread runs the connections, the application and its ZeroMQ sockets. Idle connections are cheap, so only
-the open file limit restricts their number. The application must limit concurrent work, because it knows what
-a request costs.
+the open file limit caps them. The application must limit concurrent work, since it knows a request's cost.
 """
 
 import asyncio
@@ -77,8 +76,7 @@ def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) ->
 def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
     """Return an exclusive listening socket. For port 0, try `previous_port` and then a random free port.
 
-    Raises Refused if the port is in use, and ConfigError if the address does not belong to this host or the
-    HTTP packages are not installed.
+    Raises Refused if the port is in use, and ConfigError for a non-local address or missing HTTP packages.
     """
     if not is_installed():
         raise ConfigError(how_to_install())

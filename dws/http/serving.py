@@ -125,8 +125,7 @@ def with_charset(content_type: str, is_utf8: bool) -> str:
 def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
     """Return True if a page that starts with `head` can be labelled UTF-8. Set `whole` if that is all of it.
 
-    Text that declares another charset returns False: browsers would trust the header, but read such pages
-    correctly without it.
+    Text that declares another charset returns False, because the header would override its declaration.
     """
     # Text contains NUL bytes only in UTF-16 and UTF-32.
     if not is_text(content_type) or b"\0" in head:
@@ -196,10 +195,9 @@ def _precondition(rep: Shown, conditions: Asked) -> int:
 
 
 def etag_matches_page(field: str, digest: str, *, weakly: bool) -> bool:
-    """Return True if an If-Match or If-None-Match value matches any encoding of the page with this hex
-    digest.
+    """Return True if an If-Match or If-None-Match value matches any encoding of the page with this digest.
 
-    Writes use this check, because they change all representations at once.
+    `digest` is in hex. Writes use this check, because they change all representations at once.
     """
     tags = etags_of(field)
     listed = (tag for tag in tags.as_set(include_weak=weakly) if tag.startswith(digest))
@@ -279,12 +277,10 @@ def page_headers(
     *,
     immutable: bool = False,
 ) -> Headers:
-    """Return all headers for a page response.
+    """Return all headers for a page response. Set `immutable` if the content at this URL never changes.
 
-    Args:
-        own: The site's custom headers for this path, with lower-case names. They override the defaults.
-        removed: The names of default headers to omit.
-        immutable: True if the content at this URL will never change.
+    The site's custom headers `own` (in lower case) override the defaults, and `removed` names defaults to
+    omit.
     """
     status, start, end = result
     vary = [("vary", "accept-encoding")] if rep.varies else []
@@ -354,7 +350,6 @@ def add_vary(field: str, headers: Headers) -> Headers:
 
 
 def plain_headers(*more: tuple[str, str]) -> Headers:
-    """Return the headers for an uncacheable plain-text response, such as an error."""
     return [
         ("content-type", "text/plain; charset=utf-8"),
         ("cache-control", "no-store"),

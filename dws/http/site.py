@@ -286,8 +286,6 @@ class SiteHandler(FastPath):
             holder = page.holders[0] if page.holders else 0
             self._books.served(holder, page.name, sent.size_bytes, took_s, sent.is_first)
 
-    # -- what is private -----------------------------------------------------------------------------
-
     @property
     def is_open(self) -> bool:
         """Whether it is sure that nothing is private."""
@@ -351,8 +349,6 @@ class SiteHandler(FastPath):
         """Whether it is known that not everybody may read it."""
         return is_in_releases(name) or self._takes_token(name) or self._passwords.is_locked(name)
 
-    # -- exact versions ------------------------------------------------------------------------------
-
     async def version(self, scope: Any, proto: Any, path: str) -> None:
         """Send exactly this version of a page, if it is visible or this process has served it publicly."""
         began = monotonic()
@@ -383,8 +379,6 @@ class SiteHandler(FastPath):
                 return Page(name, version, record.size, record.digest, record.list_digest, [])
         [found] = (await self.lookups.locate_together([name])).pages
         return Page(name, *found) if found is not None and found[0] == version else None
-
-    # -- not now -------------------------------------------------------------------------------------
 
     def not_now(self, proto: Any, error: DwsError) -> None:
         now = monotonic()

@@ -1,8 +1,7 @@
 """A cache of the sites' current Basic-Auth rules.
 
 The `_headers` files above a page are looked up in the same Locate request as the page, so a page is never
-newer than the passwords that protect it. While one of those files is unknown or unreadable, the page is not
-public.
+newer than its passwords. While one of those files is unknown or unreadable, the page is not public.
 """
 
 from collections.abc import Sequence

@@ -1,9 +1,8 @@
 """The cluster's pages as one request sees them: inside a site with releases, the files of one release.
 
 Release states are looked up in the same Locate request as the page and its passwords. A request uses one
-release throughout, for rules, rewrites, `404.html` and listings. A file of an earlier release requires the
-current password, or its original password if there is none now. Sites without releases cost no extra
-requests.
+release for rules, rewrites, `404.html` and listings. A file of an earlier release requires the current
+password, or its original password if there is none now. Sites without releases cost no extra requests.
 """
 
 import time

@@ -37,7 +37,6 @@ class VisitCounter:
 
     @property
     def is_empty(self) -> bool:
-        """True if there is nothing to report."""
         return not (self.served or self.failed or self.damaged or self._waiting)
 
     def visit(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:

@@ -1,8 +1,7 @@
 """Choosing the release for a request, as pure functions of its headers, the site's state and the time.
 
-A navigation gets the active release and a cookie that identifies it. The page's assets then follow that
-cookie during the release's grace period. A preview requires its secret, and no release's cookie can be
-guessed.
+A navigation gets the active release and a cookie that identifies it. The page's assets follow that cookie
+during the release's grace period. A preview requires its secret, and no release's cookie can be guessed.
 """
 
 import re

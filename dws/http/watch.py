@@ -54,8 +54,6 @@ def increases(before: Sequence[int] | None, now: Sequence[int]) -> Counts:
 
 
 class _AppCounts:
-    """One app's response counts between two polls."""
-
     def __init__(self) -> None:
         self.served = 0
         self.failed = 0

@@ -40,8 +40,8 @@ def run_workers(
 ) -> int:
     """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.
 
-    All workers inherit the file descriptors in `shared`. Return the exit code, which is non-zero if the first
-    workers reject the settings.
+    All workers inherit the descriptors in `shared`. Return the exit code, non-zero if they reject the
+    settings.
     """
     slots = []
     for number, listener in enumerate(listeners):
