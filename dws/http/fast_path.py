@@ -55,7 +55,7 @@ class MetricsRecorder(Protocol):
 
     def served(self, holder: int, name: str, size_bytes: int, seconds: float, is_first: bool = True) -> None:
         """A page, from memory or the store beside. holder: of the copy that the balancer chose for it.
-        is_first: as of Sent."""
+        is_first: as of SendResult."""
 
     def fetched(self, seconds: float) -> None:
         """A page that came from another server, which has counted it."""
@@ -68,7 +68,7 @@ class MetricsRecorder(Protocol):
 
 
 class FastPath(ABC):
-    """What a `Site` does without waiting; the arguments are described there."""
+    """What a `SiteHandler` does without waiting; the arguments are described there."""
 
     def __init__(
         self,

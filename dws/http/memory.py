@@ -82,7 +82,7 @@ class CachedPage:
         return accepted_encodings(accept) if is_compressible(page_type(record), record.size) else ()
 
     def keep_answer(self, path: str, accept: str | None, headers: Headers, body: bytes) -> None:
-        """Cache a response. Call `Memory.keep` afterwards, so that its size is counted."""
+        """Cache a response. Call `PageCache.keep` afterwards, so that its size is counted."""
         if len(self.answers) >= _ANSWERS_MAX:
             self.answers.clear()
         # A head that HTTP cannot carry was reported when it was to be sent.
@@ -91,7 +91,7 @@ class CachedPage:
 
 
 class EvictedPage(Struct, gc=False):
-    """What is left of a HeldPage. heads: of those of its answers that have the bytes as they are stored."""
+    """What is left of a CachedPage. heads: of those of its answers that have the bytes as they are stored."""
 
     record: Record
     heads: dict[CacheKey, ResponseHead]

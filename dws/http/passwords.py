@@ -50,9 +50,9 @@ class Passwords:
         )
 
     @classmethod
-    def closed(cls, fault: str) -> "Passwords":
+    def closed(cls, reason: str) -> "Passwords":
         """Return rules that block all pages, for use when it is unclear which ones should be protected."""
-        return cls([(Pattern("/*"), Lock(fault=fault))])
+        return cls([(Pattern("/*"), Lock(fault=reason))])
 
     def rule_for(self, path: str) -> Lock | None:
         """Return the last rule of the deepest matching folder, so a later `/*` cannot expose `/admin/*`."""

@@ -161,7 +161,7 @@ class Rules:
         self,
         redirects: Sequence[_RedirectRule] = (),
         headers: Sequence[tuple[Pattern, _Block]] = (),
-        faults: Sequence[str] = (),
+        errors: Sequence[str] = (),
         passwords: Passwords = NO_PASSWORDS,
     ) -> None:
         self.passwords = passwords
@@ -170,17 +170,17 @@ class Rules:
         #: True if any rule applies even when the requested page exists.
         self.has_forced = any(rule.forced for rule in redirects)
         #: One message for each skipped line, with its file, line number and reason.
-        self.faults = list(faults[:ERRORS_MAX])
-        if len(faults) > ERRORS_MAX:
-            self.faults.append(f"and {len(faults) - ERRORS_MAX:,} more errors")
+        self.faults = list(errors[:ERRORS_MAX])
+        if len(errors) > ERRORS_MAX:
+            self.faults.append(f"and {len(errors) - ERRORS_MAX:,} more errors")
 
     @classmethod
     def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
         """Parse the contents of `_redirects` and `_headers`. Errors are collected, never raised."""
-        faults: list[str] = []
-        redirections = _parse_redirects(redirects, faults)
-        file = _HeadersFile(headers, faults)
-        return cls(redirections, file.blocks, faults, file.passwords)
+        errors: list[str] = []
+        redirections = _parse_redirects(redirects, errors)
+        file = _HeadersFile(headers, errors)
+        return cls(redirections, file.blocks, errors, file.passwords)
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
         """Return the redirect or rewrite of the first matching rule. `query` is the raw query string."""
@@ -261,13 +261,13 @@ def too_large(name: str, size_bytes: int) -> str:
     return f"{name}: file too large ({size_bytes:,} bytes, limit: {FILE_MAX_BYTES:,}), so it is ignored"
 
 
-def _parse_redirects(data: bytes, faults: list[str]) -> list[_RedirectRule]:
+def _parse_redirects(data: bytes, errors: list[str]) -> list[_RedirectRule]:
     rules: list[_RedirectRule] = []
-    for where, line in _lines("_redirects", data, faults, lines_left=RULES_MAX):
+    for where, line in _lines("_redirects", data, errors, lines_left=RULES_MAX):
         try:
             rules.append(_parse_redirect(line))
         except ValueError as error:
-            faults.append(f"{where}: {error}")
+            errors.append(f"{where}: {error}")
     return rules
 
 
@@ -322,9 +322,9 @@ def _target(text: str) -> _Target:
 class _HeadersFile:
     """A parser of `_headers`. It fills `blocks` and `passwords`, and appends errors to the given list."""
 
-    def __init__(self, data: bytes, faults: list[str]) -> None:
+    def __init__(self, data: bytes, errors: list[str]) -> None:
         self.blocks: list[tuple[Pattern, _Block]] = []
-        self._faults = faults
+        self._errors = errors
         self._block: _Block | None = None
         self._auth_rules: dict[Pattern, Lock | None] = {}
         self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
@@ -338,14 +338,14 @@ class _HeadersFile:
             try:
                 self._parse_line(where, line)
             except ValueError as error:
-                faults.append(f"{where}: {error}")
+                errors.append(f"{where}: {error}")
         if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, _decode(data).splitlines()))):
             self._blocked = unread[0] = f"{unread[0]}; a password could be missed, so all pages are blocked"
         elif _WIDE_TEXT.search(_decode(data)):
             # This happens when PowerShell appends UTF-16 to a file, for example.
             self._blocked = "_headers: the file mixes text encodings, so all pages are blocked"
             unread.append(self._blocked)
-        faults[:0] = unread
+        errors[:0] = unread
 
     @property
     def passwords(self) -> Passwords:
@@ -377,7 +377,7 @@ class _HeadersFile:
         name = "".join(name.lower().split())
         if self._path is None or "/" in name:
             self._blocked = f"{where}: Basic-Auth does not follow a valid path, so all pages are blocked"
-            self._faults.append(self._blocked)
+            self._errors.append(self._blocked)
         elif name == "!basic-auth" and not value:
             self._auth_rules.setdefault(self._path, None)
         else:
@@ -386,7 +386,7 @@ class _HeadersFile:
                 rule = rule._replace(digests=rule.digests | digests_of(value if name == "basic-auth" else ""))
             except ValueError as error:
                 rule = Lock(fault=f"{where}: {error}; the pages of this path are blocked")
-                self._faults.append(rule.fault)
+                self._errors.append(rule.fault)
             self._auth_rules[self._path] = rule
 
 
@@ -426,10 +426,10 @@ def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
     return pattern
 
 
-def _lines(name: str, data: bytes, faults: list[str], lines_left: int) -> Iterator[tuple[str, str]]:
+def _lines(name: str, data: bytes, errors: list[str], lines_left: int) -> Iterator[tuple[str, str]]:
     """Yield (location, line) for each line that is neither blank nor a comment."""
     if len(data) > FILE_MAX_BYTES:
-        faults.append(too_large(name, len(data)))
+        errors.append(too_large(name, len(data)))
         return
     text = _decode(data).replace("\r\n", "\n").replace("\r", "\n")
     for number, line in enumerate(text.split("\n"), 1):
@@ -437,11 +437,11 @@ def _lines(name: str, data: bytes, faults: list[str], lines_left: int) -> Iterat
             continue
         where = f"{name}, line {number}"
         if lines_left == 0:
-            faults.insert(0, f"{where}: too many lines; the rest is ignored")
+            errors.insert(0, f"{where}: too many lines; the rest is ignored")
             return
         lines_left -= 1
         if len(line) > LINE_MAX:
-            faults.append(f"{where}: line too long ({len(line):,} characters, limit: {LINE_MAX:,})")
+            errors.append(f"{where}: line too long ({len(line):,} characters, limit: {LINE_MAX:,})")
         else:
             yield where, line
 

@@ -89,7 +89,7 @@ def test_a_full_disk_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(2):
         file.append("one\n")
         file.flush()
-    assert caplog.messages == ["lines of the access log /dev/full are lost: No space left on device"]
+    assert caplog.messages == ["dropping lines of the access log /dev/full: No space left on device"]
 
 
 def test_what_waits_is_bounded(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -98,4 +98,4 @@ def test_what_waits_is_bounded(tmp_path: Path, caplog: pytest.LogCaptureFixture)
         file.append("\n")
     file.flush()
     assert (tmp_path / "log").stat().st_size == WAITING_MAX
-    assert "are lost" in caplog.text
+    assert "dropping lines" in caplog.text

@@ -57,18 +57,19 @@ def test_the_end_is_told_once_while_far_and_daily_when_near() -> None:
     ]:  # fmt: skip
         due = reminder.due(ends, ends - timedelta(days=days_left))
         assert (due and due[0]) == level, days_left
-    assert reminder.due(ends.replace(year=2031), ends) == (logging.INFO, "is good until 2031-01-31 00:00 UTC")
+    due = reminder.due(ends.replace(year=2031), ends)
+    assert due == (logging.INFO, "is valid until 2031-01-31 00:00 UTC")
 
 
 @pytest.mark.parametrize(
     ("cert", "key", "why"),
     [
         ("early.pem", "one.key", "certificate is not yet valid"),
-        ("one.pem", "two.key", r"two\.key is not the key of the certificate in .*one\.pem"),
-        ("one.key", "one.pem", r"one\.key has no certificate in PEM"),
-        ("one.pem", "one.pem", r"one\.pem has no private key in PEM"),
-        ("one.pem", "locked.key", "has a passphrase"),
-        ("rare.pem", "rare.key", "of a kind that is not served, P-521"),
+        ("one.pem", "two.key", r"two\.key does not match the certificate in .*one\.pem"),
+        ("one.key", "one.pem", r"one\.key contains no PEM certificate"),
+        ("one.pem", "one.pem", r"one\.pem contains no PEM private key"),
+        ("one.pem", "locked.key", "is encrypted"),
+        ("rare.pem", "rare.key", "unsupported key type P-521"),
         ("one.pem", "missing.key", r"cannot read .*missing\.key, which HTTPS needs: No such file"),
         ("one.pem", ".", "cannot read .*: Is a directory"),
     ],
@@ -86,7 +87,7 @@ def test_one_that_this_user_may_not_read_is_refused(
 
     # Root, who may run this, can read everything.
     monkeypatch.setattr(Path, "read_text", refuse)
-    with pytest.raises(ConfigError, match=r"this user may not read .*one\.pem"):
+    with pytest.raises(ConfigError, match=r"cannot read .*one\.pem.*permission denied"):
         Certificate(all_of_them / "one.pem", all_of_them / "one.key").check()
 
 

@@ -240,7 +240,7 @@ def test_a_head_is_bounded(wire: Wire, start: str, more: str) -> None:
 def test_a_fault_of_the_application_is_500(wire: Wire, path: str) -> None:
     answered = wire.send(ask(f"GET {path}") + NOW)
     assert answered.startswith("HTTP/1.1 500 ")
-    assert answered.endswith("says more\n" + ok("now"))
+    assert answered.endswith("see the server log\n" + ok("now"))
 
 
 def test_a_client_that_waits_is_told_to_continue(wire: Wire) -> None:
@@ -289,7 +289,7 @@ def test_requests_wait_while_answers_are_not_taken(wire: Wire) -> None:
 def test_each_answer_is_logged(wire: Wire) -> None:
     wire.send(NOW, ask("HEAD /now"), ask("GET /stream"), ask("GET /stream?3"), ask("GET /", "Host: 2"))
     assert [line.split('"')[2].strip() for line in wire.app.lines] == [
-        "200 3", "200 0", "200 -", "200 3", "400 35",
+        "200 3", "200 0", "200 -", "200 3", "400 42",
     ]  # fmt: skip
     assert wire.app.lines[0].startswith("::1 - - [")
 

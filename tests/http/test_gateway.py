@@ -446,7 +446,7 @@ def test_a_port_that_is_taken_is_one_line(tmp_path: Path) -> None:
     assert node.exit_code() == 1
     said = node.log.read_text()
     assert len(said.splitlines()) == 1
-    assert "is taken" in said
+    assert "is already in use" in said
     node.wait(time.monotonic())
 
 

@@ -37,7 +37,7 @@ def test_a_web_server_keeps_its_http_port(tmp_path: Path) -> None:
             cluster.start("web-1")
             other = http_port()
         assert other != port
-        assert f"port {port} on 127.0.0.1 is taken" in cluster.log("web-1")
+        assert f"port {port} on 127.0.0.1 is already in use" in cluster.log("web-1")
         cluster.stop("web-1")
         (cluster.data("web-1") / "http" / "port").write_text("no port")
         cluster.start("web-1")

@@ -28,7 +28,7 @@ print("ended", flush=True)
 
 
 def test_a_port_that_is_taken_is_an_error() -> None:
-    with listen("127.0.0.1", 0) as listener, pytest.raises(Refused, match="is taken"):
+    with listen("127.0.0.1", 0) as listener, pytest.raises(Refused, match="is already in use"):
         listen("127.0.0.1", listener.getsockname()[1])
 
 

@@ -76,7 +76,7 @@ def test_a_balancer_tells_a_thousand_folders_a_question() -> None:
 def test_a_listing_has_a_bound_and_says_so() -> None:
     folder = listed(Balancer(*(f"/{number:05}" for number in range(12_000))), "/")
     assert folder.is_truncated and 10_000 <= len(folder.files) < 12_000
-    assert "more than is shown" in render_listing("/", folder)
+    assert "listing is truncated" in render_listing("/", folder)
 
 
 def test_names_stay_text_and_links_lead_there() -> None:

@@ -42,15 +42,15 @@ def test_what_may_write(fields: dict[str, str]) -> None:
         ({"host": "blog.test", "origin": "http://blog.test:8080"}, "--public-url"),
         ({"host": "127.0.0.1:8080", "origin": "null"}, "null"),
         ({"host": "127.0.0.1:8080", "origin": ""}, "an unknown origin"),
-        ({"host": "127.0.0.1:8080", "sec-fetch-site": "cross-site"}, "must not write"),
+        ({"host": "127.0.0.1:8080", "sec-fetch-site": "cross-site"}, "cross-site write"),
         ({"host": "blog.test", "origin": "http://blog.test", "sec-fetch-site": "same-site"}, "blog.test"),
         # After DNS rebinding a browser takes the foreign page for one of this machine.
         ({"host": "evil.test:8080", "origin": "http://evil.test:8080"}, "--public-url"),
         ({"host": "evil.test", "origin": "http://evil.test", "sec-fetch-site": "same-origin"}, "--advertise"),
         ({"host": "evil.test", "sec-fetch-site": "same-origin"}, "evil.test"),
-        ({"host": "127.0.0.1.evil.test", "origin": "http://127.0.0.1.evil.test"}, "no name that this"),
-        ({"host": "localhost.evil.test", "origin": "http://localhost.evil.test"}, "no name that this"),
-        ({"origin": "http://evil.test"}, "must not write"),
+        ({"host": "127.0.0.1.evil.test", "origin": "http://127.0.0.1.evil.test"}, "unknown host name"),
+        ({"host": "localhost.evil.test", "origin": "http://localhost.evil.test"}, "unknown host name"),
+        ({"origin": "http://evil.test"}, "cross-site write"),
     ],
 )
 def test_what_must_not(fields: dict[str, str], said: str) -> None:

@@ -126,7 +126,7 @@ def test_too_short_a_file_breaks_the_answer_off(files: Path, caplog: pytest.LogC
             return await reader.read()
 
     assert uvloop.run(play()) == PAGE + b">"
-    assert "is shorter than it was" in caplog.text
+    assert "was truncated while it was being sent" in caplog.text
 
 
 def test_plain_http_to_the_https_port_is_answered_in_words(files: Path) -> None:
@@ -134,4 +134,4 @@ def test_plain_http_to_the_https_port_is_answered_in_words(files: Path) -> None:
         async with asked(files, "https", "/bytes", is_client_plain=True) as (_, _, reader, _):
             return await reader.read()
 
-    assert uvloop.run(play()).endswith(b"begin the URL with https://\n")
+    assert uvloop.run(play()).endswith(b"use a URL that starts with https://\n")

@@ -65,7 +65,7 @@ MISTAKES = [
 def test_a_mistake_closes_pages_and_tells_no_password(file, elsewhere):
     assert (status(file, "/a/x", basic("ann:secret")), status(file, "/other")) == (403, elsewhere)
     rules = Rules.parse(file.encode(), file.encode())
-    assert any("closed" in fault for fault in rules.faults)
+    assert any("blocked" in fault for fault in rules.faults)
     assert "secret" not in repr([rules.faults, rules.headers("/a/x")]).replace("\\x00", "")
 
 

@@ -193,21 +193,21 @@ def test_rules_neither_touch_nor_lead_to_the_clusters_own_pages():
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("/api/* https://api.example.com/:splat 200", "a page of this site is served"),
-        ("/x http://169.254.169.254/ 404", "a page of this site is served"),
-        ("/ /anz 302 Country=au,nz", "for all visitors or for none"),
-        ("/ /de Language=de", "for all visitors or for none"),
-        ("/admin/* 200! Role=admin", "for all visitors or for none"),
-        ("http://blog.example.com/* https://example.com/blog/:splat 301!", "a rule holds on every host"),
-        ("/alone", "no target"),
-        ("/a b.html", "no target"),
+        ("/api/* https://api.example.com/:splat 200", "requires a target on this site"),
+        ("/x http://169.254.169.254/ 404", "requires a target on this site"),
+        ("/ /anz 302 Country=au,nz", "conditions on the visitor are not supported"),
+        ("/ /de Language=de", "conditions on the visitor are not supported"),
+        ("/admin/* 200! Role=admin", "conditions on the visitor are not supported"),
+        ("http://blog.example.com/* https://example.com/blog/:splat 301!", "rules apply to every host"),
+        ("/alone", "missing target"),
+        ("/a b.html", "missing target"),
         ("/my page /new", "%20"),
         ("/a /b c", "not a status"),
         ("/a /b 999", "status 999"),
         ("/a /b 304", "status 304"),
         ("/a //cdn.example.com/x", "https://"),
-        ("/a https://:splat", "no host"),
-        ("/a https://user@example.com/", "no host"),
+        ("/a https://:splat", "not a valid host"),
+        ("/a https://user@example.com/", "not a valid host"),
         ("/a https://müller.example/", "xn--"),
         ("/a https://[::1", "Invalid IPv6 URL"),
         ("/a/*/b/* /:splat", "exactly one *"),
@@ -324,16 +324,16 @@ def test_bounds_are_told():
     assert site.headers("/2000") == []
 
     large = b"/a /b\n" + b"#" * rules.FILE_MAX_BYTES
-    assert "over the bound" in Rules.parse(large).faults[0]
-    assert "over the bound" in Rules.parse(b"/a /" + b"b" * rules.LINE_MAX).faults[0]
+    assert "file too large" in Rules.parse(large).faults[0]
+    assert "line too long" in Rules.parse(b"/a /" + b"b" * rules.LINE_MAX).faults[0]
 
     site = Rules.parse(b"", b"/\n X: 0\n" + b" X: " + b"1" * 5_000 + b"\n X: " + b"2" * 5_000 + b"\n X: 3")
     assert len(site.faults) == 1
     assert site.headers("/") == [("x", f"0, {'1' * 5_000}, 3")]
 
     junk = Rules.parse(b"junk\n" * 1_000)
-    assert len(junk.faults) == rules.FAULTS_MAX + 1
-    assert junk.faults[-1] == "900 faults more"
+    assert len(junk.faults) == rules.ERRORS_MAX + 1
+    assert junk.faults[-1] == "and 900 more errors"
     assert "too many lines" in Rules.parse(b"", b"/\n" + b" X: 1\n" * rules.LINES_MAX).faults[0]
 
 

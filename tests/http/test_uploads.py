@@ -31,7 +31,7 @@ APP = """
 import json, sys
 from dws.http.bodies import BodyBounds
 from dws.http.server import listen, run_http
-from dws.http.uploads import UploadBounds, Uploads
+from dws.http.uploads import UploadBounds, UploadHandler
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.leader_calls import LeaderCalls
 from dws.nodes.loop_runner import LoopRunner
@@ -42,7 +42,7 @@ class App:
         body = BodyBounds(**bounds.pop("body", {}))
         self.runner = LoopRunner(LeaderCalls(loop, sys.argv[1]))
         client = AsyncClient(self.runner, timeout_s=bounds.pop("ask_s", 10.0))
-        self.uploads = Uploads(client, "web-1", UploadBounds(body=body, **bounds))
+        self.uploads = UploadHandler(client, "web-1", UploadBounds(body=body, **bounds))
     def ending(self): self.uploads.ending()
     def __rsgi_del__(self, loop): self.runner.close()
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope, proto)
@@ -490,7 +490,7 @@ def test_bodies_that_stand_still(running: ClusterUnderTest, impatient: Front) ->
         for wire, size in zip((small, large), sizes, strict=True):
             answer = wire.answer()
             assert answer.status == 408
-            assert f"{size:,} bytes so far" in answer.text
+            assert f"timed out after {size:,} bytes" in answer.text
             assert running.holders(f"/still-{size}") == []
     until(lambda: not staged_bytes(running), "nothing is staged")
 

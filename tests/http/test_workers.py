@@ -49,7 +49,7 @@ def test_each_worker_tells_the_sum_and_a_successor_counts_on() -> None:
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_port_that_workers_share_is_taken(workers: int) -> None:
     one, other = listeners_for(2, "127.0.0.1", 0)
-    with one, other, pytest.raises(Refused, match="is taken"):
+    with one, other, pytest.raises(Refused, match="is already in use"):
         listeners_for(workers, *other.getsockname())
 
 
@@ -105,7 +105,7 @@ def test_a_gateway_outlives_a_worker_and_no_worker_outlives_it(cluster: RealClus
         until(lambda: has_ended(killed), "the worker's end")
         visit(url)
         wait_counted(url, 2 * VISITS)
-        assert "Processor time of all processes" in get(f"{url}/_dws/metrics")
+        assert "CPU time of all gateway processes" in get(f"{url}/_dws/metrics")
         one, other = gateway.children()
         one.suspend()
         gateway.kill()
