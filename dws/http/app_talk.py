@@ -25,7 +25,7 @@ _BATCH_MAX_ITEMS: Final = 64
 
 
 class AppConnection:
-    """A batching connection to one app process. After a call to `on_failure`, sent items may have been lost."""
+    """A batching connection to one app process. If it calls `on_failure`, sent items may be lost."""
 
     def __init__(
         self,

@@ -35,7 +35,7 @@ _RANGE: Final = re.compile(r"[ \t]*bytes[ \t]*=[ \t]*(?P<first>[0-9]*)-(?P<last>
 _DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 _MONTHS: Final = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
-#: What may follow the digest in an ETag: an encoding, and then the digest of a precompressed file.
+#: The optional suffix of an ETag: an encoding, and then the digest of a precompressed file.
 _TAG_SUFFIX: Final = re.compile(rf"(-({'|'.join(ENCODINGS)})(-[0-9a-f]{{16}})?)?")
 
 _CHARSET: Final = re.compile(r";\s*charset\s*=", re.IGNORECASE)
