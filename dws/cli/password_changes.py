@@ -11,7 +11,7 @@ from dws.cli import output
 from dws.cli.groups import grouped_by_size
 from dws.cli.session import Session
 from dws.errors import IntegrityError, NotFound, Unavailable
-from dws.http.passwords import Guard, Lock, Passwords, files_above, lock_of
+from dws.http.passwords import AuthFiles, AuthRule, Passwords, auth_rule_for, headers_files_for
 from dws.http.rules import FILE_MAX_BYTES, Rules
 from dws.nodes.trees import PlannedFile
 from dws.nodes.write_order import is_headers_file
@@ -34,20 +34,20 @@ def losing_protection(session: Session, plan: Sequence[PlannedFile], removed: Co
         return set()
     names = [name for name in (*(file.name for file in plan), *removed) if not is_headers_file(name)]
     with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
-        before = _read_stored(client, {file for name in names for file in files_above(name)})
+        before = _read_stored(client, {file for name in names for file in headers_files_for(name)})
     after = {**before, **planned}
     found = set()
     for name in names:
-        if (old := lock_of(name, before)) is None:
+        if (old := auth_rule_for(name, before)) is None:
             continue
-        new = lock_of(name, after)
+        new = auth_rule_for(name, after)
         if new is None or (name in removed and _admits_more(new, old)):
             found.add(name)
     return found
 
 
-def _admits_more(new: Lock, old: Lock) -> bool:
-    return not new.fault and bool(old.fault or new.digests - old.digests)
+def _admits_more(new: AuthRule, old: AuthRule) -> bool:
+    return not new.error and bool(old.error or new.digests - old.digests)
 
 
 def _read_file(file: PlannedFile) -> Passwords:
@@ -55,7 +55,7 @@ def _read_file(file: PlannedFile) -> Passwords:
         return Rules.parse(headers=stream.read(FILE_MAX_BYTES + 1)).passwords
 
 
-def _read_stored(client: "Client", names: Collection[str]) -> Guard:
+def _read_stored(client: "Client", names: Collection[str]) -> AuthFiles:
     """Return the passwords of those `_headers` pages that exist.
 
     As at a gateway, a page that is too large or unreadable blocks access to its folder. It does not fail the

@@ -109,4 +109,4 @@ def _parse_errors(file: str, data: bytes | None) -> list[str]:
         effect = "all pages under its folder are blocked" if file == "_headers" else "it is ignored"
         return [f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes, so {effect}"]
     rules = Rules.parse(headers=data) if file == "_headers" else Rules.parse(redirects=data)
-    return [fault.removeprefix(file).lstrip(",: ") for fault in rules.faults]
+    return [fault.removeprefix(file).lstrip(",: ") for fault in rules.errors]

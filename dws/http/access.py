@@ -36,7 +36,7 @@ def is_private(name: str, private: Iterable[str]) -> bool:
     return any(is_below(name, prefix) for prefix in private)
 
 
-def refusal(
+def check_access(
     writes: bool,
     names: Sequence[str],
     authorization: Sequence[str],

@@ -34,7 +34,15 @@ from dws.http.proxies import TrustedProxies
 from dws.http.replays import ResponseCache
 from dws.http.site import SiteHandler, send_page
 from dws.http.uploads import UploadHandler
-from dws.http.urls import HEALTH, HEALTH_PATHS, VERSIONS, is_normalized, is_reserved, read_by, resolved
+from dws.http.urls import (
+    HEALTH,
+    HEALTH_PATHS,
+    VERSIONS,
+    is_normalized,
+    is_reserved,
+    names_read_by,
+    normalize_path,
+)
 from dws.nodes.async_client import AsyncClient
 from dws.nodes.holding import lease_clock
 from dws.nodes.key_mismatch import KeyMismatchLog
@@ -183,7 +191,7 @@ class Application:
             proto.response_str(500, TEXT_HEADERS, f"internal server error; see the log of {self.name}\n")
 
     async def _route(self, method: str, scope: Any, proto: Any) -> None:
-        path = resolved(scope.path)
+        path = normalize_path(scope.path)
         if not self.apps.are_known and (not is_reserved(path) or path.startswith(VERSIONS)):
             # Otherwise an app's data could be served, and a PUT to an app would become a page.
             await self.apps.refresh()
@@ -236,7 +244,7 @@ class Application:
     async def _authorize(self, path: str, method: str, scope: Any) -> None:
         """Raise HttpError unless the request is allowed. Runs before every route below /_dws/."""
         if path not in HEALTH_PATHS:
-            await self.site.check_read(scope, *read_by(path))
+            await self.site.check_read(scope, *names_read_by(path))
         if method not in ("GET", "HEAD"):
             self.permission.check_write(scope, path)
 
@@ -246,7 +254,7 @@ class Application:
         elif method not in ("GET", "HEAD"):
             allow = ("allow", "GET, HEAD, OPTIONS")
             proto.response_str(405, [*TEXT_HEADERS, allow], f"{path[:200]} is read-only\n")
-        elif path.startswith(VERSIONS) and self.apps.route("", read_by(path)[-1]) is None:
+        elif path.startswith(VERSIONS) and self.apps.route("", names_read_by(path)[-1]) is None:
             # Pages below an app's prefix are never served directly, because the app may store data there.
             await self.site.version(scope, proto, path)
         elif path == HEALTH and (reason := await self.health_error()):

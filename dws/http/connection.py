@@ -63,7 +63,7 @@ class Connection(asyncio.Protocol):
     calls `advance` and `flush` to do the remaining work.
     """
 
-    outlet: ResponseWriter
+    writer: ResponseWriter
 
     def __init__(self, service: Scheduler, socket: int, host: str, port: int) -> None:
         self.service = service
@@ -91,13 +91,13 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self.outlet = ResponseWriter(self._transport, self._socket, self.tls)
+        self.writer = ResponseWriter(self._transport, self._socket, self.tls)
         self.service.connections.add(self)
 
     def connection_lost(self, _: Exception | None) -> None:
         self.service.connections.discard(self)
         self._stop_input()
-        self.outlet.discard()
+        self.writer.discard()
         self.left.set()
 
     def data_received(self, data: bytes) -> None:
@@ -123,11 +123,11 @@ class Connection(asyncio.Protocol):
         return True
 
     def pause_writing(self) -> None:
-        self.outlet.is_blocked = True
+        self.writer.is_blocked = True
         self._is_idle = False
 
     def resume_writing(self) -> None:
-        self.outlet.unblock()
+        self.writer.unblock()
         self._active_at = self.service.now
         self.wake()
 
@@ -142,7 +142,7 @@ class Connection(asyncio.Protocol):
         head, body = cached
         self._active_at = service.now
         if len(body) < PIECE_BYTES:
-            self.outlet.send(head.lines + service.end_of_head + body)
+            self.writer.send(head.lines + service.end_of_head + body)
         else:
             self.write(head.lines + service.end_of_head)
             self.write(body)
@@ -150,7 +150,7 @@ class Connection(asyncio.Protocol):
 
     def _decrypted(self, tls: Tls, data: bytes) -> bytes:
         if not tls.is_begun and data[:1].isalpha():
-            self.tls = self.outlet.tls = None
+            self.tls = self.writer.tls = None
             self._parser.refuse(HttpProtocolError(400, _PLAIN_HTTP))
             return b""
         try:
@@ -168,7 +168,7 @@ class Connection(asyncio.Protocol):
     # -- called by its exchanges ---------------------------------------------------------------------
 
     def write(self, data: bytes | memoryview) -> None:
-        self.outlet.add(data)
+        self.writer.add(data)
         self.wake()
 
     def has_client_closed(self) -> bool:
@@ -207,7 +207,7 @@ class Connection(asyncio.Protocol):
             if requests:
                 if current is not None:
                     return
-                if self.outlet.waiting_bytes >= PIECE_BYTES:
+                if self.writer.waiting_bytes >= PIECE_BYTES:
                     break
                 self._current = current = requests.popleft()
                 if self._is_ending:
@@ -229,7 +229,7 @@ class Connection(asyncio.Protocol):
     def flush(self) -> None:
         """Send buffered output, then resume reading, wait or close the connection."""
         self._is_due = False
-        writer = self.outlet
+        writer = self.writer
         if writer.waiting_bytes:
             self._active_at = self.service.now
             writer.flush()
@@ -250,8 +250,8 @@ class Connection(asyncio.Protocol):
         if self._transport.is_closing():
             return
         idle_s = now - self._active_at
-        if self.outlet.is_blocked:
-            if self.outlet.is_stalled(now):
+        if self.writer.is_blocked:
+            if self.writer.is_stalled(now):
                 self.abort()
         elif self._is_lingering:
             if idle_s > (_SHUTDOWN_LINGER_S if self._is_ending else LINGER_S):
@@ -307,5 +307,5 @@ class Connection(asyncio.Protocol):
                 self._transport.write(self.tls.close_notify())
             if not self._transport.is_closing():
                 self._transport.write_eof()
-        if self._is_at_eof and not self.outlet.is_blocked:
+        if self._is_at_eof and not self.writer.is_blocked:
             self._transport.close()

@@ -23,19 +23,19 @@ from dws.http.local import LocalStore
 from dws.http.lookup import ReleasedFile
 from dws.http.memory import PAGE_MAX, CachedPage, CacheKey, PageCache, Precompressed, is_small
 from dws.http.outlet import send_stream
-from dws.http.passwords import Guard, lock_of
+from dws.http.passwords import AuthFiles, auth_rule_for
 from dws.http.rules import Rules
 from dws.http.serving import (
     CONDITIONS,
-    Asked,
-    Shown,
-    Verdict,
+    ConditionResult,
+    Representation,
+    RequestConditions,
     add_vary,
     as_precompressed,
     as_released,
+    evaluate_conditions,
     fallback_headers,
     is_utf8,
-    judge,
     may_be_old,
     page_headers,
     page_type,
@@ -75,7 +75,7 @@ class PageRequest(Struct, frozen=True):
     path: str
     root: str
     rules: Rules
-    auth: Guard
+    auth: AuthFiles
     began: float
     status: int = 200
     is_exact: bool = False
@@ -194,7 +194,7 @@ class Delivery:
             if found is None or not found[4]:
                 continue
             both = (own, own + SUFFIXES[encoding])
-            readers = {(is_private(it, private), lock_of(it, request.auth)) for it in both}
+            readers = {(is_private(it, private), auth_rule_for(it, request.auth)) for it in both}
             page = Page(name, *found)
             its = await self._record(page, name)
             is_current = bool(blobs) or its.version >= record.version or its.modified >= record.modified
@@ -348,7 +348,7 @@ class Delivery:
             _log.warning("aborted the response for %s: %s", ascii(page.name[:200]), error)
             self._broken_off()
         # It counts as a stream until the client has taken the last chunks, which stay in memory until then.
-        await request.proto.connection.outlet.drained()
+        await request.proto.connection.writer.drained()
         return SendResult(end - start, is_fetched=True, is_first=not start)
 
     async def _is_utf8(self, page: Page, record: Record, key: str) -> bool:
@@ -376,7 +376,7 @@ class _PageResponse:
     def __init__(self, request: PageRequest, record: Record, is_text: bool) -> None:
         get = request.scope.headers.get
         # Conditions are about the page that was asked for, not about one that tells that it is missing.
-        self.asked = Asked() if request.status != 200 else Asked(
+        self.asked = RequestConditions() if request.status != 200 else RequestConditions(
             get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
             get("if-unmodified-since"), get("if-range"),
         )  # fmt: skip
@@ -385,7 +385,7 @@ class _PageResponse:
         self._method = request.scope.method
         # One that is served in place of others has no end of paths.
         is_named = request.status == 200 and name in candidates(request.root + request.path)
-        self.is_plain = is_named and not request.is_private and self.asked == Asked()
+        self.is_plain = is_named and not request.is_private and self.asked == RequestConditions()
         """Whether all who ask for this path get the same."""
         kind, own = page_type(record), request.rules.headers(request.path)
         self._removed = request.rules.removed(request.path)
@@ -404,12 +404,12 @@ class _PageResponse:
         self.encodings = accepted_encodings(get("accept-encoding")) if may_encode else ()
         """Those that the page may be sent in, the best first."""
 
-    def head(self, shown: Shown) -> tuple[Verdict, Headers]:
+    def head(self, shown: Representation) -> tuple[ConditionResult, Headers]:
         request = self._request
         is_released = request.file and request.file.is_in_release
         if is_released:
             shown = as_released(shown, self._own, self._removed)
-        verdict = judge(shown, self.asked, self._method)
+        verdict = evaluate_conditions(shown, self.asked, self._method)
         if shown.modified is not None and shown.modified > (now := time()):
             # Last-Modified must not be later than Date (RFC 9110, 8.8.2.1).
             shown = replace(shown, modified=now)
@@ -428,13 +428,13 @@ class _PageResponse:
             headers = [each for each in headers if each[0] not in _VALIDATORS]
         return verdict, headers
 
-    def status_of(self, verdict: Verdict) -> int:
+    def status_of(self, verdict: ConditionResult) -> int:
         return self._request.status if verdict.status == 200 else verdict.status
 
-    def has_body(self, verdict: Verdict) -> bool:
+    def has_body(self, verdict: ConditionResult) -> bool:
         return verdict.end > verdict.start and self._method == "GET"
 
-    def send_empty(self, verdict: Verdict, headers: Headers) -> None:
+    def send_empty(self, verdict: ConditionResult, headers: Headers) -> None:
         proto = self._request.proto
         if verdict.status in _REFUSALS and self._method == "GET":
             proto.response_str(verdict.status, headers, _REFUSALS[verdict.status])

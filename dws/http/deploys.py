@@ -14,7 +14,7 @@ import msgspec
 from dws.errors import BadName, BadRequest, DwsError, IntegrityError, OverBound, Refused
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
 from dws.http.heads import NO_STORE, TEXT_HEADERS
-from dws.http.room import Claim, Room
+from dws.http.room import Claim, SharedBudget
 from dws.limits import MIB
 from dws.names import checked_site
 from dws.nodes.async_client import AsyncClient
@@ -35,8 +35,8 @@ class DeployHandler:
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
         busy = "the gateway has too many deploy requests in progress; retry later"
-        self._requests = Room(_REQUESTS_MAX, busy)
-        self._collected_bytes = Room(64 * MIB, busy)
+        self._requests = SharedBudget(_REQUESTS_MAX, busy)
+        self._collected_bytes = SharedBudget(64 * MIB, busy)
 
     async def handle(self, scope: Any, proto: Any, path: str) -> None:
         reader = BodyReader(proto, -1, BodyBounds())

@@ -13,7 +13,7 @@ from dws.http.access_log import AccessLog
 from dws.http.heads import (
     TEXT_HEADERS,
     WITHOUT_BODY,
-    Fields,
+    HeaderFields,
     Headers,
     HttpProtocolError,
     ResponseHead,
@@ -43,7 +43,7 @@ class Channel(Protocol):
     port: int
     tls: Tls | None
     left: asyncio.Event
-    outlet: ResponseWriter
+    writer: ResponseWriter
 
     @property
     def service(self) -> ServerContext: ...
@@ -71,7 +71,7 @@ class Exchange:
     _arrived: asyncio.Event | None = None
 
     def __init__(
-        self, connection: Channel, method: str, target: bytes, version: str, headers: Fields
+        self, connection: Channel, method: str, target: bytes, version: str, headers: HeaderFields
     ) -> None:
         self.connection = connection
         self.method = method
@@ -166,7 +166,7 @@ class Exchange:
         if self._send_head(status, headers, end - start):
             self.is_answered = True
             if self._has_body(status):
-                self.connection.outlet.add(file)
+                self.connection.writer.add(file)
                 return
         file.close()
 
@@ -257,7 +257,7 @@ class Stream:
     async def send_bytes(self, part: bytes | memoryview) -> None:
         """Send a part of the body, dropping any bytes beyond the declared length. Raises ClientGone."""
         connection = self._connection
-        await connection.outlet.wait_writable()
+        await connection.writer.wait_writable()
         if self._exchange.is_answered:
             raise ClientGone
         if self._left_bytes is not None:

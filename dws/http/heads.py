@@ -43,7 +43,7 @@ class HttpProtocolError(Exception):
         self.text = text
 
 
-class Fields(dict[str, str]):
+class HeaderFields(dict[str, str]):
     """Request headers by lower-case name. Only `items` and `get_all` include repeated values."""
 
     repeated: Sequence[tuple[str, str]] = ()
@@ -64,7 +64,7 @@ def _is_host(text: str) -> bool:
     return _HOST.fullmatch(text) is not None
 
 
-def check_request(version: str, fields: Fields) -> None:
+def check_request(version: str, fields: HeaderFields) -> None:
     """Raise HttpProtocolError for a request that a proxy might interpret differently (RFC 9112, 3.2, 6.1)."""
     if version not in ("1.1", "1.0"):
         raise HttpProtocolError(505, "unsupported HTTP version; use HTTP/1.1")
@@ -84,7 +84,7 @@ def check_request(version: str, fields: Fields) -> None:
             raise HttpProtocolError(501, "unsupported Transfer-Encoding; only chunked is supported")
 
 
-def origin_form(method: str, target: bytes, fields: Fields) -> bytes:
+def origin_form(method: str, target: bytes, fields: HeaderFields) -> bytes:
     """Return the path and query of an absolute URL target, whose host replaces Host (RFC 9112, 3.2.2)."""
     if method == "OPTIONS" and target == b"*":
         return target

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from dws.http import pages
 from dws.http.heads import url_path
-from dws.http.passwords import Guard, lock_of
+from dws.http.passwords import AuthFiles, auth_rule_for
 from dws.http.urls import INDEX, is_rules_file
 from dws.limits import LIST_MAX_ENTRIES
 from dws.messages import List, Listing, Record
@@ -81,14 +81,16 @@ def list_release_folder(files: Mapping[str, File], prefix: str, modified: float)
     return found
 
 
-def hide_protected(folder: Folder, name: str, auth: Guard) -> None:
+def hide_protected(folder: Folder, name: str, auth: AuthFiles) -> None:
     """Remove rules files from a listing, and entries that need a different password than its index page."""
     above = name.rstrip("/")
-    allowed = (None, lock_of(f"{above}/{INDEX}", auth))
+    allowed = (None, auth_rule_for(f"{above}/{INDEX}", auth))
     folder.files = [
-        each for each in folder.files if not is_rules_file(each.name) and lock_of(each.name, auth) in allowed
+        each
+        for each in folder.files
+        if not is_rules_file(each.name) and auth_rule_for(each.name, auth) in allowed
     ]
-    folder.folders = [each for each in folder.folders if lock_of(f"{above}/{each}/", auth) in allowed]
+    folder.folders = [each for each in folder.folders if auth_rule_for(f"{above}/{each}/", auth) in allowed]
 
 
 def render_listing(path: str, folder: Folder) -> str:

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from dws.client.download import Page
 from dws.errors import Unavailable
-from dws.http.passwords import Guard
+from dws.http.passwords import AuthFiles
 from dws.messages import Later, Located
 
 
@@ -40,7 +40,7 @@ class LookupResult(Struct):
     pages: dict[str, Page]
     later: dict[str, Later]
     """The reason why a page has no live replica, keyed by the page's stored name."""
-    auth: Guard = {}
+    auth: AuthFiles = {}
     files: dict[str, ReleasedFile] = {}
 
     @classmethod

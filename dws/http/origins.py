@@ -35,7 +35,7 @@ def own_hosts(
     return frozenset(own)
 
 
-def refusal(fields: RequestHeaders, own_hosts: frozenset[str]) -> str | None:
+def csrf_error(fields: RequestHeaders, own_hosts: frozenset[str]) -> str | None:
     """Return an error message if a write with these headers may be cross-site, or None if it is allowed."""
     if "origin" not in fields and "sec-fetch-site" not in fields:
         return None

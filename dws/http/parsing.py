@@ -12,7 +12,7 @@ from typing import Final
 import httptools
 
 from dws.http.exchange import Exchange
-from dws.http.heads import Fields, HttpProtocolError, check_request, origin_form
+from dws.http.heads import HeaderFields, HttpProtocolError, check_request, origin_form
 from dws.limits import KIB
 
 #: The size limit for the request line and headers together. A larger request gets 431.
@@ -32,7 +32,7 @@ _ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
 class RequestParser:
     """The parser of one connection. It calls `make(method, target, version, headers)` for each request."""
 
-    def __init__(self, make: Callable[[str, bytes, str, Fields], Exchange]) -> None:
+    def __init__(self, make: Callable[[str, bytes, str, HeaderFields], Exchange]) -> None:
         self.requests: deque[Exchange] = deque()
         """The requests whose headers are complete. The caller removes them."""
         self.is_between = True
@@ -42,7 +42,7 @@ class RequestParser:
         self._parser = httptools.HttpRequestParser(self)
         self._incoming: Exchange | None = None
         self._target = self._line_start = b""
-        self._fields = Fields()
+        self._fields = HeaderFields()
         self._head_bytes = 0
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
         self._buffered_bytes = 0
@@ -170,7 +170,7 @@ class RequestParser:
         exchange.keep_alive = parser.should_keep_alive()
         self.requests.append(exchange)
         self._is_upgrade = parser.should_upgrade()
-        self._fields = Fields()
+        self._fields = HeaderFields()
         self._head_bytes = self._buffered_bytes = 0
 
     def on_body(self, part: bytes) -> None:
@@ -187,4 +187,4 @@ class RequestParser:
         self._target = self._line_start = b""
         self._head_bytes = self._buffered_bytes = 0
         if self._fields:
-            self._fields = Fields()
+            self._fields = HeaderFields()

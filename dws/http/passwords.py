@@ -25,16 +25,16 @@ DEPTH_MAX: Final = 16
 _CHALLENGE: Final = ("www-authenticate", 'Basic realm="site", charset="UTF-8"')
 
 
-class Lock(NamedTuple):
+class AuthRule(NamedTuple):
     """The digests of the accepted `name:password` pairs, or a configuration error that denies all access."""
 
     digests: frozenset[bytes] = frozenset()
-    fault: str = ""
+    error: str = ""
 
     def refusal(self, authorization: Sequence[str]) -> Refusal | None:
         """Check the values of a request's Authorization headers. Return None if access is allowed."""
-        if self.fault:
-            return Refusal(403, f"this page is blocked until the site's _headers file is fixed: {self.fault}")
+        if self.error:
+            return Refusal(403, f"this page is blocked until the site's _headers file is fixed: {self.error}")
         given = _digest(_credentials(authorization))
         if any(hmac.compare_digest(given, digest) for digest in self.digests):
             return None
@@ -44,7 +44,7 @@ class Lock(NamedTuple):
 class Passwords:
     """The Basic-Auth rules of one `_headers` file, in file order. A rule of None makes a path public."""
 
-    def __init__(self, rules: Sequence[tuple[Pattern, Lock | None]] = ()) -> None:
+    def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None]] = ()) -> None:
         self._rules = RuleIndex(
             (pattern, (len(pattern.folder), index, rule)) for index, (pattern, rule) in enumerate(rules)
         )
@@ -52,9 +52,9 @@ class Passwords:
     @classmethod
     def closed(cls, reason: str) -> "Passwords":
         """Return rules that block all pages, for use when it is unclear which ones should be protected."""
-        return cls([(Pattern("/*"), Lock(fault=reason))])
+        return cls([(Pattern("/*"), AuthRule(error=reason))])
 
-    def rule_for(self, path: str) -> Lock | None:
+    def rule_for(self, path: str) -> AuthRule | None:
         """Return the last rule of the deepest matching folder, so a later `/*` cannot expose `/admin/*`."""
         found = [rule for each in _spellings(path) for rule, _ in self._rules.matching(each)]
         return max(found)[2] if found else None
@@ -63,19 +63,19 @@ class Passwords:
 NO_PASSWORDS: Final = Passwords()
 
 #: Basic-Auth rules by the page name of their `_headers` file.
-Guard = Mapping[str, Passwords]
+AuthFiles = Mapping[str, Passwords]
 
 
-def lock_of(name: str, auth: Guard) -> Lock | None:
+def auth_rule_for(name: str, auth: AuthFiles) -> AuthRule | None:
     """Return the Basic-Auth rule for a page or folder, from the nearest `_headers` file that has one."""
-    for file in files_above(name):
+    for file in headers_files_for(name):
         passwords = auth.get(file, NO_PASSWORDS)
         if passwords is not NO_PASSWORDS and (rule := passwords.rule_for(name[file.rfind("/") :])):
             return rule
     return None
 
 
-def files_above(name: str) -> tuple[str, ...]:
+def headers_files_for(name: str) -> tuple[str, ...]:
     """Return the names of all possible `_headers` files that could apply to a page, nearest first."""
     return _files_from(_folder_of(name))
 

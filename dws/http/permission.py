@@ -59,12 +59,12 @@ class Permission:
         if self._keyring is not None and access.is_bearer(authorization(scope)):
             # Browsers never add a Bearer token automatically, so the sender really has the token.
             return
-        if reason := origins.refusal(scope.headers, self._own_hosts):
+        if reason := origins.csrf_error(scope.headers, self._own_hosts):
             raise HttpError(403, reason)
 
     def _check(self, writes: bool, scope: Any, private: Sequence[str], names: Sequence[str]) -> None:
         secrets = None if self._keyring is None else self._keyring.secrets()
-        refusal = access.refusal(writes, names, authorization(scope), secrets, private, time.time())
+        refusal = access.check_access(writes, names, authorization(scope), secrets, private, time.time())
         if refusal is not None:
             raise HttpError.of(refusal)
 

@@ -5,7 +5,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final
 
-from dws.http.heads import Fields
+from dws.http.heads import HeaderFields
 
 _CACHE_SIZE: Final = 512
 _HOPS_MAX: Final = 16
@@ -23,7 +23,7 @@ class TrustedProxies:
     def __bool__(self) -> bool:
         return bool(self._networks)
 
-    def visitor(self, peer: str, fields: Fields) -> str:
+    def visitor(self, peer: str, fields: HeaderFields) -> str:
         """Return the nearest address that is not a trusted proxy. Addresses before it may be forged.
 
         `peer` is the other end of the connection. The result has no port, and is "-" if `peer` is invalid.

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from dws.http.access_log import AccessLog
 from dws.http.exchange import Exchange
-from dws.http.heads import Fields, ResponseHead
+from dws.http.heads import HeaderFields, ResponseHead
 from dws.http.serving import CONDITIONS
 from dws.http.visitors import Visitor, visitor_of
 from dws.limits import KIB, MIB
@@ -49,7 +49,7 @@ class _LoggedRequest(Struct, gc=False):
 
     path: str
     query_string: str
-    headers: Fields
+    headers: HeaderFields
     method: str = "GET"
     http_version: str = "1.1"
 
@@ -61,7 +61,7 @@ class ResponseCache:
         self._now = now
         self._audiences: dict[tuple[str, str | None, Visitor | None], _Audience] = {}
         self._has_releases = False
-        self._blocks: dict[bytes, tuple[_Audience, Fields]] = {}
+        self._blocks: dict[bytes, tuple[_Audience, HeaderFields]] = {}
         self._lines_of: dict[str, list[tuple[_Audience, bytes]]] = {}
         self._lines_bytes = self._blocks_bytes = 0
 
@@ -121,11 +121,11 @@ class ResponseCache:
             self._has_releases = True
             self.clear()
 
-    def _audience_of(self, fields: Fields) -> tuple[str, str | None, Visitor | None]:
+    def _audience_of(self, fields: HeaderFields) -> tuple[str, str | None, Visitor | None]:
         visitor = visitor_of(fields) if self._has_releases else None
         return fields.get("host", ""), fields.get("accept-encoding"), visitor
 
-    def _keep_block(self, block: bytes, audience: _Audience, fields: Fields) -> None:
+    def _keep_block(self, block: bytes, audience: _Audience, fields: HeaderFields) -> None:
         if self._blocks_bytes >= BLOCKS_MAX_BYTES:
             self._blocks.clear()
             self._blocks_bytes = 0

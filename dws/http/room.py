@@ -5,7 +5,7 @@ from typing import Self
 from dws.errors import TryAgain
 
 
-class Room:
+class SharedBudget:
     """The free amount of a shared resource. `when_full` is the error message used when it runs out."""
 
     def __init__(self, amount: int, when_full: str) -> None:
@@ -16,7 +16,7 @@ class Room:
 class Claim:
     """One request's share of a budget, held until `release` is called or the `with` block ends."""
 
-    def __init__(self, budget: Room, amount: int = 0) -> None:
+    def __init__(self, budget: SharedBudget, amount: int = 0) -> None:
         self._budget = budget
         self._amount = 0
         self.add(amount)

@@ -23,7 +23,7 @@ from itertools import takewhile
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
-from dws.http.passwords import NO_PASSWORDS, Lock, Passwords, digests_of
+from dws.http.passwords import NO_PASSWORDS, AuthRule, Passwords, digests_of
 from dws.http.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
 from dws.limits import KIB, MIB
 from dws.names import RESERVED_PREFIX
@@ -170,9 +170,9 @@ class Rules:
         #: True if any rule applies even when the requested page exists.
         self.has_forced = any(rule.forced for rule in redirects)
         #: One message for each skipped line, with its file, line number and reason.
-        self.faults = list(errors[:ERRORS_MAX])
+        self.errors = list(errors[:ERRORS_MAX])
         if len(errors) > ERRORS_MAX:
-            self.faults.append(f"and {len(errors) - ERRORS_MAX:,} more errors")
+            self.errors.append(f"and {len(errors) - ERRORS_MAX:,} more errors")
 
     @classmethod
     def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
@@ -232,7 +232,7 @@ class FolderRules(Rules):
         self._outer = outer
         self._folder = folder
         self._inner = inner
-        self.passwords, self.faults = outer.passwords, outer.faults
+        self.passwords, self.errors = outer.passwords, outer.errors
         self.has_forced = outer.has_forced or inner.has_forced
 
     def target(self, path: str, query: str, *, page_exists: bool) -> Redirect | Rewrite | None:
@@ -326,7 +326,7 @@ class _HeadersFile:
         self.blocks: list[tuple[Pattern, _Block]] = []
         self._errors = errors
         self._block: _Block | None = None
-        self._auth_rules: dict[Pattern, Lock | None] = {}
+        self._auth_rules: dict[Pattern, AuthRule | None] = {}
         self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
         self._blocked = ""  # the reason why all pages are blocked, if they are
         self._is_below_password = False
@@ -381,12 +381,12 @@ class _HeadersFile:
         elif name == "!basic-auth" and not value:
             self._auth_rules.setdefault(self._path, None)
         else:
-            rule = self._auth_rules.get(self._path) or Lock()
+            rule = self._auth_rules.get(self._path) or AuthRule()
             try:
                 rule = rule._replace(digests=rule.digests | digests_of(value if name == "basic-auth" else ""))
             except ValueError as error:
-                rule = Lock(fault=f"{where}: {error}; the pages of this path are blocked")
-                self._errors.append(rule.fault)
+                rule = AuthRule(error=f"{where}: {error}; the pages of this path are blocked")
+                self._errors.append(rule.error)
             self._auth_rules[self._path] = rule
 
 

@@ -55,7 +55,7 @@ _EXPOSED: Final = ("access-control-expose-headers", "Accept-Ranges, Content-Leng
 _NOT_IN_304: Final = frozenset({"content-type", "content-encoding", "content-language", "last-modified"})
 
 
-class Shown(Struct, frozen=True):
+class Representation(Struct, frozen=True):
     """One representation of a page, such as its gzip-encoded form."""
 
     size: int
@@ -86,16 +86,18 @@ def page_type(record: Record) -> str:
     return kind
 
 
-def representation_of(record: Record, is_utf8: bool, encoding: str = "", size: int | None = None) -> Shown:
+def representation_of(
+    record: Record, is_utf8: bool, encoding: str = "", size: int | None = None
+) -> Representation:
     """Return a page's representation in `encoding`. `size` is the encoded size, if it is known."""
     kind, tag = page_type(record), record.digest.hex() + (f"-{encoding}" if encoding else "")
     if size is None:
         size = -1 if encoding else record.size
     varies = bool(encoding) or is_compressible(kind, record.size)
-    return Shown(size, tag, record.modified, with_charset(kind, is_utf8), encoding, varies)
+    return Representation(size, tag, record.modified, with_charset(kind, is_utf8), encoding, varies)
 
 
-def as_precompressed(rep: Shown, sibling: Record) -> Shown:
+def as_precompressed(rep: Representation, sibling: Record) -> Representation:
     """Return the representation that a file such as `app.js.gz` provides.
 
     Its validators also depend on that file. Otherwise caches would keep its old bytes after it is replaced.
@@ -104,7 +106,7 @@ def as_precompressed(rep: Shown, sibling: Record) -> Shown:
     return replace(rep, size=sibling.size, tag=tag, modified=max(rep.modified or 0, sibling.modified))
 
 
-def as_released(rep: Shown, own: Mapping[str, str], removed: Collection[str]) -> Shown:
+def as_released(rep: Representation, own: Mapping[str, str], removed: Collection[str]) -> Representation:
     """Return the representation of a file in a release: it has no date, and an extended ETag.
 
     The ETag also covers the changes that a 304 cannot make in a cache: which of the site's headers (`own`,
@@ -143,7 +145,7 @@ def is_utf8(head: bytes, whole: bool, content_type: str) -> bool:
     return declared is None or declared[1].lower() in _UTF8_LABELS
 
 
-class Asked(NamedTuple):
+class RequestConditions(NamedTuple):
     """The Range and conditional headers of a request. Absent headers are None."""
 
     range: str | None = None
@@ -154,7 +156,7 @@ class Asked(NamedTuple):
     if_range: str | None = None
 
 
-class Verdict(NamedTuple):
+class ConditionResult(NamedTuple):
     """The status (200, 206, 304, 412 or 416) and the byte range [start, end) to send for a request.
 
     The range is empty unless the status is 200 or 206. `end` is -1 if the size is not known yet.
@@ -165,12 +167,12 @@ class Verdict(NamedTuple):
     end: int
 
 
-def judge(rep: Shown, conditions: Asked, method: str) -> Verdict:
+def evaluate_conditions(rep: Representation, conditions: RequestConditions, method: str) -> ConditionResult:
     """Evaluate the preconditions and then the range of a GET or HEAD request (RFC 9110, 13.2.2)."""
     failed = _precondition(rep, conditions)
     if failed:
-        return Verdict(failed, 0, 0)
-    whole = Verdict(200, 0, rep.size)
+        return ConditionResult(failed, 0, 0)
+    whole = ConditionResult(200, 0, rep.size)
     if conditions.range is None or method != "GET" or rep.size < 0:
         return whole
     if conditions.if_range is not None and not _range_applies(rep, conditions.if_range):
@@ -178,7 +180,7 @@ def judge(rep: Shown, conditions: Asked, method: str) -> Verdict:
     return _ranged(conditions.range, rep.size) or whole
 
 
-def _precondition(rep: Shown, conditions: Asked) -> int:
+def _precondition(rep: Representation, conditions: RequestConditions) -> int:
     """Return 412 or 304 if a precondition stops the request, otherwise 0."""
     modified = _modified(rep)
     if conditions.if_match is not None:
@@ -227,7 +229,7 @@ def _matches(tag: str, field: str, weakly: bool) -> bool:
     return tags.contains_weak(tag) if weakly else tag in tags
 
 
-def _range_applies(rep: Shown, field: str) -> bool:
+def _range_applies(rep: Representation, field: str) -> bool:
     """Return True if If-Range matches the representation, by strong ETag comparison or exact date."""
     text = field.strip()
     if text.startswith(('"', "W/")):
@@ -235,7 +237,7 @@ def _range_applies(rep: Shown, field: str) -> bool:
     return rep.modified is not None and parse_http_date(text) == _modified(rep)
 
 
-def _ranged(field: str, size: int) -> Verdict | None:
+def _ranged(field: str, size: int) -> ConditionResult | None:
     """Evaluate a Range header. Return None to ignore it: another unit, bad syntax or multiple ranges."""
     match = _RANGE.fullmatch(field)
     if match is None:
@@ -245,17 +247,17 @@ def _ranged(field: str, size: int) -> Verdict | None:
         if last is None:
             return None
         if last == 0:
-            return Verdict(416, 0, 0)
+            return ConditionResult(416, 0, 0)
         # An empty page has no range that a 206 could describe.
-        return Verdict(206, max(0, size - last), size) if size else None
+        return ConditionResult(206, max(0, size - last), size) if size else None
     if last is not None and last < first:
         return None
     if first == size == 0:
         # "bytes=0-" of an empty page asks for the whole page, so it is not out of range.
         return None
     if first >= size:
-        return Verdict(416, 0, 0)
-    return Verdict(206, first, size if last is None else min(last + 1, size))
+        return ConditionResult(416, 0, 0)
+    return ConditionResult(206, first, size if last is None else min(last + 1, size))
 
 
 def _number(digits: str) -> int | None:
@@ -264,14 +266,14 @@ def _number(digits: str) -> int | None:
     return int(digits) if 0 < len(digits) < 20 else (10**20 if digits else None)
 
 
-def _modified(rep: Shown) -> datetime | None:
+def _modified(rep: Representation) -> datetime | None:
     """Return the modification time in whole seconds, as Last-Modified reports it."""
     return None if rep.modified is None else datetime.fromtimestamp(rep.modified // 1, UTC)
 
 
 def page_headers(
-    rep: Shown,
-    result: Verdict,
+    rep: Representation,
+    result: ConditionResult,
     own: Sequence[tuple[str, str]] = (),
     removed: Collection[str] = frozenset(),
     *,

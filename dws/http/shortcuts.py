@@ -12,7 +12,7 @@ from msgspec import Struct
 from dws.client.locations import PageLocation
 from dws.http.delivery import PageRequest
 from dws.http.lookup import ReleasedFile
-from dws.http.passwords import Guard
+from dws.http.passwords import AuthFiles
 from dws.http.rules import Rules
 from dws.http.visitors import Visitor, visitor_of
 from dws.limits import KIB, MIB
@@ -29,7 +29,7 @@ class CachedRoute(Struct, gc=False):
     page: str
     file: ReleasedFile
     rules: Rules
-    auth: Guard
+    auth: AuthFiles
     basis: tuple[str, ...]
     versions: tuple[int, ...]
     checked_at: float

@@ -29,7 +29,7 @@ from dws.http.local import LocalStore
 from dws.http.lookup import LookupResult, NotInSync
 from dws.http.outlet import ClientGone
 from dws.http.pages import PAGE_HEADERS, RETRY_AFTER
-from dws.http.passwords import Guard, lock_of
+from dws.http.passwords import AuthFiles, auth_rule_for
 from dws.http.permission import HttpError, Permission, authorization, send_error
 from dws.http.release_reader import ReleaseReader
 from dws.http.replays import ResponseCache
@@ -43,10 +43,10 @@ from dws.http.urls import (
     candidates,
     is_rules_file,
     name_error_status,
+    normalize_path,
     not_found_pages,
     page_name_error,
     parse_version_path,
-    resolved,
 )
 from dws.http.visitors import NAVIGATION, visitor_of
 from dws.names import is_in_releases
@@ -135,7 +135,7 @@ class SiteHandler(FastPath):
             proto.response_str(500, TEXT_HEADERS, "internal server error; see the server log\n")
 
     async def _answer(self, scope: Any, proto: Any, began: float) -> None:
-        path, root = resolved(scope.path), self.root_of(scope)
+        path, root = normalize_path(scope.path), self.root_of(scope)
         is_directory = path.endswith("/")
         name = root + path + (INDEX if is_directory else "")
         view = ReleaseView(self._passwords, self._reader, scope.headers, root, name)
@@ -200,7 +200,7 @@ class SiteHandler(FastPath):
 
     async def _rewritten(self, request: PageRequest, view: ReleaseView, path: str, status: int) -> None:
         """Another page instead. No rule is looked for again, so there is no loop."""
-        path = resolved(path)
+        path = normalize_path(path)
         names = [] if self.is_hidden(request.root, path) else candidates(request.root + path)
         lookup = await view.locate(names)
         if name := lookup.first(names):
@@ -323,7 +323,7 @@ class SiteHandler(FastPath):
         _, auth = await self.as_shown(name)
         self._admit(scope, name, auth)
 
-    async def as_shown(self, name: str) -> tuple[str | None, Guard]:
+    async def as_shown(self, name: str) -> tuple[str | None, AuthFiles]:
         """The page that new visitors get for this name, None if a release has none; and its passwords."""
         auth = await self._passwords.auth(name)
         if not self._passwords.has_releases(name):
@@ -331,13 +331,13 @@ class SiteHandler(FastPath):
         lookup = await ReleaseView(self._passwords, self._reader, NAVIGATION, "", name).locate([name])
         return lookup.pages[name].name if name in lookup.pages else None, lookup.auth
 
-    def _admit(self, scope: Any, name: str, auth: Guard) -> bool:
+    def _admit(self, scope: Any, name: str, auth: AuthFiles) -> bool:
         """Whether the page is for some readers only. Raises HttpError if this is none of them."""
         # A request has one Authorization: the operator's token goes before the site's password.
         if self._takes_token(name):
             self._check(scope, name)
             return True
-        lock = lock_of(name, auth)
+        lock = auth_rule_for(name, auth)
         if lock is not None and (refusal := lock.refusal(authorization(scope))):
             raise HttpError.of(refusal)
         return lock is not None

@@ -11,7 +11,15 @@ from typing import Any, Final
 from dws.client.download import Page
 from dws.errors import Unavailable, Unreachable
 from dws.http.lookup import LookupResult
-from dws.http.passwords import NO_PASSWORDS, Guard, Passwords, files_above, lock_of, names_above, states_above
+from dws.http.passwords import (
+    NO_PASSWORDS,
+    AuthFiles,
+    Passwords,
+    auth_rule_for,
+    headers_files_for,
+    names_above,
+    states_above,
+)
 from dws.http.rules import FILE_MAX_BYTES, Rules, too_large
 from dws.http.urls import HEADERS
 from dws.nodes.fetching import PageFetcher
@@ -72,14 +80,14 @@ class PasswordCache:
 
     def is_locked(self, name: str) -> bool:
         """Return True if a password protects the page, according to the files looked up so far."""
-        return lock_of(name, self._seen) is not None
+        return auth_rule_for(name, self._seen) is not None
 
     def has_releases(self, name: str) -> bool:
         """Return True if the page is in a site with releases, according to the states looked up so far."""
         return any(map(self._versions.get, states_above(name)))
 
-    def cached_auth(self, name: str) -> Guard:
-        return {file: self._seen.get(file, _UNREADABLE) for file in files_above(name)}
+    def cached_auth(self, name: str) -> AuthFiles:
+        return {file: self._seen.get(file, _UNREADABLE) for file in headers_files_for(name)}
 
     async def locate(self, names: list[str]) -> LookupResult:
         """Look up stored pages together with their passwords and release states. Raises DwsError."""
@@ -92,9 +100,9 @@ class PasswordCache:
         lookup.auth = {file: await self.read(lookup.pages.get(file)) for file in files}
         return lookup
 
-    async def auth(self, name: str) -> Guard:
+    async def auth(self, name: str) -> AuthFiles:
         """Look up only the password rules for a page. If the balancer is unreachable, use cached rules."""
-        files = files_above(name)
+        files = headers_files_for(name)
         try:
             auth = (await self.locate(list(files))).auth
         except Unreachable:

@@ -13,7 +13,7 @@ from dws.client.download import Page
 from dws.http.heads import NO_STORE, Headers, url_path
 from dws.http.listing import Folder, list_release_folder
 from dws.http.lookup import LookupResult, ReleasedFile
-from dws.http.passwords import Guard, lock_of, names_above, states_above
+from dws.http.passwords import AuthFiles, auth_rule_for, names_above, states_above
 from dws.http.release_reader import ReleaseReader
 from dws.http.rules import NO_RULES, FolderRules, Rules
 from dws.http.site_passwords import PasswordCache
@@ -79,7 +79,7 @@ class ReleaseView:
             name: await self._file(name, lookup.pages[name]) for name in lookup.pages.keys() & names
         }
         lookup.auth = await self._auth_files(stored, use_current=True)
-        if self.is_private and lock_of(lookup.first(names) or self._name, lookup.auth) is None:
+        if self.is_private and auth_rule_for(lookup.first(names) or self._name, lookup.auth) is None:
             lookup.auth = await self._auth_files(stored, use_current=False)
         return lookup
 
@@ -173,7 +173,7 @@ class ReleaseView:
         pages |= {name: located.pages[blob] for name, blob in blobs.items()}
         return LookupResult(pages, stored.later | located.later)
 
-    async def _auth_files(self, stored: LookupResult, *, use_current: bool) -> Guard:
+    async def _auth_files(self, stored: LookupResult, *, use_current: bool) -> AuthFiles:
         files = await self._mapped(stored, list(stored.auth), use_current=use_current)
         return {file: await self._passwords.read(page) for file, page in files.pages.items()}
 

@@ -94,7 +94,7 @@ async def read_rules(fetching: PageFetcher, root: str, pages: list[Page | None])
     """Fetch and parse a site's `_redirects` and `_headers` pages (None if absent), and log their errors."""
     files = zip(RulesCache.names(root), pages, strict=True)
     rules = Rules.parse(*[await _text(fetching, name, page) for name, page in files])
-    for error in rules.faults[:_LOGGED_ERRORS_MAX]:
+    for error in rules.errors[:_LOGGED_ERRORS_MAX]:
         _log.warning("%s%s", root, error)
     return rules
 

@@ -40,7 +40,7 @@ from dws.errors import (
 )
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader, too_large
 from dws.http.permission import HttpError, Permission
-from dws.http.room import Claim, Room
+from dws.http.room import Claim, SharedBudget
 from dws.http.serving import etag_matches_page, etags_of, parse_http_date
 from dws.limits import CHUNK_BYTES, CONTENT_TYPE_MAX, MIB, NAME_MAX_BYTES
 from dws.messages import ABSENT, ANY, Record
@@ -112,8 +112,8 @@ class UploadHandler:
         self._bounds = bounds or UploadBounds()
         self._busy_text = f"{name} has too many uploads in progress; try again later"
         self._ending_text = f"{name} is shutting down"
-        self._calls = Room(self._bounds.calls, self._busy_text)
-        self._collected_bytes = Room(self._bounds.collected_bytes, self._busy_text)
+        self._calls = SharedBudget(self._bounds.calls, self._busy_text)
+        self._collected_bytes = SharedBudget(self._bounds.collected_bytes, self._busy_text)
         self._streams = asyncio.Semaphore(self._bounds.streams)
         self._bodies: set[BodyReader] = set()
         self._is_ending = False

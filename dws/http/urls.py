@@ -43,7 +43,7 @@ class VersionPath(NamedTuple):
     name: str
 
 
-def resolved(path: str) -> str:
+def normalize_path(path: str) -> str:
     """Return `path` without `.` and `..` segments (RFC 3986, 5.2.4) and without repeated slashes."""
     segments: list[str] = []
     parts = path.split("/")
@@ -71,7 +71,7 @@ def parse_version_path(path: str) -> VersionPath | None:
         return None
 
 
-def read_by(path: str) -> tuple[str, ...]:
+def names_read_by(path: str) -> tuple[str, ...]:
     """Return the names that a reserved path needs read access to: the path and any page that it refers to."""
     if path.startswith(WHY):
         return path, path[len(WHY) - 1 :]
@@ -137,7 +137,7 @@ def parse_plain_path(path: str) -> PlainPath | None:
 
     Results are cached, so the caller must not pass a path longer than NAME_MAX_BYTES characters.
     """
-    if is_reserved(path) or is_rules_file(path) or path != resolved(path):
+    if is_reserved(path) or is_rules_file(path) or path != normalize_path(path):
         return None
     name = path + INDEX if path.endswith("/") else path
     return None if page_name_error(name) else PlainPath(name, url_path(path))

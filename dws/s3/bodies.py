@@ -11,7 +11,7 @@ from typing import Final
 from dws.errors import TryAgain
 from dws.http.bodies import BodyBounds, BodyFailed, BodyReader
 from dws.http.exchange import Exchange
-from dws.http.room import Claim, Room
+from dws.http.room import Claim, SharedBudget
 from dws.limits import CHUNK_BYTES, KIB, MIB, PAGE_MAX_BYTES
 from dws.nodes.sources import SizedStream
 from dws.s3.checksums import BodyCheck
@@ -37,7 +37,7 @@ class UploadLimits:
     def __init__(self, streams: int = 32, wait_s: float = 20.0, collected_bytes: int = 128 * MIB) -> None:
         self.streams = asyncio.Semaphore(streams)
         self.wait_s = wait_s
-        self.collected = Room(collected_bytes, _BUSY)
+        self.collected = SharedBudget(collected_bytes, _BUSY)
         self.readers: set[BodyReader] = set()
 
     def ending(self) -> None:

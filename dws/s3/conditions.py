@@ -6,7 +6,13 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from dws.http.serving import Asked, Shown, Verdict, judge, parse_http_date
+from dws.http.serving import (
+    ConditionResult,
+    Representation,
+    RequestConditions,
+    evaluate_conditions,
+    parse_http_date,
+)
 from dws.messages import ABSENT, Record
 from dws.s3.arguments import parse_uint
 from dws.s3.errors import S3Error
@@ -37,15 +43,15 @@ class WriteCondition(NamedTuple):
 UNCONDITIONAL: Final = WriteCondition()
 
 
-def evaluate_read(headers: Mapping[str, str], record: Record) -> Verdict:
+def evaluate_read(headers: Mapping[str, str], record: Record) -> ConditionResult:
     """Return the status (200, 206 or 304) and byte range for a read. Raises S3Error for 412 and 416."""
     get = headers.get
-    asked = Asked(
+    asked = RequestConditions(
         get("range"), get("if-none-match"), get("if-modified-since"), get("if-match"),
         get("if-unmodified-since"), get("if-range"),
     )  # fmt: skip
     if not any(asked):
-        return Verdict(200, 0, record.size)
+        return ConditionResult(200, 0, record.size)
     verdict = _judge(record, asked)
     if verdict.status == 412:
         raise _failed()
@@ -59,7 +65,7 @@ def check_source(headers: Mapping[str, str], record: Record) -> None:
     """Raise S3Error unless the source of a copy meets the x-amz-copy-source-if-* conditions."""
     none_match, modified, match, unmodified = map(headers.get, SOURCE_CONDITIONS)
     _check_syntax((match, none_match), (modified, unmodified))
-    if _judge(record, Asked(None, none_match, modified, match, unmodified)).status != 200:
+    if _judge(record, RequestConditions(None, none_match, modified, match, unmodified)).status != 200:
         raise _failed()
 
 
@@ -73,7 +79,7 @@ def version_to_replace(record: Record | None, condition: WriteCondition) -> int:
         if if_match is not None:
             raise S3Error("NoSuchKey", "the If-Match condition failed because the object does not exist")
         return ABSENT
-    asked = Asked(if_match=if_match, if_none_match=if_none_match, if_unmodified_since=since)
+    asked = RequestConditions(if_match=if_match, if_none_match=if_none_match, if_unmodified_since=since)
     if _judge(record, asked).status != 200:
         raise _failed()
     if size not in (None, record.size) or modified not in (None, int(record.modified)):
@@ -108,9 +114,11 @@ def _invalid_date(text: str) -> S3Error:
     return S3Error("InvalidArgument", f"a date condition must be an HTTP date: {text[:80]!r}")
 
 
-def _judge(record: Record, asked: Asked) -> Verdict:
+def _judge(record: Record, asked: RequestConditions) -> ConditionResult:
     # In S3, a Range header also applies to HEAD requests.
-    return judge(Shown(record.size, etag_of(record), record.modified, ""), asked, "GET")
+    return evaluate_conditions(
+        Representation(record.size, etag_of(record), record.modified, ""), asked, "GET"
+    )
 
 
 def _failed() -> S3Error:

@@ -16,7 +16,7 @@ from dws.http.exchange import Exchange
 from dws.http.heads import ANY_ORIGIN
 from dws.http.outlet import ClientGone
 from dws.http.pages import RETRY_AFTER
-from dws.http.room import Claim, Room
+from dws.http.room import Claim, SharedBudget
 from dws.nodes.keyring import Keyring
 from dws.s3.bodies import UploadLimits
 from dws.s3.errors import S3Error, s3_error
@@ -50,7 +50,9 @@ class S3Gateway:
         self._own_hosts = own_hosts
         # Sent even without an Origin header: a browser may give a script the cached response of an <img>.
         self._common_headers = _CORS if keyring is not None else ()
-        self._requests = Room(_REQUESTS_MAX, "too many concurrent requests on this S3 gateway; retry later")
+        self._requests = SharedBudget(
+            _REQUESTS_MAX, "too many concurrent requests on this S3 gateway; retry later"
+        )
         self._warned_at = -math.inf
 
     async def handle(self, exchange: Exchange) -> None:
@@ -72,7 +74,7 @@ class S3Gateway:
     async def _dispatch(self, exchange: Exchange) -> None:
         secrets = tuple(self._keyring.secrets()) if self._keyring is not None else None
         if secrets is None and exchange.method not in READS:
-            if origins.refusal(exchange.headers, self._own_hosts):
+            if origins.csrf_error(exchange.headers, self._own_hosts):
                 raise S3Error(
                     "AccessDenied", "cross-origin writes are allowed only if the cluster has keys configured"
                 )

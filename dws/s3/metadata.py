@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.http.heads import Fields
+from dws.http.heads import HeaderFields
 from dws.limits import CONTENT_TYPE_MAX
 from dws.messages import Record
 from dws.names import is_content_type
@@ -44,7 +44,7 @@ class Metadata(Struct, frozen=True):
         return Metadata(self.content_type, {**self.pairs, **pairs})
 
 
-def sent_metadata(headers: Fields) -> Metadata:
+def sent_metadata(headers: HeaderFields) -> Metadata:
     """Return the object metadata in a request's headers. Raises S3Error if it cannot be stored."""
     pairs = {}
     for name in headers:

@@ -13,7 +13,7 @@ from blake3 import blake3
 from dws.client.download import LocatePages, Page
 from dws.errors import NotFound, OverBound
 from dws.http.outlet import send_stream
-from dws.http.serving import Headers, Verdict, http_date
+from dws.http.serving import ConditionResult, Headers, http_date
 from dws.limits import INLINE_MAX_BYTES, MIB
 from dws.messages import Record
 from dws.nodes.async_client import AsyncClient
@@ -85,7 +85,9 @@ class ObjectReader:
             return None
         return page if page.digest == record.digest else None
 
-    async def _stream(self, request: S3Request, page: Page, verdict: Verdict, headers: Headers) -> None:
+    async def _stream(
+        self, request: S3Request, page: Page, verdict: ConditionResult, headers: Headers
+    ) -> None:
         if self._streams >= _STREAMS_MAX:
             raise S3Error("SlowDown", f"too many concurrent large downloads (limit: {_STREAMS_MAX})")
         self._streams += 1
@@ -95,12 +97,12 @@ class ObjectReader:
             chunk = await reader.next()
             await send_stream(request, verdict.status, headers, chunk, reader.next)
             # It counts as a stream until the client has taken the last chunks, which stay in memory.
-            await request.exchange.connection.outlet.drained()
+            await request.exchange.connection.writer.drained()
         finally:
             self._streams -= 1
 
 
-def _headers(request: S3Request, cached: CachedObject, verdict: Verdict) -> Headers:
+def _headers(request: S3Request, cached: CachedObject, verdict: ConditionResult) -> Headers:
     status, start, end = verdict
     fields = dict(cached.fields)
     if cached.record.modified > (now := time.time()):

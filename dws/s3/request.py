@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote
 
 from dws.http.exchange import Exchange, Stream
-from dws.http.heads import Fields
+from dws.http.heads import HeaderFields
 from dws.nodes.keys import Secret
 from dws.s3 import access_keys
 from dws.s3.access_keys import EVERY_BUCKET, Rights
@@ -104,7 +104,7 @@ def _target(exchange: Exchange) -> tuple[str, str, dict[str, str]]:
     return bucket, key, query
 
 
-def _effective_headers(fields: Fields, query: dict[str, str]) -> Fields:
+def _effective_headers(fields: HeaderFields, query: dict[str, str]) -> HeaderFields:
     """Return the headers, adding those that presigning moved to the query and removing `aws-chunked`."""
     fields = joined(fields)
     for name, value in query.items():

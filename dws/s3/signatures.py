@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from msgspec import Struct
 
-from dws.http.heads import Fields
+from dws.http.heads import HeaderFields
 from dws.s3.errors import S3Error
 
 UNSIGNED_PAYLOAD: Final = "UNSIGNED-PAYLOAD"
@@ -54,7 +54,7 @@ class SignatureChain:
         self._first = signature
         self._last = signature.value
 
-    def check_head(self, method: str, raw_path: str, query: Mapping[str, str], fields: Fields) -> None:
+    def check_head(self, method: str, raw_path: str, query: Mapping[str, str], fields: HeaderFields) -> None:
         first = self._first
         rest = f"{_canonical_query(query)}\n{_canonical_fields(first.names, fields)}\n{first.names}"
         # Some clients sign the path as they send it, others as AWS would have encoded it.
@@ -88,7 +88,7 @@ class SignatureChain:
         return given.isascii() and hmac.compare_digest(keyed.hexdigest(), given)
 
 
-def signature_of(query: Mapping[str, str], fields: Fields, now: float) -> Signature:
+def signature_of(query: Mapping[str, str], fields: HeaderFields, now: float) -> Signature:
     """Parse a request's signature. Raises S3Error if it is missing, malformed, expired or not yet valid."""
     in_header = fields.get_all("authorization")
     if len(in_header) + ("X-Amz-Signature" in query) > 1:
@@ -109,7 +109,7 @@ def signature_of(query: Mapping[str, str], fields: Fields, now: float) -> Signat
     )
 
 
-def _parse_header(authorization: str, fields: Fields, now: float) -> Signature:
+def _parse_header(authorization: str, fields: HeaderFields, now: float) -> Signature:
     malformed = "AuthorizationHeaderMalformed"
     if (match := _AUTHORIZATION.fullmatch(authorization)) is None:
         raise S3Error(malformed, "Authorization must contain Credential, SignedHeaders and Signature")
@@ -121,7 +121,7 @@ def _parse_header(authorization: str, fields: Fields, now: float) -> Signature:
     return _signature(malformed, credential, date, names, fields.get(PAYLOAD_FIELD, _EMPTY_SHA256), value)
 
 
-def _parse_query(query: Mapping[str, str], fields: Fields, now: float) -> Signature:
+def _parse_query(query: Mapping[str, str], fields: HeaderFields, now: float) -> Signature:
     malformed = "AuthorizationQueryParametersError"
     algorithm, credential, date, expires, names, value = (
         query.get(f"X-Amz-{name}", "")
@@ -171,7 +171,7 @@ def _canonical_query(query: Mapping[str, str]) -> str:
     return "&".join(f"{name}={value}" for name, value in pairs if name != "X-Amz-Signature")
 
 
-def _canonical_fields(names: str, fields: Fields) -> str:
+def _canonical_fields(names: str, fields: HeaderFields) -> str:
     # Deduplicate the names. Otherwise a request could multiply the work by listing a long header many times.
     signed = dict.fromkeys(names.split(";"))
     for name in fields:
@@ -182,11 +182,11 @@ def _canonical_fields(names: str, fields: Fields) -> str:
     return _SPACES.sub(" ", lines) if "  " in lines or "\t" in lines else lines
 
 
-def joined(fields: Fields) -> Fields:
+def joined(fields: HeaderFields) -> HeaderFields:
     """Return the headers with repeated values joined by commas, which is the form that is signed."""
     if not fields.repeated:
         return fields
-    single = Fields(fields)
+    single = HeaderFields(fields)
     for name, value in fields.repeated:
         single[name] += f",{value}"
     return single

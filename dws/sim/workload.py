@@ -62,7 +62,7 @@ _CANCEL_DELAYS_S: Final = (0.003, 0.05, 1.0)
 _Then = Callable[[ClientNode], None]
 
 
-class BytesSource:
+class SimulatedSource:
     """An in-memory data source for a put."""
 
     def __init__(self, data: bytes, rereadable: bool = True) -> None:
@@ -228,7 +228,9 @@ class Workload:
         items = []
         for name, data in call.pages.items():
             size, digest = (len(data), blake3(data).digest()) if known else (-1, b"")
-            items.append(PutItem(name, BytesSource(data, rereadable), size, digest, self._condition(name)))
+            items.append(
+                PutItem(name, SimulatedSource(data, rereadable), size, digest, self._condition(name))
+            )
         for item in items:
             if self._world.options.spans and rereadable and self._rng_spans.random() < 0.5:
                 self._make_of_spans(item, call)
@@ -310,7 +312,7 @@ class Workload:
             items = []
             for name in call.names:
                 data = call.pages[name] = bytes([rng.randint(1, _CONTENTS)]) * rng.choice([5, 100, 9 * KIB])
-                items.append(PutItem(name, BytesSource(data), len(data), blake3(data).digest()))
+                items.append(PutItem(name, SimulatedSource(data), len(data), blake3(data).digest()))
             caller = program.gathering.put(items, call.copies, 0.0, now + timeout_s, timeout_s, now, on_done)
             self._call_of[caller] = call
         self.open[call] = program

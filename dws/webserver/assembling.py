@@ -49,7 +49,7 @@ from dws.roles import NODE
 from dws.stores.interface import OpResult, PageStore
 from dws.webserver.effects import Report, Write, discard
 from dws.webserver.linking import Linking, linking_to
-from dws.webserver.span_reading import Piece, SpanQuestion, SpanReading, SpanSource
+from dws.webserver.span_reading import Piece, SpanOrigin, SpanQuestion, SpanReading
 from dws.webserver.staging import Staging, Uploads, error_reply
 from patterns.line import Line
 
@@ -104,7 +104,7 @@ class _Assembly:
         self._peer = peer
         self._staging = staging
         self._effects = effects
-        self._links: dict[int, tuple[Linking, SpanSource, AssemblePart]] = {}
+        self._links: dict[int, tuple[Linking, SpanOrigin, AssemblePart]] = {}
         self.unlocated = [part for part in request.parts if self._is_wanted(part)]
 
     def _is_wanted(self, part: AssemblePart) -> bool:
@@ -114,7 +114,7 @@ class _Assembly:
     def _staged_bytes(self, part: AssemblePart) -> int:
         return min(part.span.size, max(0, self._staging.have(self.request.batch, part.page) - part.offset))
 
-    def begin(self, sources: list[SpanSource], store: PageStore) -> None:
+    def begin(self, sources: list[SpanOrigin], store: PageStore) -> None:
         """Start linking or reading the `unlocated` parts, given one source for each."""
         parts, self.unlocated = self.unlocated, []
         for part, source in zip(parts, sources, strict=True):
@@ -377,7 +377,7 @@ def _located(reply: Any, names: int) -> Located:
     return answer
 
 
-def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[SpanSource]:
+def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[SpanOrigin]:
     others = {each.number: each for each in located.servers or () if each.incarnation != own_incarnation}
     coming = {later.index for later in located.later if later.retry_s}
     sources = []
@@ -394,5 +394,5 @@ def _sources(spans: list[Span], located: Located, own_incarnation: int) -> list[
             kind = TryAgain if index in coming else Unavailable
             raise kind(f"no live server holds the source {span.name}")
         known = [others[number] for number in holders if number in others]
-        sources.append(SpanSource(span.name, version, size, digest, list_digest, known))
+        sources.append(SpanOrigin(span.name, version, size, digest, list_digest, known))
     return sources

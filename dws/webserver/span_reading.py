@@ -38,7 +38,7 @@ class SpanQuestion(Purpose, frozen=True):
     asked_at: float
 
 
-class SpanSource(Struct):
+class SpanOrigin(Struct):
     """The source page of a span. `holders` lists the other servers that store it, best first."""
 
     name: str
@@ -68,7 +68,7 @@ class Piece(Struct):
 class _Chunk(Struct):
     """The byte range [start, end) of a source page, which is within one chunk."""
 
-    source: SpanSource
+    source: SpanOrigin
     part: AssemblePart
     start: int
     end: int
@@ -102,7 +102,7 @@ class SpanReading:
         self._lines = lines
         self._report_corrupt = report_corrupt
         self._effects = effects
-        self._waiting: deque[tuple[SpanSource, AssemblePart, int]] = deque()
+        self._waiting: deque[tuple[SpanOrigin, AssemblePart, int]] = deque()
         self._open: deque[_Chunk] = deque()
         self._attempts: dict[int, _Attempt] = {}
         self._numbers = itertools.count(1)
@@ -113,7 +113,7 @@ class SpanReading:
     def done(self) -> bool:
         return not (self._waiting or self._open)
 
-    def add(self, source: SpanSource, part: AssemblePart, start: int) -> None:
+    def add(self, source: SpanOrigin, part: AssemblePart, start: int) -> None:
         """Queue the part's span for reading, from byte `start` of its source page."""
         if start < part.span.end:
             self._waiting.append((source, part, start))
@@ -148,7 +148,7 @@ class SpanReading:
             if not source.is_local:
                 self._try_next(self._open[-1], now)
 
-    def _load_local_digests(self, source: SpanSource) -> None:
+    def _load_local_digests(self, source: SpanOrigin) -> None:
         listed = self._store.digest_list(source.name, source.version)
         if listed is None:
             source.is_local = False

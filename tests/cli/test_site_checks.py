@@ -24,8 +24,9 @@ def test_put_tells_file_and_line_and_goes_on(run: Run, flags: tuple[str, ...]) -
     assert result.exit_code == 0
     assert json.loads(result.stdout)
     assert result.stderr.splitlines() == [
-        "dws: warning: site/_headers: line 2: the server itself answers for etag",
-        "dws: warning: site/_redirects: line 3: there is no target: a path begins with /, a URL with https://",
+        "dws: warning: site/_headers: line 2: the etag header is controlled by the server",
+        "dws: warning: site/_redirects: line 3: missing target:"
+        " expected a path starting with / or a URL starting with https://",
     ]
 
 

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 import dws
 from dws.cli.program import program
-from dws.http.passwords import lock_of
+from dws.http.passwords import auth_rule_for
 from dws.http.rules import Rules
 from dws.limits import CHUNK_BYTES
 from dws.nodes import client_calls
@@ -76,7 +76,7 @@ def public_secrets(client: dws.Client) -> set[str]:
     files = client.get_many([record.name for record in records if record.name.endswith("/_headers")])
     passwords = {name: Rules.parse(headers=data).passwords for name, data in files.items()}
     secrets = (record.name for record in records if record.digest in SECRET_DIGESTS)
-    return {name for name in secrets if lock_of(name, passwords) is None}
+    return {name for name in secrets if auth_rule_for(name, passwords) is None}
 
 
 def folder(path: str, content: bytes, headers: bytes | None = None) -> dict[str, bytes]:

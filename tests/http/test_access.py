@@ -9,9 +9,9 @@ import jwt
 import pytest
 
 from dws.errors import ConfigError
-from dws.http.access import is_bearer, refusal
+from dws.http.access import check_access, is_bearer
 from dws.http.tokens import TOKEN_MAX_CHARS, BadToken, Grant, check, issue
-from dws.http.urls import read_by, resolved
+from dws.http.urls import names_read_by, normalize_path
 from dws.names import normalize_prefix
 from dws.nodes.keys import ClusterKeys, Secret
 
@@ -95,7 +95,7 @@ def test_a_token_that_would_be_too_long_is_not_made() -> None:
 
 def status(writes: bool, name: str, *fields: str, private: tuple[str, ...] = PRIVATE) -> int:
     """200 if the request is carried out."""
-    refused = refusal(writes, (name,), fields, SECRETS, private, NOW)
+    refused = check_access(writes, (name,), fields, SECRETS, private, NOW)
     return 200 if refused is None else refused.status
 
 
@@ -124,7 +124,7 @@ READER = f"Bearer {token(read=('/internal/', '/site/'))}"
 )
 def test_a_token_reaches_its_prefix_and_no_name_that_looks_like_it(path: str, expected: int) -> None:
     """Paths as they come from the server, which has decoded them, once."""
-    assert status(True, resolved(path), WRITER) == expected
+    assert status(True, normalize_path(path), WRITER) == expected
 
 
 @pytest.mark.parametrize(
@@ -159,9 +159,9 @@ def test_who_may_write_may_read() -> None:
 
 
 def test_without_keys_writing_is_open_and_what_is_private_closed() -> None:
-    assert refusal(True, ("/a",), (), None, PRIVATE, NOW) is None
-    assert refusal(False, ("/a",), (), None, PRIVATE, NOW) is None
-    refused = refusal(False, ("/internal/a",), (READER,), None, PRIVATE, NOW)
+    assert check_access(True, ("/a",), (), None, PRIVATE, NOW) is None
+    assert check_access(False, ("/a",), (), None, PRIVATE, NOW) is None
+    refused = check_access(False, ("/internal/a",), (READER,), None, PRIVATE, NOW)
     assert refused is not None and refused.status == 403
 
 
@@ -173,7 +173,7 @@ def test_a_browser_sends_it_as_a_password(pair: str) -> None:
 
 
 def challenges(writes: bool, *fields: str) -> list[str]:
-    refused = refusal(writes, ("/internal/a",), fields, SECRETS, PRIVATE, NOW)
+    refused = check_access(writes, ("/internal/a",), fields, SECRETS, PRIVATE, NOW)
     assert refused is not None
     assert {name for name, _ in refused.challenges} == {"www-authenticate"}
     return [value for _, value in refused.challenges]
@@ -190,10 +190,10 @@ def test_challenges_are_those_of_rfc_6750_and_browsers_get_one_that_they_know() 
 
 
 def test_a_refusal_says_what_to_do() -> None:
-    asked = refusal(True, ("/site/a b/page.html",), (), SECRETS, (), NOW)
+    asked = check_access(True, ("/site/a b/page.html",), (), SECRETS, (), NOW)
     assert asked is not None and "`dws token --write '/site/a b/' --for 30d`" in asked.text
-    beyond = refusal(True, ("/b",), (WRITER,), SECRETS, (), NOW)
-    assert beyond is not None and "does not reach /b: it may write below /site/ alone" in beyond.text
+    beyond = check_access(True, ("/b",), (WRITER,), SECRETS, (), NOW)
+    assert beyond is not None and "access to /b: it may write only below /site/" in beyond.text
 
 
 @pytest.mark.parametrize(
@@ -206,7 +206,7 @@ def test_a_refusal_says_what_to_do() -> None:
     ],
 )
 def test_a_route_that_tells_of_a_page_is_as_private_as_the_page(path: str, names: tuple[str, ...]) -> None:
-    assert read_by(path) == names
+    assert names_read_by(path) == names
 
 
 @pytest.mark.parametrize(

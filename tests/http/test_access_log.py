@@ -8,7 +8,7 @@ import pytest
 
 from dws.errors import ConfigError
 from dws.http.access_log import AccessLog, time_field
-from dws.http.heads import Fields
+from dws.http.heads import HeaderFields
 from dws.http.log_file import WAITING_MAX, LogFile
 from dws.settings.parsers import parse_proxies
 
@@ -16,7 +16,7 @@ from dws.settings.parsers import parse_proxies
 def line_of(fields: dict[str, str], proxies: str = "", client: str = "10.0.0.1", **request: str) -> str:
     usual = {"method": "GET", "path": "/", "query_string": "", "http_version": "1.1"}
     lines: Any = []
-    scope = SimpleNamespace(**usual | request, headers=Fields(fields))
+    scope = SimpleNamespace(**usual | request, headers=HeaderFields(fields))
     AccessLog(lines, parse_proxies(proxies)).record(scope, client, 200, 3)
     return str(lines[0])
 

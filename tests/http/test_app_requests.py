@@ -7,7 +7,7 @@ from urllib.parse import unquote
 import pytest
 
 from dws.http.app_requests import app_request, filter_response_headers, is_retryable
-from dws.http.heads import Fields
+from dws.http.heads import HeaderFields
 from dws.http.proxies import TrustedProxies
 
 
@@ -100,7 +100,7 @@ def test_an_answer_keeps_what_is_the_apps() -> None:
 )
 def test_only_a_trusted_proxy_names_the_visitor(proxy: str, forwarded: str, client: str) -> None:
     asked = scope()
-    asked.headers = Fields({"x-forwarded-for": forwarded})
+    asked.headers = HeaderFields({"x-forwarded-for": forwarded})
     request = app_request(asked, "", "/", frozenset(), TrustedProxies([proxy]))
     assert request.client == client
     assert request.headers[-1] == ("forwarded", f'for="{client}";proto=http')

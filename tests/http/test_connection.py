@@ -330,7 +330,7 @@ def test_bytes_after_a_tls_close_are_dropped(loop: asyncio.AbstractEventLoop, tm
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(made(tmp_path) / "one.pem", tmp_path / "one.key")
     wire = Wire(loop)
-    wire.connection.tls = wire.connection.outlet.tls = tls = Tls(server)
+    wire.connection.tls = wire.connection.writer.tls = tls = Tls(server)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = ssl.create_default_context(cafile=tmp_path / "one.pem").wrap_bio(incoming, outgoing)
     for step in (client.do_handshake, lambda: client.write(ask("GET /held").encode()), client.unwrap):

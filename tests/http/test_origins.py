@@ -3,7 +3,7 @@
 import pytest
 
 from dws.addresses import host_name
-from dws.http.origins import own_hosts, refusal
+from dws.http.origins import csrf_error, own_hosts
 
 PUBLIC = ["https://www.example.org", "http://Pages.Example.org:8080/"]
 OWN = own_hosts("www.example.net", PUBLIC, ["blog.test"])
@@ -31,7 +31,7 @@ OWN = own_hosts("www.example.net", PUBLIC, ["blog.test"])
     ],
 )
 def test_what_may_write(fields: dict[str, str]) -> None:
-    assert refusal(fields, OWN) is None
+    assert csrf_error(fields, OWN) is None
 
 
 @pytest.mark.parametrize(
@@ -54,13 +54,13 @@ def test_what_may_write(fields: dict[str, str]) -> None:
     ],
 )
 def test_what_must_not(fields: dict[str, str], said: str) -> None:
-    refused = refusal(fields, OWN)
+    refused = csrf_error(fields, OWN)
     assert refused is not None
     assert said in refused
 
 
 def test_a_refusal_tells_no_control_characters_and_is_short() -> None:
-    refused = refusal({"host": "x" * 9000, "origin": "http://\x1b[2J" + "y" * 9000}, OWN)
+    refused = csrf_error({"host": "x" * 9000, "origin": "http://\x1b[2J" + "y" * 9000}, OWN)
     assert refused is not None
     assert refused.isprintable()
     assert len(refused) < 600

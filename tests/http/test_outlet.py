@@ -115,7 +115,7 @@ def test_a_client_that_takes_no_more_is_let_go(files: Path, scheme: str, path: s
             await settle()
             assert app.ended.is_set()
             assert not connection.service.connections
-            assert not connection.outlet.waiting_bytes
+            assert not connection.writer.waiting_bytes
 
     uvloop.run(play())
 

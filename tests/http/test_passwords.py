@@ -4,7 +4,7 @@ from base64 import b64encode
 
 import pytest
 
-from dws.http.passwords import lock_of
+from dws.http.passwords import auth_rule_for
 from dws.http.rules import FILE_MAX_BYTES, LINE_MAX, LINES_MAX, RULES_MAX, Rules
 
 LINE = "\n  Basic-Auth: ann:secret\n"
@@ -65,8 +65,8 @@ MISTAKES = [
 def test_a_mistake_closes_pages_and_tells_no_password(file, elsewhere):
     assert (status(file, "/a/x", basic("ann:secret")), status(file, "/other")) == (403, elsewhere)
     rules = Rules.parse(file.encode(), file.encode())
-    assert any("blocked" in fault for fault in rules.faults)
-    assert "secret" not in repr([rules.faults, rules.headers("/a/x")]).replace("\\x00", "")
+    assert any("blocked" in fault for fault in rules.errors)
+    assert "secret" not in repr([rules.errors, rules.headers("/a/x")]).replace("\\x00", "")
 
 
 def test_the_deepest_path_decides():
@@ -78,4 +78,4 @@ def test_the_deepest_path_decides():
 def test_a_file_does_not_open_what_one_above_has_closed():
     files = {"/_headers": f"/*{LINE}", "/a/_headers": "/*\n  ! Basic-Auth"}
     guard = {name: Rules.parse(headers=text.encode()).passwords for name, text in files.items()}
-    assert lock_of("/a/x", guard) is not None
+    assert auth_rule_for("/a/x", guard) is not None

@@ -22,7 +22,7 @@ SITE_HEADERS = "/*.css\n  Cache-Control: max-age=3600"
 def target(file: str, url: str, *, page_exists: bool = False) -> str | None:
     """In short: "301 /there" of a redirect, "200 = /page" of a rewrite."""
     parsed = Rules.parse(file.encode())
-    assert parsed.faults == []
+    assert parsed.errors == []
     path, _, query = url.partition("?")
     found = parsed.target(unquote(path), query, page_exists=page_exists)
     if isinstance(found, Redirect):
@@ -32,13 +32,13 @@ def target(file: str, url: str, *, page_exists: bool = False) -> str | None:
 
 def headers(file: str, path: str) -> dict[str, str]:
     parsed = Rules.parse(b"", file.encode())
-    assert parsed.faults == []
+    assert parsed.errors == []
     return dict(parsed.headers(path))
 
 
 def test_a_small_site():
     site = Rules.parse(SITE_REDIRECTS.encode(), SITE_HEADERS.encode())
-    assert site.faults == []
+    assert site.errors == []
     assert not site.has_forced
     assert site.target("/old.html", "", page_exists=False) == Redirect(301, "/docs/")
     assert site.target("/old.html", "", page_exists=True) is None
@@ -54,7 +54,7 @@ def test_a_site_without_such_files():
     assert NO_RULES.headers("/x") == []
     assert NO_RULES.removed("/x") == frozenset()
     assert not NO_RULES.has_forced
-    assert NO_RULES.faults == Rules.parse().faults == []
+    assert NO_RULES.errors == Rules.parse().errors == []
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ def test_rules_neither_touch_nor_lead_to_the_clusters_own_pages():
     assert target("/go/* /:splat 200", "/go//_dws/figures") is None
     assert target("/go/* /x/:splat", "/go/../_dws/") is None
     site = Rules.parse(b"/a /_dws/\n/_dws/* /a\n/b /x/../_dws/ 200\n/c /%5Fdws/x", b"/_dws/*\n X: 1")
-    assert len(site.faults) == 5
+    assert len(site.errors) == 5
 
 
 @pytest.mark.parametrize(
@@ -218,9 +218,9 @@ def test_rules_neither_touch_nor_lead_to_the_clusters_own_pages():
 )
 def test_lines_that_are_passed_over_are_told_with_number_and_reason(line, reason):
     site = Rules.parse(f"# one\n{line}\n/ok /there".encode())
-    assert len(site.faults) == 1
-    assert site.faults[0].startswith("_redirects, line 2: ")
-    assert reason in site.faults[0]
+    assert len(site.errors) == 1
+    assert site.errors[0].startswith("_redirects, line 2: ")
+    assert reason in site.errors[0]
     assert site.target("/ok", "", page_exists=False) == Redirect(301, "/there")
 
 
@@ -286,15 +286,15 @@ def test_removed_headers_are_told_unless_a_later_line_sets_them_again():
 )  # fmt: skip
 def test_headers_that_a_site_cannot_set(line):
     site = Rules.parse(b"", f"/*\r\n  {line}\r\n  X-Good: 1".encode())
-    assert len(site.faults) == 1
-    assert site.faults[0].startswith("_headers, line 2: ")
+    assert len(site.errors) == 1
+    assert site.errors[0].startswith("_headers, line 2: ")
     assert site.headers("/") == [("x-good", "1")]
     assert site.removed("/") == frozenset()
 
 
 def test_headers_below_a_path_that_is_none_hold_nowhere():
     site = Rules.parse(b"", b"X-Lost: 1\n/a\n X-A: 1\nhttps://x.example/*\n X-B: 1\n/_dws/*\n X-C: 1")
-    places = [fault.partition(":")[0] for fault in site.faults]
+    places = [fault.partition(":")[0] for fault in site.errors]
     assert places == ["_headers, line 1", "_headers, line 4", "_headers, line 6"]
     assert site.headers("/a") == [("x-a", "1")]
 
@@ -308,7 +308,7 @@ def test_files_as_editors_save_them(encoding, end):
         end.join(["/alt  /straße  301 ", "", "/größe/*\t/neu"]).encode(encoding),
         end.join(["/größe/*", "\tX-A: 1"]).encode(encoding),
     )
-    assert site.faults == []
+    assert site.errors == []
     assert site.target("/alt", "", page_exists=False) == Redirect(301, "/stra%C3%9Fe")
     assert site.target("/größe/x", "", page_exists=False) == Redirect(301, "/neu")
     assert site.headers("/größe/x") == [("x-a", "1")]
@@ -317,24 +317,24 @@ def test_files_as_editors_save_them(encoding, end):
 def test_bounds_are_told():
     many = "".join(f"/{number} /there\n" for number in range(rules.RULES_MAX + 5)).encode()
     site = Rules.parse(many, many.replace(b" /there", b"\n X: 1"))
-    assert len(site.faults) == 2
+    assert len(site.errors) == 2
     assert site.target("/1999", "", page_exists=False) == Redirect(301, "/there")
     assert site.target("/2000", "", page_exists=False) is None
     assert site.headers("/1999") == [("x", "1")]
     assert site.headers("/2000") == []
 
     large = b"/a /b\n" + b"#" * rules.FILE_MAX_BYTES
-    assert "file too large" in Rules.parse(large).faults[0]
-    assert "line too long" in Rules.parse(b"/a /" + b"b" * rules.LINE_MAX).faults[0]
+    assert "file too large" in Rules.parse(large).errors[0]
+    assert "line too long" in Rules.parse(b"/a /" + b"b" * rules.LINE_MAX).errors[0]
 
     site = Rules.parse(b"", b"/\n X: 0\n" + b" X: " + b"1" * 5_000 + b"\n X: " + b"2" * 5_000 + b"\n X: 3")
-    assert len(site.faults) == 1
+    assert len(site.errors) == 1
     assert site.headers("/") == [("x", f"0, {'1' * 5_000}, 3")]
 
     junk = Rules.parse(b"junk\n" * 1_000)
-    assert len(junk.faults) == rules.ERRORS_MAX + 1
-    assert junk.faults[-1] == "and 900 more errors"
-    assert "too many lines" in Rules.parse(b"", b"/\n" + b" X: 1\n" * rules.LINES_MAX).faults[0]
+    assert len(junk.errors) == rules.ERRORS_MAX + 1
+    assert junk.errors[-1] == "and 900 more errors"
+    assert "too many lines" in Rules.parse(b"", b"/\n" + b" X: 1\n" * rules.LINES_MAX).errors[0]
 
 
 # The obvious way to match, on paths of few letters so that much matches.

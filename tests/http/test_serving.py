@@ -8,13 +8,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from dws.http.serving import (
-    Asked,
-    Shown,
-    Verdict,
+    ConditionResult,
+    Representation,
+    RequestConditions,
     etag_matches_page,
+    evaluate_conditions,
     http_date,
     is_utf8,
-    judge,
     may_be_old,
     page_headers,
     page_type,
@@ -40,7 +40,7 @@ def record(name: str = "/a.txt", kind: str = "text/plain", size: int = len(BODY)
 SHOWN = representation_of(record(), is_utf8=True)
 HEX = record().digest.hex()
 TAG = f'"{HEX}"'
-ANYHOW = Asked()
+ANYHOW = RequestConditions()
 LARGE = record("/a.html", "text/html", 5_000)
 
 
@@ -72,7 +72,7 @@ LARGE = record("/a.html", "text/html", 5_000)
     ],
 )
 def test_range(field: str, expected: tuple[int, int, int]) -> None:
-    assert judge(SHOWN, Asked(range=field), "GET") == expected
+    assert evaluate_conditions(SHOWN, RequestConditions(range=field), "GET") == expected
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,9 @@ def test_range(field: str, expected: tuple[int, int, int]) -> None:
     [("bytes=0-", 200), ("bytes=0-99", 200), ("bytes=-5", 200), ("bytes=-0", 416), ("bytes=1-", 416)],
 )
 def test_range_of_an_empty_page(field: str, status: int) -> None:
-    assert judge(representation_of(record(size=0), True), Asked(range=field), "GET") == (status, 0, 0)
+    assert evaluate_conditions(
+        representation_of(record(size=0), True), RequestConditions(range=field), "GET"
+    ) == (status, 0, 0)
 
 
 PLACES = st.none() | st.integers(0, 20)
@@ -94,7 +96,9 @@ def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: 
     else:
         named = [at for at in places if first <= at and (last is None or at <= last)]
     field = f"bytes={'' if first is None else first}-{'' if last is None else last}"
-    status, start, end = judge(representation_of(record(size=size), True), Asked(range=field), "GET")
+    status, start, end = evaluate_conditions(
+        representation_of(record(size=size), True), RequestConditions(range=field), "GET"
+    )
     if (first, last) == (None, None) or (first is not None and last is not None and last < first):
         assert (status, start, end) == (200, 0, size)
     else:
@@ -102,7 +106,7 @@ def test_a_range_is_the_bytes_that_it_names(size: int, first: int | None, last: 
 
 
 def test_head_has_no_range() -> None:
-    assert judge(SHOWN, Asked(range="bytes=1-2"), "HEAD") == (200, 0, 10)
+    assert evaluate_conditions(SHOWN, RequestConditions(range="bytes=1-2"), "HEAD") == (200, 0, 10)
 
 
 # -- conditions --------------------------------------------------------------------------------
@@ -111,50 +115,52 @@ def test_head_has_no_range() -> None:
 @pytest.mark.parametrize(
     ("asked", "status"),
     [
-        (Asked(if_none_match=TAG), 304),
-        (Asked(if_none_match="W/" + TAG), 304),
-        (Asked(if_none_match=f'"x", {TAG}'), 304),
-        (Asked(if_none_match="*"), 304),
-        (Asked(if_none_match='"x"'), 200),
-        (Asked(if_none_match=f'"{HEX}-br"'), 200),
-        (Asked(if_modified_since=DATE), 304),
-        (Asked(if_modified_since=AFTER), 304),
-        (Asked(if_modified_since=BEFORE), 200),
+        (RequestConditions(if_none_match=TAG), 304),
+        (RequestConditions(if_none_match="W/" + TAG), 304),
+        (RequestConditions(if_none_match=f'"x", {TAG}'), 304),
+        (RequestConditions(if_none_match="*"), 304),
+        (RequestConditions(if_none_match='"x"'), 200),
+        (RequestConditions(if_none_match=f'"{HEX}-br"'), 200),
+        (RequestConditions(if_modified_since=DATE), 304),
+        (RequestConditions(if_modified_since=AFTER), 304),
+        (RequestConditions(if_modified_since=BEFORE), 200),
         # If-None-Match makes If-Modified-Since meaningless, either way
-        (Asked(if_none_match='"x"', if_modified_since=DATE), 200),
-        (Asked(if_none_match=TAG, if_modified_since=BEFORE), 304),
-        (Asked(if_match=TAG), 200),
-        (Asked(if_match="*"), 200),
-        (Asked(if_match='"x"'), 412),
-        (Asked(if_match="W/" + TAG), 412),
-        (Asked(if_unmodified_since=DATE), 200),
-        (Asked(if_unmodified_since=BEFORE), 412),
-        (Asked(if_match=TAG, if_unmodified_since=BEFORE), 200),
+        (RequestConditions(if_none_match='"x"', if_modified_since=DATE), 200),
+        (RequestConditions(if_none_match=TAG, if_modified_since=BEFORE), 304),
+        (RequestConditions(if_match=TAG), 200),
+        (RequestConditions(if_match="*"), 200),
+        (RequestConditions(if_match='"x"'), 412),
+        (RequestConditions(if_match="W/" + TAG), 412),
+        (RequestConditions(if_unmodified_since=DATE), 200),
+        (RequestConditions(if_unmodified_since=BEFORE), 412),
+        (RequestConditions(if_match=TAG, if_unmodified_since=BEFORE), 200),
         # 412 comes before 304, and both before any range
-        (Asked(if_match='"x"', if_none_match=TAG), 412),
-        (Asked(if_match=TAG, if_none_match=TAG), 304),
-        (Asked(range="bytes=99-", if_none_match=TAG), 304),
-        (Asked(range="bytes=99-", if_match='"x"'), 412),
-        (Asked(range="bytes=0-1", if_range=TAG), 206),
-        (Asked(range="bytes=0-1", if_range='"x"'), 200),
-        (Asked(range="bytes=0-1", if_range="W/" + TAG), 200),
-        (Asked(range="bytes=0-1", if_range=f'"{HEX}-br"'), 200),
-        (Asked(range="bytes=0-1", if_range=DATE), 206),
-        (Asked(range="bytes=0-1", if_range=AFTER), 200),
-        (Asked(range="bytes=99-", if_range='"x"'), 200),
-        (Asked(if_range='"x"'), 200),
+        (RequestConditions(if_match='"x"', if_none_match=TAG), 412),
+        (RequestConditions(if_match=TAG, if_none_match=TAG), 304),
+        (RequestConditions(range="bytes=99-", if_none_match=TAG), 304),
+        (RequestConditions(range="bytes=99-", if_match='"x"'), 412),
+        (RequestConditions(range="bytes=0-1", if_range=TAG), 206),
+        (RequestConditions(range="bytes=0-1", if_range='"x"'), 200),
+        (RequestConditions(range="bytes=0-1", if_range="W/" + TAG), 200),
+        (RequestConditions(range="bytes=0-1", if_range=f'"{HEX}-br"'), 200),
+        (RequestConditions(range="bytes=0-1", if_range=DATE), 206),
+        (RequestConditions(range="bytes=0-1", if_range=AFTER), 200),
+        (RequestConditions(range="bytes=99-", if_range='"x"'), 200),
+        (RequestConditions(if_range='"x"'), 200),
     ],
 )
-def test_conditions(asked: Asked, status: int) -> None:
-    assert judge(SHOWN, asked, "GET").status == status
-    assert judge(SHOWN, asked, "HEAD").status == (200 if status == 206 else status)
+def test_conditions(asked: RequestConditions, status: int) -> None:
+    assert evaluate_conditions(SHOWN, asked, "GET").status == status
+    assert evaluate_conditions(SHOWN, asked, "HEAD").status == (200 if status == 206 else status)
 
 
 @pytest.mark.parametrize("field", ["yesterday", "", "0", FOREVER, FOREVER.replace("1995", "9" * 20)])
 def test_what_is_no_date_is_no_condition(field: str) -> None:
-    assert judge(SHOWN, Asked(if_modified_since=field), "GET").status == 200
-    assert judge(SHOWN, Asked(if_unmodified_since=field), "GET").status == 200
-    assert judge(SHOWN, Asked(range="bytes=0-1", if_range=field), "GET").status == 200
+    assert evaluate_conditions(SHOWN, RequestConditions(if_modified_since=field), "GET").status == 200
+    assert evaluate_conditions(SHOWN, RequestConditions(if_unmodified_since=field), "GET").status == 200
+    assert (
+        evaluate_conditions(SHOWN, RequestConditions(range="bytes=0-1", if_range=field), "GET").status == 200
+    )
 
 
 def test_a_write_may_name_any_representation() -> None:
@@ -270,8 +276,8 @@ def test_a_character_that_is_cut_in_two() -> None:
 # -- headers -------------------------------------------------------------------------------------------
 
 
-def headers_of(shown: Shown, asked: Asked = ANYHOW, **more: bool) -> dict[str, str]:
-    found = page_headers(shown, judge(shown, asked, "GET"), **more)
+def headers_of(shown: Representation, asked: RequestConditions = ANYHOW, **more: bool) -> dict[str, str]:
+    found = page_headers(shown, evaluate_conditions(shown, asked, "GET"), **more)
     assert len(dict(found)) == len(found)
     return dict(found)
 
@@ -292,9 +298,9 @@ def test_headers_of_a_page() -> None:
 
 
 def test_headers_of_a_part() -> None:
-    part = headers_of(SHOWN, Asked(range="bytes=2-4"))
+    part = headers_of(SHOWN, RequestConditions(range="bytes=2-4"))
     assert part == headers_of(SHOWN) | {"content-range": "bytes 2-4/10", "content-length": "3"}
-    assert headers_of(SHOWN, Asked(range="bytes=10-"))["content-range"] == "bytes */10"
+    assert headers_of(SHOWN, RequestConditions(range="bytes=10-"))["content-range"] == "bytes */10"
 
 
 def test_an_encoded_page_is_another_representation() -> None:
@@ -311,21 +317,27 @@ def test_an_encoded_page_is_another_representation() -> None:
 
 def test_conditions_are_judged_before_a_page_is_compressed() -> None:
     shown = representation_of(LARGE, True, "zstd")
-    assert judge(shown, Asked(if_none_match=f'"{HEX}-zstd"'), "GET").status == 304
-    assert judge(shown, Asked(range="bytes=0-1"), "GET") == (200, 0, -1)
+    assert evaluate_conditions(shown, RequestConditions(if_none_match=f'"{HEX}-zstd"'), "GET").status == 304
+    assert evaluate_conditions(shown, RequestConditions(range="bytes=0-1"), "GET") == (200, 0, -1)
     assert "content-length" not in headers_of(shown)
 
 
 @pytest.mark.parametrize(
-    "asked", [ANYHOW, Asked(if_none_match="*"), Asked(if_match='"x"'), Asked(range="bytes=1-")]
+    "asked",
+    [
+        ANYHOW,
+        RequestConditions(if_none_match="*"),
+        RequestConditions(if_match='"x"'),
+        RequestConditions(range="bytes=1-"),
+    ],
 )
-def test_each_answer_tells_that_there_are_encodings(asked: Asked) -> None:
+def test_each_answer_tells_that_there_are_encodings(asked: RequestConditions) -> None:
     assert headers_of(representation_of(LARGE, True), asked)["vary"] == "accept-encoding"
     assert "vary" not in headers_of(SHOWN, asked)
 
 
 def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
-    assert headers_of(representation_of(LARGE, True, "br"), Asked(if_none_match="*")) == {
+    assert headers_of(representation_of(LARGE, True, "br"), RequestConditions(if_none_match="*")) == {
         "cache-control": "no-cache",
         "etag": f'"{HEX}-br"',
         "vary": "accept-encoding",
@@ -338,17 +350,19 @@ def test_not_modified_has_what_caches_want_and_nothing_of_the_bytes() -> None:
 def test_what_the_site_says_goes_before_our_defaults() -> None:
     own = [("cache-control", "max-age=60"), ("content-type", "text/x"), ("link", "</a>"), ("link", "</b>")]
     shown, removed = representation_of(LARGE, True), frozenset({"access-control-allow-origin", "vary"})
-    found = page_headers(shown, Verdict(200, 0, 5_000), own, removed)
+    found = page_headers(shown, ConditionResult(200, 0, 5_000), own, removed)
     assert [each for each in found if each in own] == own
     names = [name for name, _ in found if name != "access-control-expose-headers"]
     assert sorted(names) == sorted(
         ["cache-control", "content-type", "link", "link", "accept-ranges", "content-length", "etag",
          "last-modified", "vary", "x-content-type-options"]
     )  # fmt: skip
-    same = page_headers(shown, Verdict(304, 0, 0), own, removed)
+    same = page_headers(shown, ConditionResult(304, 0, 0), own, removed)
     assert ("cache-control", "max-age=60") in same
     assert "content-type" not in dict(same)
-    assert page_headers(shown, Verdict(412, 0, 0), own) == page_headers(shown, Verdict(412, 0, 0))
+    assert page_headers(shown, ConditionResult(412, 0, 0), own) == page_headers(
+        shown, ConditionResult(412, 0, 0)
+    )
 
 
 @pytest.mark.parametrize(

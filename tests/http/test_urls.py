@@ -7,9 +7,9 @@ from dws.http.urls import (
     PlainPath,
     is_reserved,
     name_error_status,
+    normalize_path,
     page_name_error,
     parse_plain_path,
-    resolved,
 )
 from dws.limits import NAME_MAX_BYTES
 
@@ -35,8 +35,8 @@ from dws.limits import NAME_MAX_BYTES
     ],
 )
 def test_dot_segments_are_resolved_as_browsers_do(path: str, wanted: str) -> None:
-    assert resolved(path) == wanted
-    assert resolved(wanted) == wanted
+    assert normalize_path(path) == wanted
+    assert normalize_path(wanted) == wanted
 
 
 @pytest.mark.parametrize(

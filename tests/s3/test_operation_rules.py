@@ -14,7 +14,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from dws.errors import Unreachable
-from dws.http.heads import Fields
+from dws.http.heads import HeaderFields
 from dws.limits import MIB
 from dws.messages import Record
 from dws.s3 import known
@@ -152,7 +152,7 @@ def test_lists_of_parts_that_are_refused(numbers: list[Any], code: str) -> None:
     ids=lambda text: text[:20],
 )
 def test_metadata_that_is_refused(name: str, value: str, code: str) -> None:
-    assert code_of(sent_metadata, Fields({name: value})) == code
+    assert code_of(sent_metadata, HeaderFields({name: value})) == code
 
 
 @pytest.mark.parametrize(
